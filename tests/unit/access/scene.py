@@ -358,10 +358,10 @@ async def given_node_invitation(scene: Scene) -> None:
 
 async def given_discovered_certificate(scene: Scene) -> None:
     discovered = made(DOMAIN, DOMAIN, by="Another CA")
-    found = DiscoveryReport(
+    report = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )
-    await scene.services.discovery.record_submission("shop", found, reporter=scene.plain_token.id)
+    await scene.services.discovery.record_submission("shop", report, reporter=scene.plain_token.id)
     scene.values["discovered"] = str(extract_discovery_fields(discovered)["certificate"])
 
 

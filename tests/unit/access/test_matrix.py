@@ -67,20 +67,20 @@ async def violations(scene: Scene, route: Route, principal: Principal) -> list[s
     after = scene.snapshot()
     changed = sorted(key for key in before.keys() | after.keys() if before.get(key) != after.get(key))
 
-    found = [*_outcome_violations(route, principal, reply, changed)]
-    found += _disclosures(route, principal, reply, request=path + json.dumps(body))
-    return [f"{route.rule} as {principal.name}: {violation}" for violation in found]
+    failures = [*_outcome_violations(route, principal, reply, changed)]
+    failures += _disclosures(route, principal, reply, request=path + json.dumps(body))
+    return [f"{route.rule} as {principal.name}: {violation}" for violation in failures]
 
 
 def _outcome_violations(route: Route, principal: Principal, reply: Reply, changed: list[str]) -> Iterator[str]:
-    answer = f"{reply.status} {reply.location} {reply.text[:200] if reply.text.startswith('{') else ''}"
+    summary = f"{reply.status} {reply.location} {reply.text[:200] if reply.text.startswith('{') else ''}"
     if principal not in route.allowed:
         if not is_refusal(route, reply):
-            yield f"not refused: {answer}"
+            yield f"not refused: {summary}"
         if changed:
             yield f"not allowed, but changed {changed}"
     elif not is_success(route, reply):
-        yield f"not allowed: {answer}"
+        yield f"not allowed: {summary}"
     elif route.is_write and not changed:
         yield "allowed, but changed nothing"
     elif route.method == "GET" and changed:
@@ -111,13 +111,13 @@ async def test_every_route_has_a_row_in_the_matrix(packages):
 @pytest.mark.parametrize("given", dict.fromkeys(route.given for route in ROUTES))
 async def test_reads_and_refusals_match_the_matrix(given, packages):
     """These requests change nothing, so all routes with the same precondition share a node."""
-    found = []
+    failures = []
     async with open_scene(packages, given) as scene:
         for route in ROUTES:
             if route.given is given:
                 for principal in ~route.allowed if route.is_write else EVERYBODY:
-                    found += await violations(scene, route, principal)
-    assert not found, "\n".join(found)
+                    failures += await violations(scene, route, principal)
+    assert not failures, "\n".join(failures)
 
 
 def allowed_writes():
@@ -133,5 +133,5 @@ def allowed_writes():
 @pytest.mark.parametrize(("route", "principal"), list(allowed_writes()))
 async def test_allowed_write_takes_effect(route, principal, packages):
     async with open_scene(packages, route.given) as scene:
-        found = await violations(scene, route, principal)
-    assert not found, "\n".join(found)
+        failures = await violations(scene, route, principal)
+    assert not failures, "\n".join(failures)

@@ -26,19 +26,23 @@ def csr(*names: str) -> str:
     builder = x509.CertificateSigningRequestBuilder().subject_name(
         x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, names[0])])
     )
-    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(one) for one in names]), False)
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), False)
     signed = builder.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256())
     return base64.b64encode(signed.public_bytes(serialization.Encoding.PEM)).decode()
 
 
-async def test_updates_and_deletions_tell_what_they_leave_valid() -> None:
+async def test_update_and_delete_report_certificates_still_valid() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
         await client.post(PATH, json=WISH, headers=caller)
         labelled = await client.put(PATH, json=WISH | {"labels": "a=b"}, headers=caller)
         assert "still_valid" not in await labelled.get_json()
-        told = (await (await client.put(PATH, json=WISH | {"days": 30}, headers=caller)).get_json())["still_valid"]
-        assert told.startswith('1 earlier version is still valid at the CA; the same request with "revoke": true')
+        still_valid = (await (await client.put(PATH, json=WISH | {"days": 30}, headers=caller)).get_json())[
+            "still_valid"
+        ]
+        assert still_valid.startswith(
+            '1 earlier version is still valid at the CA; the same request with "revoke": true'
+        )
         revoked = await client.put(PATH, json=WISH | {"days": 30, "revoke": True}, headers=caller)
         assert "still_valid" not in await revoked.get_json()
         await client.put(PATH, json=WISH, headers=caller)
@@ -54,8 +58,10 @@ async def test_updates_and_deletions_tell_what_they_leave_valid() -> None:
 async def test_a_response_names_the_fields_that_were_ignored() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        made = await client.post(PATH, json=WISH | {"sans": "a.example.com", "keyType": "x", "é\n": 1}, headers=caller)
-        assert (made.status_code, made.headers["Ignored-Fields"]) == (201, "sans, keyType, é?")
+        created = await client.post(
+            PATH, json=WISH | {"sans": "a.example.com", "keyType": "x", "é\n": 1}, headers=caller
+        )
+        assert (created.status_code, created.headers["Ignored-Fields"]) == (201, "sans, keyType, é?")
         assert "Ignored-Fields" not in (await client.put(PATH, json=WISH, headers=caller)).headers
 
 
@@ -88,19 +94,19 @@ async def test_a_certificate_is_created_read_changed_and_deleted() -> None:
         assert (await client.get(f"{PATH}/test/example.com", headers=caller)).status_code == 404
 
 
-async def test_a_name_is_another_way_to_the_certificate() -> None:
+async def test_certificate_is_addressable_by_name() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
         assert (await client.post(PATH, json=WISH | {"name": "web"}, headers=caller)).status_code == 201
         for path in (f"{PATH}/web", f"{PATH}/any/thing?name=web"):
-            answer = await client.get(path, headers=caller)
-            assert (answer.status_code, (await answer.get_json())["name"]) == (200, "web")
+            response = await client.get(path, headers=caller)
+            assert (response.status_code, (await response.get_json())["name"]) == (200, "web")
         assert (await client.get(f"{PATH}/test/example.com", headers=caller)).status_code == 404
         assert (await client.delete(f"{PATH}/any/thing?name=web", headers=caller)).status_code == 204
         assert (await client.get(f"{PATH}/web", headers=caller)).status_code == 404
 
 
-async def test_delete_revokes_when_told_so_however_that_is_spelled() -> None:
+async def test_delete_accepts_all_spellings_of_revoke() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
         for query, revoked in (
@@ -108,7 +114,7 @@ async def test_delete_revokes_when_told_so_however_that_is_spelled() -> None:
             ("?revoke=0", 0),
             ("?revoke=True", 3),
             ("?revoke=1", 4),
-        ):  # the earlier ones, too
+        ):  # including the earlier versions
             assert (await client.post(PATH, json=WISH, headers=caller)).status_code == 201
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)
             assert (refused.status_code, (await refused.get_json())["error"]) == (400, "'revoke' must be true or false")
@@ -134,21 +140,21 @@ _NOTHING = {"issuer": "test", "domain": "nothing.example", "name": ""}
         ("DELETE", f"{PATH}/nothing", Scope.DELETE, {"name": "nothing"}),
     ],
 )
-async def test_without_the_scope_only_what_was_asked_for_is_said(
+async def test_missing_scope_error_contains_only_requested_identity(
     method: str, path: str, scope: Scope, names: dict[str, str]
 ) -> None:
     async with open_api() as api:
         caller = api.token(*(set(Scope) - {scope}))
-        answer = await api.client.open(path, method=method, json=WISH, headers=caller)
-        document = await answer.get_json()
-        assert answer.status_code == 403
+        response = await api.client.open(path, method=method, json=WISH, headers=caller)
+        document = await response.get_json()
+        assert response.status_code == 403
         assert document["error"] == document["err"] == f"invalid scope, missing '{scope}' scope"
         assert document["type"] == "/problems/missing-scope"
-        told = {field: document[field] for field in ("owner", "issuer", "domain", "name") if field in document}
-        assert told == {"owner": "alice", **names}
+        identity = {field: document[field] for field in ("owner", "issuer", "domain", "name") if field in document}
+        assert identity == {"owner": "alice", **names}
 
 
-async def test_a_key_made_by_the_server_goes_only_to_who_may_read() -> None:
+async def test_server_generated_key_requires_read_scope() -> None:
     async with open_api() as api:
         creator = api.token(Scope.CREATE)
         created = await api.client.post(PATH, json=WISH, headers=creator)
@@ -174,14 +180,14 @@ async def test_owners_do_not_see_each_other() -> None:
             ("POST", "/renew", WISH),
             ("DELETE", "/test/{}?revoke=true", None),
         ):
-            told = []
+            outcomes = []
             for domain in ("example.com", "nowhere.com"):
                 json = body and {"issuer": "test", "domain": domain}
-                answer = await api.client.open(PATH + path.format(domain), method=method, json=json, headers=other)
-                record = await answer.get_json()
-                told.append((answer.status_code, record["detail"].replace(domain, "")))
-            assert told[0] == told[1], "as if it did not exist"
-            assert told[0][0] == 404, (method, path)
+                response = await api.client.open(PATH + path.format(domain), method=method, json=json, headers=other)
+                record = await response.get_json()
+                outcomes.append((response.status_code, record["detail"].replace(domain, "")))
+            assert outcomes[0] == outcomes[1], "as if it did not exist"
+            assert outcomes[0][0] == 404, (method, path)
         listed = await api.client.get(f"{PATH}/metadata", headers=other)
         assert (listed.status_code, await listed.get_data()) == (200, b"[]")
         assert dict(api.world.state.certificates.items()) == before
@@ -202,19 +208,19 @@ async def test_owners_do_not_see_each_other() -> None:
         ("Bearer " + base64.b64encode(b"t-old-:s").decode(), "token expired"),
     ],
 )
-async def test_a_bad_bearer_is_refused_in_the_original_words(header: str | None, message: str) -> None:
+async def test_invalid_bearer_token_gets_go_error_message(header: str | None, message: str) -> None:
     async with open_api() as api:
         api.token()
         api.token(username="old", expires="2020-01-01 00:00:00 +0000 UTC")
-        answer = await api.client.get(f"{PATH}/metadata", headers={} if header is None else {"Authorization": header})
-        document = await answer.get_json()
-        assert (answer.status_code, document["error"]) == (401, message)
-        assert answer.headers["WWW-Authenticate"] == 'Bearer realm="acme-manager"'
-        assert "Owner" not in answer.headers
+        response = await api.client.get(f"{PATH}/metadata", headers={} if header is None else {"Authorization": header})
+        document = await response.get_json()
+        assert (response.status_code, document["error"]) == (401, message)
+        assert response.headers["WWW-Authenticate"] == 'Bearer realm="acme-manager"'
+        assert "Owner" not in response.headers
         assert "err" not in document
 
 
-async def test_the_token_of_the_original_s_own_tests_is_good_here() -> None:
+async def test_token_from_go_test_suite_is_accepted() -> None:
     async with open_api() as api:
         api.token(username="me")
         legacy = api.world.tokens.get_token("t-me-")
@@ -238,16 +244,16 @@ async def test_the_token_of_the_original_s_own_tests_is_good_here() -> None:
     ],
 )
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-async def test_a_bad_body_is_refused_with_what_would_be_right(method: str, body: bytes, message: str) -> None:
+async def test_invalid_body_error_states_expected_value(method: str, body: bytes, message: str) -> None:
     async with open_api() as api:
-        answer = await api.client.open(PATH, method=method, data=body, headers=api.token())
-        document = await answer.get_json()
-        assert answer.status_code == 400
+        response = await api.client.open(PATH, method=method, data=body, headers=api.token())
+        document = await response.get_json()
+        assert response.status_code == 400
         assert message in document["error"]
         assert document["complaints"]
 
 
-async def test_problems_about_a_certificate_have_the_members_of_the_original() -> None:
+async def test_certificate_problems_include_go_fields() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
         assert (await client.post(PATH, json=WISH, headers=caller)).status_code == 201
@@ -274,19 +280,19 @@ async def test_problems_about_a_certificate_have_the_members_of_the_original() -
         (RateLimited("rate limit exceeded, retry after 7s", 7), 429, "7"),
     ],
 )
-async def test_what_the_issuance_says_reaches_the_caller(error: Exception, status: int, wait: str | None) -> None:
+async def test_issuance_error_reaches_caller(error: Exception, status: int, wait: str | None) -> None:
     async with open_api() as api:
 
         async def fail(*_args: Any) -> None:
             raise error
 
         api.services.certificates.request = fail  # type: ignore[assignment, method-assign]
-        answer = await api.client.post(PATH, json=WISH, headers=api.token())
-        assert (answer.status_code, answer.headers.get("Retry-After")) == (status, wait)
-        assert (await answer.get_json())["err"] == str(error)
+        response = await api.client.post(PATH, json=WISH, headers=api.token())
+        assert (response.status_code, response.headers.get("Retry-After")) == (status, wait)
+        assert (await response.get_json())["err"] == str(error)
 
 
-async def test_two_different_requests_for_one_certificate_at_once_refuse_the_second() -> None:
+async def test_conflicting_concurrent_request_is_rejected() -> None:
     reached, go = trio.Event(), trio.Event()
 
     async def before(_what: str) -> None:
@@ -304,26 +310,26 @@ async def test_two_different_requests_for_one_certificate_at_once_refuse_the_sec
         assert (await second.get_json())["err"] == "another operation is in progress"
 
 
-async def test_a_user_name_that_no_header_can_hold_does_not_break_the_answer() -> None:
+async def test_username_invalid_in_header_does_not_break_response() -> None:
     async with open_api() as api:
-        answer = await api.client.get(f"{PATH}/metadata", headers=api.token(username="a\r\nb: c"))
-        assert answer.status_code == 200
-        assert answer.headers["Owner"] == "a??b: c"
+        response = await api.client.get(f"{PATH}/metadata", headers=api.token(username="a\r\nb: c"))
+        assert response.status_code == 200
+        assert response.headers["Owner"] == "a??b: c"
 
 
-async def test_a_certificate_is_renewed_on_request_and_its_list_entry_says_when_it_will_be_by_itself() -> None:
+async def test_manual_renewal_and_scheduled_renewal_in_list() -> None:
     async with open_api() as api:
         first = await (await api.client.post(PATH, json=WISH, headers=api.token())).get_json()
         refused = await api.client.post(f"{PATH}/renew", json=WISH, headers=api.token(Scope.CREATE))
         assert refused.status_code == 403
         renewed = await api.client.post(f"{PATH}/renew", json=WISH, headers=api.token(Scope.UPDATE))
-        answer = await renewed.get_json()
+        body = await renewed.get_json()
         assert renewed.status_code == 200
-        assert answer["renewal_count"] == 1
-        assert answer["serial"] != first["serial"]
-        assert "private_key" not in answer
+        assert body["renewal_count"] == 1
+        assert body["serial"] != first["serial"]
+        assert "private_key" not in body
         (entry,) = await (await api.client.get(f"{PATH}/metadata", headers=api.token())).get_json()
-        assert entry["serial"] == answer["serial"]
+        assert entry["serial"] == body["serial"]
         assert entry["renewal"].pop("reason").startswith("20-30 days before expiry")
         window = {"start": "2027-01-23T12:00:00Z", "end": "2027-02-02T12:00:00Z"}
         due = entry["renewal_date"][:19].replace(" ", "T") + "Z"
@@ -339,16 +345,16 @@ async def test_a_certificate_is_renewed_on_request_and_its_list_entry_says_when_
         (WISH, 403, "may not request: example.com"),
     ],
 )
-async def test_a_renewal_that_can_not_be_done_says_why(body: dict[str, str], status: int, text: str) -> None:
+async def test_rejected_renewal_includes_reason(body: dict[str, str], status: int, text: str) -> None:
     async with open_api() as api:
         await api.client.post(PATH, json=WISH, headers=api.token())
         limited = api.token(Scope.UPDATE, domains=("*.example.org",))
-        answer = await api.client.post(f"{PATH}/renew", json=body, headers=limited)
-        assert answer.status_code == status
-        assert text in (await answer.get_json())["error"]
+        response = await api.client.post(f"{PATH}/renew", json=body, headers=limited)
+        assert response.status_code == status
+        assert text in (await response.get_json())["error"]
 
 
-async def test_a_revocation_tells_the_ca_its_reason() -> None:
+async def test_revocation_reason_is_sent_to_ca() -> None:
     async with open_api() as api:
         for number, reason in enumerate(("keycompromise", "4", "")):
             wish = WISH | {"name": f"n{number}"}
@@ -359,16 +365,16 @@ async def test_a_revocation_tells_the_ca_its_reason() -> None:
 
 
 @pytest.mark.parametrize("query", ["revoke=true&reason=7", "revoke=true&reason=nope", "reason=1"])
-async def test_a_reason_that_is_none_or_for_nothing_is_refused(query: str) -> None:
+async def test_invalid_or_unused_revocation_reason_is_rejected(query: str) -> None:
     async with open_api() as api:
         await api.client.post(PATH, json=WISH | {"name": "n"}, headers=api.token())
-        answer = await api.client.delete(f"{PATH}/n?{query}", headers=api.token())
-        assert answer.status_code == 400
-        assert (await answer.get_json())["complaints"][0]["field"] == "reason"
+        response = await api.client.delete(f"{PATH}/n?{query}", headers=api.token())
+        assert response.status_code == 400
+        assert (await response.get_json())["complaints"][0]["field"] == "reason"
         assert (await api.client.get(f"{PATH}/n", headers=api.token())).status_code == 200
 
 
-async def test_a_change_or_a_deletion_can_require_the_version_that_was_read() -> None:
+async def test_update_and_delete_honor_if_match() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         caller, client = api.token(), api.client
@@ -383,9 +389,9 @@ async def test_a_change_or_a_deletion_can_require_the_version_that_was_read() ->
         assert newer != read
 
         late = await client.put(PATH, json=WISH | {"renewal_days": "9"}, headers=caller | {"If-Match": read})
-        told = await late.get_json()
-        assert (late.status_code, late.headers["ETag"], told["type"]) == (412, newer, "/problems/outdated")
-        assert told["changes"] == [{"field": "renewal_days", "now": ""}, {"field": "labels", "now": "team=a"}]
+        problem = await late.get_json()
+        assert (late.status_code, late.headers["ETag"], problem["type"]) == (412, newer, "/problems/outdated")
+        assert problem["changes"] == [{"field": "renewal_days", "now": ""}, {"field": "labels", "now": "team=a"}]
         address = f"{PATH}/test/example.com"
         assert (await client.delete(address, headers=caller | {"If-Match": f"W/{read}"})).status_code == 412
         assert api.services.certificates.list(CertificateAccessFilter("alice"))[0].labels == "team=a"
@@ -395,7 +401,7 @@ async def test_a_change_or_a_deletion_can_require_the_version_that_was_read() ->
         assert (renewed.status_code, again.status_code) == (200, 412)
         newer = renewed.headers["ETag"]
         by_proxies = (f"W/{newer}", *(f'{newer[:-1]}-{packed}"' for packed in ("gzip", "br", "zstd")))
-        for versions in (f'"1", {newer}', "*", *by_proxies):  # that compress, and mark the tag
+        for versions in (f'"1", {newer}', "*", *by_proxies):  # compressing proxies modify the ETag
             assert (
                 await client.put(PATH, json=WISH | {"labels": "team=a"}, headers=caller | {"If-Match": versions})
             ).status_code == 200

@@ -17,62 +17,62 @@ WISH = {"domain": "example.com", "issuer": "test"}
 
 
 def only(findings: list[dict[str, Any]], check: str) -> dict[str, Any]:
-    (found,) = [one for one in findings if one["check"] == check]
-    return found
+    (match,) = [finding for finding in findings if finding["check"] == check]
+    return match
 
 
 async def findings(api: Api, body: object, status: int = 200) -> tuple[bool, list[dict[str, Any]]]:
     response = await api.client.post(CHECK, headers=api.token(Scope.CREATE), json=body)
     assert response.status_code == status
-    answer = await response.get_json()
-    return answer["ok"], answer["findings"]
+    result = await response.get_json()
+    return result["ok"], result["findings"]
 
 
-async def test_a_check_answers_with_a_list_of_yes_and_no_and_unknown_and_orders_nothing() -> None:
+async def test_check_returns_findings_without_ordering() -> None:
     ca = MemoryCa()
     async with open_api(ca=ca) as api:
-        ok, found = await findings(api, WISH)
+        ok, results = await findings(api, WISH)
         assert ok
-        assert only(found, "names") == {"check": "names", "ok": True, "detail": "example.com"}
-        assert only(found, "http-01")["ok"] is None  # this host reaches no resolver
-        assert only(found, "certificate")["ok"] is True
+        assert only(results, "names") == {"check": "names", "ok": True, "detail": "example.com"}
+        assert only(results, "http-01")["ok"] is None  # this host reaches no resolver
+        assert only(results, "certificate")["ok"] is True
         assert api.world.state.certificates.get("alice/test/example.com") is None
         assert ca.placed == []
 
 
-async def test_a_no_is_answered_with_200_too() -> None:
+async def test_failed_check_returns_200() -> None:
     async with open_api() as api:
-        ok, found = await findings(api, {**WISH, "domain": "-.example.com", "profile": "none-such"})
+        ok, results = await findings(api, {**WISH, "domain": "-.example.com", "profile": "none-such"})
         assert not ok
-        assert only(found, "names")["ok"] is False
-        assert only(found, "profile")["remedy"] == "leave 'profile' empty: this CA has no profiles"
+        assert only(results, "names")["ok"] is False
+        assert only(results, "profile")["remedy"] == "leave 'profile' empty: this CA has no profiles"
 
 
-async def test_a_field_that_will_be_ignored_is_told() -> None:
+async def test_check_reports_ignored_field() -> None:
     async with open_api() as api:
-        ok, found = await findings(api, {**WISH, "sans": "www.example.com"})
+        ok, results = await findings(api, {**WISH, "sans": "www.example.com"})
         assert ok
-        told = [one["detail"] for one in found if one["check"] == "request" and one["ok"] is None]
-        assert told == ["unknown field 'sans' will be ignored; did you mean 'san'?"]
+        details = [finding["detail"] for finding in results if finding["check"] == "request" and finding["ok"] is None]
+        assert details == ["unknown field 'sans' will be ignored; did you mean 'san'?"]
 
 
-async def test_a_record_that_has_to_be_created_is_told_as_a_line_of_a_zone_file() -> None:
+async def test_required_dns_record_is_reported_in_zone_file_syntax() -> None:
     async with open_api() as api:
         api.world.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
         dns = memory_dns(MemoryLookup({"example.com CAA": ['0 issue "other.test"'], "example.com A": ["192.0.2.1"]}))
         object.__setattr__(api.services, "preflight", preflight(api.world, dns))
-        _, found = await findings(api, WISH)
-        assert only(found, "caa")["record"] == 'example.com. CAA 0 issue "ca.test"'
+        _, results = await findings(api, WISH)
+        assert only(results, "caa")["record"] == 'example.com. CAA 0 issue "ca.test"'
 
 
-async def test_a_node_that_does_not_lead_looks_itself() -> None:
+async def test_follower_runs_check_locally() -> None:
     async with open_api(replaced={"cluster": Follower()}) as api:
-        ok, found = await findings(api, WISH)
+        ok, results = await findings(api, WISH)
         assert ok
-        assert only(found, "issuer")["ok"] is True
+        assert only(results, "issuer")["ok"] is True
 
 
-async def test_without_the_scope_there_is_no_check() -> None:
+async def test_check_requires_scope() -> None:
     async with open_api() as api:
         response = await api.client.post(CHECK, headers=api.token(Scope.READ), json=WISH)
         assert response.status_code == 403
@@ -81,7 +81,7 @@ async def test_without_the_scope_there_is_no_check() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b'{"domain": 1}'])
-async def test_a_body_that_can_not_be_read_is_refused(body: bytes) -> None:
+async def test_unparsable_body_is_rejected(body: bytes) -> None:
     async with open_api() as api:
         response = await api.client.post(CHECK, headers=api.token(Scope.CREATE), data=body)
         assert response.status_code == 400

@@ -18,7 +18,7 @@ JSON = {"Accept": "application/json"}
 
 
 class Three(SingleNode):
-    """A cluster of three: one leads, one follows, one is dead."""
+    """A cluster with a leader, a follower and a dead node."""
 
     def __init__(self) -> None:
         super().__init__("node-1")
@@ -39,10 +39,10 @@ class Three(SingleNode):
         self.forgotten.append(name)
 
 
-async def test_the_ring_is_json_for_those_who_ask_for_it() -> None:
+async def test_ring_returns_json_when_accepted() -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
-        answer = await api.client.get("/ring", headers=JSON)
-        record = await answer.get_json()
+        response = await api.client.get("/ring", headers=JSON)
+        record = await response.get_json()
         assert list(record) == ["shards", "now"]
         assert datetime.fromisoformat(record["now"]) == NOW
         assert record["shards"][0] == {
@@ -61,20 +61,18 @@ async def test_the_ring_is_json_for_those_who_ask_for_it() -> None:
         (None, 200),
     ],
 )
-async def test_browsers_are_led_from_the_ring_to_its_page_and_nobody_else(accept: str | None, status: int) -> None:
+async def test_ring_redirects_only_browsers_to_ui(accept: str | None, status: int) -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
-        answer = await api.client.get("/ring", headers={"Accept": accept} if accept else {})
-        assert answer.status_code == status
+        response = await api.client.get("/ring", headers={"Accept": accept} if accept else {})
+        assert response.status_code == status
         if status == 303:
-            assert answer.headers["Location"] == "ui/cluster"
+            assert response.headers["Location"] == "ui/cluster"
         else:
-            assert [one["id"] for one in (await answer.get_json())["shards"]] == ["node-1", "node-2", "<b>node-3"]
+            assert [shard["id"] for shard in (await response.get_json())["shards"]] == ["node-1", "node-2", "<b>node-3"]
 
 
 @pytest.mark.parametrize(("leader", "ready"), [("http://10.0.0.2:8989", False), (None, True)])
-async def test_a_node_whose_storage_is_not_the_clusters_is_ready_only_if_no_other_serves_better(
-    leader: str | None, ready: bool
-) -> None:
+async def test_node_with_mismatched_storage_is_ready_only_without_better_node(leader: str | None, ready: bool) -> None:
     cluster = Follower(leader)
     cluster.storage.error = WrongStorage("the storage of this node, A, is not the cluster's, B")
     assert (await check_cluster_readiness(cluster) is None) is ready
@@ -83,14 +81,14 @@ async def test_a_node_whose_storage_is_not_the_clusters_is_ready_only_if_no_othe
     )
 
 
-async def test_without_a_leader_nobody_is_named_and_the_reason_is() -> None:
-    why = NoQuorum("1 of 3 voters in reach")
-    async with open_api(replaced={"cluster": Follower(why=why)}) as api:
+async def test_missing_leader_is_reported_with_reason() -> None:
+    reason = NoQuorum("1 of 3 voters in reach")
+    async with open_api(replaced={"cluster": Follower(why=reason)}) as api:
         shards = (await (await api.client.get("/ring", headers=JSON)).get_json())["shards"]
-        assert not any(one["leader"] for one in shards)
-        answer = await api.client.get("/ring/leader")
-        assert (answer.status_code, (await answer.get_json())["detail"]) == (503, str(why))
-        assert "Retry-After" in answer.headers
+        assert not any(shard["leader"] for shard in shards)
+        response = await api.client.get("/ring/leader")
+        assert (response.status_code, (await response.get_json())["detail"]) == (503, str(reason))
+        assert "Retry-After" in response.headers
 
 
 async def test_every_node_names_the_leader() -> None:
@@ -111,10 +109,10 @@ async def test_the_memberlist_has_everything_but_secrets() -> None:
             assert ALICE.id not in text
 
 
-async def test_a_dead_member_is_given_up() -> None:
+async def test_dead_member_can_be_forgotten() -> None:
     async with open_api(replaced={"cluster": (cluster := Three())}) as api:
-        answer = await api.client.post("/ring", form={"forget": "<b>node-3"}, headers=ADMIN)
-        assert (answer.status_code, answer.headers["Location"], cluster.forgotten) == (302, "#", ["<b>node-3"])
+        response = await api.client.post("/ring", form={"forget": "<b>node-3"}, headers=ADMIN)
+        assert (response.status_code, response.headers["Location"], cluster.forgotten) == (302, "#", ["<b>node-3"])
 
 
 @pytest.mark.parametrize(
@@ -127,30 +125,30 @@ async def test_a_dead_member_is_given_up() -> None:
         ({}, ADMIN, 400, "the form field 'forget' must be the ID of the node"),
     ],
 )
-async def test_a_member_is_not_given_up_lightly(
+async def test_invalid_forget_request_is_rejected(
     form: dict[str, str], headers: dict[str, str], status: int, words: str
 ) -> None:
     async with open_api(replaced={"cluster": (cluster := Three())}) as api:
-        answer = await api.client.post("/ring", form=form, headers=headers)
-        assert answer.status_code == status
-        assert words in (await answer.get_json())["detail"]
+        response = await api.client.post("/ring", form=form, headers=headers)
+        assert response.status_code == status
+        assert words in (await response.get_json())["detail"]
         assert cluster.forgotten == []
 
 
-async def test_a_member_that_nobody_knows_is_not_found() -> None:
+async def test_forgetting_unknown_member_returns_not_found() -> None:
     async with open_api() as api:
-        answer = await api.client.post("/ring", form={"forget": "node-9"}, headers=ADMIN)
-        assert (answer.status_code, (await answer.get_json())["type"]) == (404, "/problems/not-found")
+        response = await api.client.post("/ring", form={"forget": "node-9"}, headers=ADMIN)
+        assert (response.status_code, (await response.get_json())["type"]) == (404, "/problems/not-found")
 
 
-async def test_only_the_leader_gives_a_member_up() -> None:
+async def test_only_leader_forgets_member() -> None:
     async with (
         open_server(replaced={"cluster": (leader := Three())}) as second,
         open_server(replaced={"cluster": Follower(second.url)}) as first,
         first.client() as client,
     ):
-        answer = await client.post("/ring", data={"forget": "node-3"}, headers=ADMIN)
-        assert (answer.status_code, answer.headers["Location"], leader.forgotten) == (302, "#", ["node-3"])
+        response = await client.post("/ring", data={"forget": "node-3"}, headers=ADMIN)
+        assert (response.status_code, response.headers["Location"], leader.forgotten) == (302, "#", ["node-3"])
 
 
 @pytest.mark.parametrize(
@@ -163,7 +161,7 @@ async def test_only_the_leader_gives_a_member_up() -> None:
         (Follower(why=ClusterNotReady("nobody found yet")), 503, "nobody found yet"),
     ],
 )
-async def test_a_node_is_ready_as_long_as_it_can_answer_reads(cluster: SingleNode, status: int, words: str) -> None:
+async def test_node_is_ready_while_it_can_serve_reads(cluster: SingleNode, status: int, words: str) -> None:
     async def check() -> str | None:
         return await check_cluster_readiness(cluster)
 
@@ -172,12 +170,12 @@ async def test_a_node_is_ready_as_long_as_it_can_answer_reads(cluster: SingleNod
 
     health = NodeHealthChecker({"ring": check}, [more])
     async with open_api(replaced={"cluster": cluster, "health": health}) as api:
-        answer = await api.client.get("/ready")
-        assert answer.status_code == status
-        assert words == (await answer.get_json())["parts"]["ring"]
+        response = await api.client.get("/ready")
+        assert response.status_code == status
+        assert words == (await response.get_json())["parts"]["ring"]
 
 
-async def test_the_documentation_has_both_answers_of_the_ring() -> None:
+async def test_openapi_documents_both_ring_responses() -> None:
     async with open_api() as api:
         record = await (await api.client.get("/swagger/doc.json")).get_json()
         answers = record["paths"]["/ring"]["get"]["responses"]

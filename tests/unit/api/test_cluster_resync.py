@@ -12,15 +12,15 @@ from tests.unit.services.world import ALICE, wish
 PATH = "/api/v1/operations/resync"
 
 
-async def test_an_administrator_has_changes_by_hand_taken_up_at_once() -> None:
+async def test_resync_applies_manual_storage_changes() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         await api.world.storage.delete("certificates/alice/test/example.com")
-        answered = await api.client.post(PATH, headers=ADMIN)
-        found = await answered.get_json()
-        assert answered.status_code == 200
-        assert found.pop("seconds") >= 0
-        assert found == {
+        response = await api.client.post(PATH, headers=ADMIN)
+        result = await response.get_json()
+        assert response.status_code == 200
+        assert result.pop("seconds") >= 0
+        assert result == {
             "certificates": 0,
             "tokens": 0,
             "certificates_changed": {"count": 0, "keys": []},
@@ -31,28 +31,28 @@ async def test_an_administrator_has_changes_by_hand_taken_up_at_once() -> None:
         assert api.world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
-async def test_nobody_else_may_ask_for_it_and_storage_that_is_away_is_said() -> None:
+async def test_resync_requires_admin_and_reports_unavailable_storage() -> None:
     async with open_api() as api:
         assert (await api.client.post(PATH, headers=api.token())).status_code == 401
         api.world.storage.down = StorageUnavailable("sealed")
         assert (await api.client.post(PATH, headers=ADMIN)).status_code == 503
 
 
-async def test_an_administrator_accepts_another_storage_on_the_node_that_has_it() -> None:
+async def test_admin_accepts_different_storage_on_affected_node() -> None:
     path = "/api/v1/operations/accept-storage"
     async with open_api(replaced={"cluster": (cluster := Follower())}) as api:
         assert (await api.client.post(path, headers=api.token())).status_code == 401
-        assert (await api.client.post(path, headers=ADMIN)).status_code == 409  # there is no other
+        assert (await api.client.post(path, headers=ADMIN)).status_code == 409  # the storage has not changed
 
         async def accept() -> None:
             cluster.leading = True
 
         cluster.storage.adopt_storage = accept  # type: ignore[method-assign]
-        answer = await api.client.post(path, headers=ADMIN)
-        assert (answer.status_code, await answer.get_json()) == (200, {"name": "node-a"})
+        response = await api.client.post(path, headers=ADMIN)
+        assert (response.status_code, await response.get_json()) == (200, {"name": "node-a"})
 
 
-async def test_a_storage_that_is_accepted_and_finds_no_leader_is_told_why(autojump_clock: MockClock) -> None:
+async def test_accept_storage_reports_missing_leader(autojump_clock: MockClock) -> None:
     cluster = Follower(why=NoQuorum("only 0 of 1 voters can be reached; unreachable: old-host"))
 
     async def accept() -> None:
@@ -60,5 +60,5 @@ async def test_a_storage_that_is_accepted_and_finds_no_leader_is_told_why(autoju
 
     cluster.storage.adopt_storage = accept  # type: ignore[method-assign]
     async with open_api(replaced={"cluster": cluster}) as api:
-        answer = await api.client.post("/api/v1/operations/accept-storage", headers=ADMIN)
-        assert (answer.status_code, (await answer.get_json())["type"]) == (503, "/problems/no-quorum")
+        response = await api.client.post("/api/v1/operations/accept-storage", headers=ADMIN)
+        assert (response.status_code, (await response.get_json())["type"]) == (503, "/problems/no-quorum")

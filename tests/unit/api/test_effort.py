@@ -1,4 +1,4 @@
-"""What a question about one owner or one certificate costs doesn't depend on what others have."""
+"""Tests that the cost of a query for one owner or certificate does not depend on other owners' data."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ _PATHS = (
 
 
 def _add(api: Api, owner: str, number: int) -> None:
-    for one in range(number):
-        certificate = Certificate(owner=owner, issuer="test", domain=f"host{one}.example", fingerprint=f"{one}")
+    for index in range(number):
+        certificate = Certificate(owner=owner, issuer="test", domain=f"host{index}.example", fingerprint=f"{index}")
         api.world.state.certificates.put(certificate.key, certificate)
 
 
 async def _calls(api: Api, path: str, headers: dict[str, str]) -> int:
-    """How many functions are called to answer, once everything is cached."""
+    """Return the number of function calls needed to serve a request with warm caches."""
     for _ in range(2):
         assert (await api.client.get(path, headers=headers)).status_code == 200
     seen = Counter[str]()
@@ -45,7 +45,7 @@ async def _calls(api: Api, path: str, headers: dict[str, str]) -> int:
     return seen["call"] + seen["c_call"]
 
 
-async def test_the_certificates_of_others_cost_an_owner_nothing() -> None:
+async def test_query_cost_is_independent_of_other_owners() -> None:
     async with open_api() as api:
         headers = api.token()
         _add(api, "alice", 5)
@@ -56,7 +56,7 @@ async def test_the_certificates_of_others_cost_an_owner_nothing() -> None:
             assert await _calls(api, path, headers) < before[path] + _OTHERS * 0.7, path
 
 
-async def test_a_page_of_a_list_costs_what_it_shows() -> None:
+async def test_page_cost_depends_on_page_size() -> None:
     async with open_api() as api:
         headers, path = api.token(), "/api/v1/certificate/metadata?limit=5"
         _add(api, "alice", 10)

@@ -9,7 +9,7 @@ ID = CertificateId("alice", "test", "example.com")
 URL = "/api/v1/certificate/test/example.com"
 
 
-async def test_whoever_is_given_a_certificate_is_noted_and_who_is_refused_is_not() -> None:
+async def test_only_successful_fetches_are_recorded() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         good, bad = api.token(Scope.READ), api.token(Scope.CREATE)
@@ -17,7 +17,7 @@ async def test_whoever_is_given_a_certificate_is_noted_and_who_is_refused_is_not
         assert (await api.client.get(URL + "x", headers={**good, "User-Agent": "lost/1"})).status_code == 404
         assert (await api.client.get(URL, headers={**good, "User-Agent": "wget/1.21 (linux)"})).status_code == 200
         await api.services.fetches.flush()
-        assert [(one.by, one.program) for one in api.services.fetches.latest_fetches(ID)] == [
+        assert [(fetch.by, fetch.program) for fetch in api.services.fetches.latest_fetches(ID)] == [
             ("token t-alice-read", "wget/1.21")
         ]
         assert [api.services.fetches.last_token_use(f"t-alice-{scope}") for scope in ("create", "read", "update")] == [

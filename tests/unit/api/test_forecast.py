@@ -24,11 +24,11 @@ SHOP, MAIL = "shop.example", "mail.example"
 
 
 def issued(domain: str, age: float = 30, **facts: Any) -> Certificate:
-    """A certificate of 90 days, to be renewed when 30 of them are left."""
+    """Return a 90-day certificate that is due for renewal 30 days before expiry."""
     start = NOW - age * DAY
     times = {"expires": format_go_time(start + 90 * DAY), "renewal_date": format_go_time(start + 60 * DAY)}
-    known = {"owner": "alice", "issuer": "test", "days": 90, "fingerprint": domain, "serial": "b1"}
-    return Certificate(domain=domain, issued_at=to_unix_milliseconds(start), **{**times, **known, **facts})
+    defaults = {"owner": "alice", "issuer": "test", "days": 90, "fingerprint": domain, "serial": "b1"}
+    return Certificate(domain=domain, issued_at=to_unix_milliseconds(start), **{**times, **defaults, **facts})
 
 
 @pytest.fixture
@@ -45,8 +45,8 @@ async def api(clock: MovableClock) -> AsyncIterator[Api]:
 
 
 def keep(api: Api, *certificates: Certificate) -> None:
-    for one in certificates:
-        api.world.state.certificates.put(one.id.key, one)
+    for certificate in certificates:
+        api.world.state.certificates.put(certificate.id.key, certificate)
 
 
 def report(api: Api, host: str, **facts: Any) -> None:
@@ -55,23 +55,23 @@ def report(api: Api, host: str, **facts: Any) -> None:
 
 
 async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
-    answer = await api.client.get("/api/v1/forecast", headers=headers)
-    assert answer.status_code == 200, await answer.get_data(as_text=True)
-    found = await answer.get_json()
-    if "until" in found:
-        found["until"] = (datetime.fromisoformat(found["until"]) - NOW) / DAY
-    return found
+    response = await api.client.get("/api/v1/forecast", headers=headers)
+    assert response.status_code == 200, await response.get_data(as_text=True)
+    body = await response.get_json()
+    if "until" in body:
+        body["until"] = (datetime.fromisoformat(body["until"]) - NOW) / DAY
+    return body
 
 
 async def monitored(api: Api) -> float:
-    """The days until the time in the metric."""
+    """Return the days until the next outage, according to the metric."""
     api.world.state.loaded.set()
     text = await (await api.client.get("/metrics")).get_data(as_text=True)
-    (family,) = (one for one in text_string_to_metric_families(text) if "next_outage" in one.name)
+    (family,) = (metric for metric in text_string_to_metric_families(text) if "next_outage" in metric.name)
     return (family.samples[0].value - NOW.timestamp()) / DAY.total_seconds()
 
 
-async def test_nobody_has_to_do_anything_as_long_as_all_works_and_it_says_what_it_cannot_see(api: Api) -> None:
+async def test_healthy_system_forecasts_no_outage_and_lists_blind_spots(api: Api) -> None:
     assert await forecast(api) == {"unseen": 2}
     report(api, "web-1")
     assert await forecast(api) == {"unseen": 2}
@@ -79,7 +79,7 @@ async def test_nobody_has_to_do_anything_as_long_as_all_works_and_it_says_what_i
     assert await forecast(api) == {"unseen": 1}
 
 
-async def test_a_renewal_that_hangs_hides_no_expired_certificate_and_an_unreadable_date_is_no_expired_one(
+async def test_hanging_renewal_does_not_hide_expiry_and_invalid_date_is_not_expiry(
     api: Api,
 ) -> None:
     """As reported to cert-manager (7895) and to CertMate (786)."""
@@ -92,26 +92,26 @@ async def test_a_renewal_that_hangs_hides_no_expired_certificate_and_an_unreadab
     assert (await forecast(api))["until"] == await monitored(api) == -1
 
 
-async def test_a_late_renewal_counts_on_pages_and_in_monitoring(api: Api) -> None:
+async def test_overdue_renewal_affects_forecast_and_metric(api: Api) -> None:
     keep(api, issued(SHOP, age=80))
     assert (await forecast(api))["until"] == await monitored(api) == 10
 
 
-async def test_whoever_renews_late_on_purpose_gets_no_alarm(api: Api) -> None:
+async def test_intentionally_late_renewal_raises_no_alert(api: Api) -> None:
     """As reported to cert-utils-operator (180)."""
     late = {"renewal_days": "5", "renewal_date": format_go_time(NOW + 3 * DAY)}
     keep(api, issued(SHOP, age=82, **late))
     assert "until" not in await forecast(api)
 
 
-async def test_a_ca_that_is_away_counts_from_the_expiry_of_the_first_certificate_unless_another_takes_over(
+async def test_ca_outage_forecasts_first_expiry_unless_fallback_ca_exists(
     api: Api,
 ) -> None:
     api.world.findings.record_check("test", IssuerUnavailable("it does not answer"))
-    found = await forecast(api)
-    assert (found["until"], found["certificate"]["domain"]) == (60, SHOP)
-    assert found["reason"] == "Issuer test is unavailable"
-    assert found["advice"].startswith("It does not answer. Check the CA's status page")
+    result = await forecast(api)
+    assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
+    assert result["reason"] == "Issuer test is unavailable"
+    assert result["advice"].startswith("It does not answer. Check the CA's status page")
     issuers = api.services.settings.config.issuers
     both = {"test": attrs.evolve(issuers["test"], fallback=("other",)), "other": issuers["test"]}
     api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=both))
@@ -119,17 +119,20 @@ async def test_a_ca_that_is_away_counts_from_the_expiry_of_the_first_certificate
     assert "until" not in await forecast(api)
 
 
-async def test_storage_that_is_away_and_a_server_certificate_that_ends_concern_all(api: Api) -> None:
+async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(api: Api) -> None:
     api.services.dependencies.expiry_times["expiry server certificate"] = (NOW + 40 * DAY).timestamp()
-    found = await forecast(api)
-    assert (found["until"], found["certificate"]["domain"]) == (80, MAIL)  # the other one is renewed before
-    assert found["reason"] == "A certificate in the server's configuration is expiring: server certificate"
+    result = await forecast(api)
+    assert (result["until"], result["certificate"]["domain"]) == (
+        80,
+        MAIL,
+    )  # the other certificate is renewed before then
+    assert result["reason"] == "A certificate in the server's configuration is expiring: server certificate"
     api.services.health.latest = {"storage": "Vault is sealed"}
-    found = await forecast(api)
-    assert (found["until"], found["reason"]) == (60, "Storage is unavailable")
+    result = await forecast(api)
+    assert (result["until"], result["reason"]) == (60, "Storage is unavailable")
 
 
-async def test_what_can_not_be_ordered_with_counts_before_the_first_renewal_fails(api: Api) -> None:
+async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api) -> None:
     keep(api, issued(SHOP, profile="classic", dns_challenge="route53"))
     api.world.findings.record_check("test", None, withdrawn={"classic": 1})
     found = await forecast(api)
@@ -147,7 +150,7 @@ async def test_what_can_not_be_ordered_with_counts_before_the_first_renewal_fail
         wrong[part] = None
 
 
-async def test_a_renewal_worker_that_fails_counts_and_so_does_a_ca_that_wants_no_orders_until_it_is_too_late(
+async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     api: Api,
 ) -> None:
     times = {"expires": format_go_time(NOW + 3 * DAY), "renewal_date": format_go_time(NOW + DAY)}
@@ -165,7 +168,7 @@ async def test_a_renewal_worker_that_fails_counts_and_so_does_a_ca_that_wants_no
     assert (await forecast(api, api.token()))["reason"] == "This server can't renew the certificate at the moment"
 
 
-async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_owner_of_one(api: Api) -> None:
+async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api) -> None:
     keep(api, *(issued(f"{number}.example", age=60, owner="bob") for number in range(40)))
     keep(api, issued("last.example", age=59))
     config = api.services.settings.config
@@ -175,26 +178,26 @@ async def test_renewals_that_wait_for_a_rate_limit_for_too_long_count_for_each_o
         api.services.settings.apply_config(attrs.evolve(config, issuers={"test": limited}))
 
     limit(new_orders=TokenBucketLimit(7, 7 * DAY.total_seconds()))
-    found = await forecast(api)
-    assert (found["until"], found["reason"]) == (
+    result = await forecast(api)
+    assert (result["until"], result["reason"]) == (
         30,
         "The rate limits of test don't allow all certificates to be renewed in time",
     )
-    found = await forecast(api, api.token())
-    assert (found["until"], found["certificate"]["domain"]) == (31, "last.example")
+    result = await forecast(api, api.token())
+    assert (result["until"], result["certificate"]["domain"]) == (31, "last.example")
     limit(new_orders=TokenBucketLimit(14, 7 * DAY.total_seconds()))
     assert "until" not in await forecast(api)
-    limit(certificates_per_domain=TokenBucketLimit(1, 100 * DAY.total_seconds()))  # each is for a domain of its own
+    limit(certificates_per_domain=TokenBucketLimit(1, 100 * DAY.total_seconds()))  # each certificate has its own domain
     assert "until" not in await forecast(api)
     keep(api, *(issued(f"{number}.{SHOP}", age=60) for number in range(2)))
     assert (await forecast(api))["until"] == 30
 
 
-async def test_a_certificate_whose_renewal_fails_lasts_until_its_expiry_and_a_revoked_one_is_over(api: Api) -> None:
+async def test_failing_renewal_forecasts_expiry_and_revocation_is_immediate(api: Api) -> None:
     api.world.state.renewals.put(f"alice/test/{MAIL}", RenewalState(leaf=MAIL, failures=1, error="no", cause="dns"))
-    found = await forecast(api)
-    assert (found["until"], found["certificate"]["domain"]) == (80, MAIL)
-    assert "no" in found["reason"]
+    result = await forecast(api)
+    assert (result["until"], result["certificate"]["domain"]) == (80, MAIL)
+    assert "no" in result["reason"]
     keep(api, issued(SHOP, revoked_at=to_unix_milliseconds(NOW - DAY)))
     assert (await forecast(api))["until"] == -1
 
@@ -202,46 +205,44 @@ async def test_a_certificate_whose_renewal_fails_lasts_until_its_expiry_and_a_re
 @pytest.mark.parametrize(
     ("facts", "until"),
     [
-        ({"fingerprint": "old", "serial": "a0"}, 12),  # by the dates that the record has of it
-        ({"fingerprint": "older", "serial": "77"}, 0),  # which has expired, as it was renewed in time
+        ({"fingerprint": "old", "serial": "a0"}, 12),  # the expiry date comes from the certificate record
+        ({"fingerprint": "older", "serial": "77"}, 0),  # already expired, because it was renewed on schedule
         ({"served": ServedCertificateProbe(serial="a0", fingerprint="old")}, 12),  # installed, and not in use
         ({"served": ServedCertificateProbe(why="connection refused")}, 0),
     ],
 )
-async def test_a_host_that_is_behind_serves_its_old_certificate_until_that_expires(
-    api: Api, facts: dict[str, Any], until: float
-) -> None:
+async def test_outdated_host_forecasts_expiry_of_old_certificate(api: Api, facts: dict[str, Any], until: float) -> None:
     old = f"a0:{to_unix_milliseconds(NOW - 78 * DAY)}:{to_unix_milliseconds(NOW + 12 * DAY)}"
     keep(api, issued(SHOP, others=old))
     report(api, "web-1", **facts)
-    found = await forecast(api)
-    assert (found["until"], found["host"]) == (until, "web-1")
+    result = await forecast(api)
+    assert (result["until"], result["host"]) == (until, "web-1")
 
 
-async def test_a_host_that_has_said_nothing_for_a_day_gets_no_renewal(api: Api, clock: MovableClock) -> None:
+async def test_host_offline_for_a_day_is_assumed_to_miss_renewal(api: Api, clock: MovableClock) -> None:
     report(api, "web-1")
     clock.at += 2 * DAY
-    found = await forecast(api)
-    assert (found["until"], found["host"]) == (60, "web-1")
+    result = await forecast(api)
+    assert (result["until"], result["host"]) == (60, "web-1")
 
 
-async def test_a_token_that_ends_ends_the_delivery_of_what_it_fetches_unless_its_holder_renews_it(api: Api) -> None:
+async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
     end = format_go_time(NOW + 25 * DAY)
     api.token(expires=end)
-    (token,) = (one for _, one in api.world.state.tokens.items())
+    (token,) = (candidate for _, candidate in api.world.state.tokens.items())
     assert "until" not in await forecast(api)
-    mine = issued(SHOP).id
-    api.services.fetches.record_fetch(mine, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8")
+    certificate_id = issued(SHOP).id
+    api.services.fetches.record_fetch(certificate_id, by=f"token {token.id}", address="192.0.2.1", user_agent="curl/8")
     await api.services.fetches.flush()
-    found = await forecast(api)
-    assert (found["until"], found["certificate"]["domain"]) == (60, SHOP)
-    assert "token" in found["reason"]
+    result = await forecast(api)
+    assert (result["until"], result["certificate"]["domain"]) == (60, SHOP)
+    assert "token" in result["reason"]
     renewed = attrs.evolve(token, renewal=TokenRenewalState(until=format_go_time(NOW + 700 * DAY), key="k"))
     api.world.state.tokens.put(token.id, renewed)
     assert "until" not in await forecast(api)
 
 
-async def test_an_owner_reads_about_own_certificates_only_and_monitoring_about_all(api: Api) -> None:
+async def test_owner_forecast_covers_own_certificates_and_metric_covers_all(api: Api) -> None:
     keep(api, issued("old.example", age=88, owner="bob"))
     api.world.state.renewals.put("bob/test/old.example", RenewalState(leaf="old.example", failures=3, cause="dns"))
     assert (await forecast(api))["until"] == 2

@@ -35,7 +35,7 @@ IMPATIENT = ForwardingTimeouts(leader_election=QUICK, retry_delay=0.02)
 
 @attrs.frozen
 class Pair:
-    """A node that does not lead, and the one that does."""
+    """A follower and its leader."""
 
     follower: Server
     cluster: Follower
@@ -58,27 +58,27 @@ async def follower(cluster: Follower, **options: Any) -> AsyncIterator[httpx.Asy
 
 
 def same(one: httpx.Response, other: httpx.Response) -> bool:
-    """Whether two answers differ in nothing but what tells requests apart."""
+    """Return True if two responses are equal apart from their per-request headers."""
     differing = {"date", "x-request-id", "x-acme-manager-stamp"}
     headers = [
-        sorted(item for item in answer.headers.multi_items() if item[0] not in differing) for answer in (one, other)
+        sorted(item for item in response.headers.multi_items() if item[0] not in differing) for response in (one, other)
     ]
     return one.status_code == other.status_code and headers[0] == headers[1] and one.content == other.content
 
 
-async def test_every_write_is_done_by_the_leader_and_every_read_here() -> None:
+async def test_writes_are_forwarded_and_reads_are_local() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         bearer = nodes.leader.api.token()
         created = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
         assert (created.status_code, created.json()["domain"], created.headers["Owner"]) == (201, "a.example", "alice")
         changed = await client.put("/api/v1/certificate", json={**BODY, "labels": "a=b"}, headers=bearer)
         assert (changed.status_code, changed.json()["labels"]) == (200, "a=b")
-        kept = nodes.leader.api.world.state.certificates
-        assert [key for key, _ in kept.items()] == ["alice/test/a.example"]
+        leader_certificates = nodes.leader.api.world.state.certificates
+        assert [key for key, _ in leader_certificates.items()] == ["alice/test/a.example"]
         assert len(nodes.follower.api.world.state.certificates) == 0
 
         assert (await client.delete("/api/v1/certificate/test/a.example", headers=bearer)).status_code == 204
-        assert len(kept) == 0
+        assert len(leader_certificates) == 0
         named = await client.post("/api/v1/certificate", json={**BODY, "name": "web"}, headers=bearer)
         assert named.status_code == 201
         assert (await client.delete("/api/v1/certificate/web?revoke=true", headers=bearer)).status_code == 204
@@ -98,18 +98,18 @@ async def test_every_write_is_done_by_the_leader_and_every_read_here() -> None:
 
 
 async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() -> None:
-    known = CommonConfig(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
+    common_config = CommonConfig(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
     outdated = CommonConfig(api_keys=(ApiKey(hash=hash_secret("old"), purpose="Anna"),))
     old_key = {"X-API-Key": "old"}
-    async with open_server(common=outdated) as leader, follower(Follower(leader.url), common=known) as client:
-        wanted = {"username": "alice", "scope": ["read"]}
-        answer = await client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "new"})
-        assert (answer.status_code, "give all nodes the same" in answer.text) == (401, True)
-        answer = await client.post("/api/v1/token", json=wanted, headers={"X-API-Key": "wrong"})
-        assert "API Key not valid" in answer.text
+    async with open_server(common=outdated) as leader, follower(Follower(leader.url), common=common_config) as client:
+        token_params = {"username": "alice", "scope": ["read"]}
+        response = await client.post("/api/v1/token", json=token_params, headers={"X-API-Key": "new"})
+        assert (response.status_code, "give all nodes the same" in response.text) == (401, True)
+        response = await client.post("/api/v1/token", json=token_params, headers={"X-API-Key": "wrong"})
+        assert "API Key not valid" in response.text
         for headers in (old_key, old_key | leader.api.token()):
-            answer = await client.post("/api/v1/token", json=wanted, headers=headers)
-            assert (answer.status_code, answer.json()["detail"]) == (401, "API Key not valid")
+            response = await client.post("/api/v1/token", json=token_params, headers=headers)
+            assert (response.status_code, response.json()["detail"]) == (401, "API Key not valid")
 
 
 async def test_reads_need_no_leader() -> None:
@@ -122,7 +122,7 @@ async def test_reads_need_no_leader() -> None:
         assert (await client.get("/.well-known/acme-challenge/x")).status_code == 404
 
 
-async def test_an_answer_is_the_same_from_every_node() -> None:
+async def test_response_is_identical_on_every_node() -> None:
     async with pair() as nodes, nodes.follower.client() as here, nodes.leader.client() as there:
         bearer = nodes.leader.api.token(username="zoé")
         assert (await there.post("/api/v1/certificate", json=BODY, headers=bearer)).status_code == 201
@@ -142,19 +142,19 @@ async def test_an_answer_is_the_same_from_every_node() -> None:
             assert same(await here.request(method, path, **options), await there.request(method, path, **options))
 
 
-async def test_the_leader_s_wish_to_be_left_alone_for_a_while_gets_through() -> None:
+async def test_leader_retry_after_is_passed_through() -> None:
     class Limited:
         async def request(self, *_: Any) -> None:
             raise RateLimited("3 of 3 requests used", 41.2)
 
     async with pair(replaced={"certificates": Limited()}) as nodes, nodes.follower.client() as client:
-        answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
-        assert (answer.status_code, answer.headers["Retry-After"]) == (429, "42")
-        assert answer.headers["Content-Type"] == "application/problem+json"
-        assert answer.json()["detail"] == "3 of 3 requests used"
+        response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
+        assert (response.status_code, response.headers["Retry-After"]) == (429, "42")
+        assert response.headers["Content-Type"] == "application/problem+json"
+        assert response.json()["detail"] == "3 of 3 requests used"
 
 
-async def test_a_request_arrives_as_it_was_sent() -> None:
+async def test_request_is_forwarded_unchanged() -> None:
     recorder = Recorder()
     async with serving(recorder.app) as leader, open_server(replaced={"cluster": Follower(leader.url)}) as server:
         body = b'{"domain":"' + b"x" * 900_000 + b'"}'
@@ -187,7 +187,7 @@ async def test_a_request_arrives_as_it_was_sent() -> None:
             assert recorder.headers(dropped) == []
 
 
-async def test_an_answer_comes_back_as_it_was_given() -> None:
+async def test_response_is_relayed_unchanged() -> None:
     packed = gzip.compress(b"x" * 200_000)
 
     async def give() -> Response:
@@ -214,10 +214,10 @@ async def test_an_answer_comes_back_as_it_was_given() -> None:
         assert "X-Private" not in answer.headers
 
 
-async def test_an_http_2_request_is_passed_on_too() -> None:
+async def test_http2_request_is_forwarded() -> None:
     async with pair() as nodes, nodes.follower.client(http1=False, http2=True) as client:
-        answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
-        assert (answer.http_version, answer.status_code) == ("HTTP/2", 201)
+        response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
+        assert (response.http_version, response.status_code) == ("HTTP/2", 201)
 
 
 async def test_many_writes_share_the_connections() -> None:
@@ -238,20 +238,20 @@ async def test_many_writes_share_the_connections() -> None:
 @pytest.mark.parametrize(
     ("status", "text"), [(405, ""), (404, '{"title":"There is nothing at this address"}'), (404, "no such token")]
 )
-async def test_what_an_older_leader_does_not_know_has_to_wait_until_it_is_updated(status: int, text: str) -> None:
+async def test_route_unknown_to_older_leader_requires_upgrade(status: int, text: str) -> None:
     async def give() -> Response:
         return Response(text, status)
 
     async with serving(Recorder(give).app) as leader, follower(Follower(leader.url)) as client:
-        answer = await client.post("/api/v1/operations/move", json={}, headers=ADMIN)
+        response = await client.post("/api/v1/operations/move", json={}, headers=ADMIN)
     if "token" in text:
-        assert (answer.status_code, answer.text) == (status, text)
+        assert (response.status_code, response.text) == (status, text)
     else:
-        assert (answer.status_code, answer.headers["Retry-After"]) == (503, "60")
-        assert "'node-b' does not support this request" in answer.json()["detail"]
+        assert (response.status_code, response.headers["Retry-After"]) == (503, "60")
+        assert "'node-b' does not support this request" in response.json()["detail"]
 
 
-async def test_an_older_leader_gets_no_token_with_a_purpose_which_it_would_ignore(
+async def test_token_purpose_is_not_forwarded_to_older_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("acme_manager.services.access.tokens._FORMAT_UPGRADE_TIMEOUT_SECONDS", QUICK)
@@ -263,13 +263,13 @@ async def test_an_older_leader_gets_no_token_with_a_purpose_which_it_would_ignor
     ):
         monkeypatch.setattr(server.api.world.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
         for change in (client.post, client.put):
-            answer = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
-            assert (answer.status_code, "upgrade all nodes" in answer.json()["detail"]) == (409, True)
+            response = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
+            assert (response.status_code, "upgrade all nodes" in response.json()["detail"]) == (409, True)
             assert not recorder.bodies
         assert (await client.post("/api/v1/token", json=token, headers=ADMIN)).status_code == 200
 
 
-async def test_a_body_that_is_too_large_is_refused_before_it_travels() -> None:
+async def test_oversized_body_is_rejected_before_forwarding() -> None:
     recorder = Recorder()
     async with (
         serving(recorder.app) as leader,
@@ -280,7 +280,7 @@ async def test_a_body_that_is_too_large_is_refused_before_it_travels() -> None:
         assert [len(body) for body in recorder.bodies] == [1000]
 
 
-async def test_a_caller_that_hangs_up_reaches_the_leader() -> None:
+async def test_client_disconnect_propagates_to_leader() -> None:
     started, cancelled = trio.Event(), trio.Event()
 
     async def hang() -> Response:
@@ -299,7 +299,7 @@ async def test_a_caller_that_hangs_up_reaches_the_leader() -> None:
             await cancelled.wait()
 
 
-async def test_nodes_that_take_each_other_for_the_leader_pass_a_request_on_once() -> None:
+async def test_forwarding_loop_stops_after_one_hop() -> None:
     first, second = Follower(), Follower()
     async with (
         open_server(replaced={"cluster": second}, waits=IMPATIENT) as other,
@@ -307,16 +307,16 @@ async def test_nodes_that_take_each_other_for_the_leader_pass_a_request_on_once(
         server.client() as client,
     ):
         first.url, second.url = other.url, server.url
-        answer = await client.post("/api/v1/token", json={}, headers=ADMIN)
-        assert (answer.status_code, answer.json()["type"]) == (503, "/problems/not-leader")
-        assert answer.json()["detail"] == "'node-b' is no longer the leader: retry in a few seconds"
-        assert "Retry-After" in answer.headers
+        response = await client.post("/api/v1/token", json={}, headers=ADMIN)
+        assert (response.status_code, response.json()["type"]) == (503, "/problems/not-leader")
+        assert response.json()["detail"] == "'node-b' is no longer the leader: retry in a few seconds"
+        assert "Retry-After" in response.headers
         marked = await client.post("/api/v1/token", json={}, headers={**ADMIN, "X-Acme-Manager-Hop": "node-z"})
         assert (marked.status_code, marked.headers["X-Acme-Manager-Hop"]) == (503, "refused")
         hops = {"method": "POST", "path": "/api/v1/token", "status_code": "503"}
         before = other.api.served("acme_manager_http_requests_total", **hops)
         assert before is not None
-        assert server.api.served("acme_manager_http_requests_total", **hops) == 2  # none came back
+        assert server.api.served("acme_manager_http_requests_total", **hops) == 2  # no request was forwarded back
 
 
 @pytest.mark.parametrize(
@@ -326,31 +326,31 @@ async def test_nodes_that_take_each_other_for_the_leader_pass_a_request_on_once(
         (ClusterNotReady("the members to join do not answer", 7), "ring-not-ready"),
     ],
 )
-async def test_a_node_without_a_leader_says_at_once_why(why: Any, type: str) -> None:
+async def test_write_without_leader_fails_immediately_with_reason(why: Any, type: str) -> None:
     async with follower(Follower(why=why), waits=ForwardingTimeouts(leader_election=3600)) as client:
-        answer = await client.post("/api/v1/certificate", json=BODY)
-        assert (answer.status_code, answer.headers["Retry-After"]) == (503, "7")
-        assert (answer.json()["type"], answer.json()["detail"]) == (f"/problems/{type}", str(why))
+        response = await client.post("/api/v1/certificate", json=BODY)
+        assert (response.status_code, response.headers["Retry-After"]) == (503, "7")
+        assert (response.json()["type"], response.json()["detail"]) == (f"/problems/{type}", str(why))
 
 
-async def test_a_node_whose_storage_is_not_the_clusters_takes_no_writes_and_says_why() -> None:
+async def test_node_with_mismatched_storage_rejects_writes_with_reason() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         nodes.cluster.storage.error = WrongStorage("the storage of this node, A, is not the cluster's, B")
-        answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
-        assert (answer.status_code, answer.json()["type"]) == (503, "/problems/wrong-storage")
-        assert answer.json()["detail"] == "the storage of this node, A, is not the cluster's, B"
+        response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
+        assert (response.status_code, response.json()["type"]) == (503, "/problems/wrong-storage")
+        assert response.json()["detail"] == "the storage of this node, A, is not the cluster's, B"
         assert len(nodes.leader.api.world.state.certificates) == 0
 
 
 @pytest.mark.parametrize("url", [None, NOWHERE, "ftp://127.0.0.1", "http://[", "nonsense"])
-async def test_a_leader_that_can_not_be_asked_is_a_503_after_a_while(url: str | None) -> None:
+async def test_unreachable_leader_returns_503_after_timeout(url: str | None) -> None:
     async with follower(Follower(url), waits=IMPATIENT) as client:
         began = time.monotonic()
-        answer = await client.post("/api/v1/certificate", json=BODY)
-        assert (answer.status_code, answer.json()["type"]) == (503, "/problems/not-leader")
-        assert int(answer.headers["Retry-After"]) >= 1
+        response = await client.post("/api/v1/certificate", json=BODY)
+        assert (response.status_code, response.json()["type"]) == (503, "/problems/not-leader")
+        assert int(response.headers["Retry-After"]) >= 1
         assert QUICK <= time.monotonic() - began < SOON
-        assert ("no node leads" if url is None else "node-b") in answer.json()["detail"]
+        assert ("no node leads" if url is None else "node-b") in response.json()["detail"]
 
 
 async def test_a_write_waits_for_the_next_leader() -> None:
@@ -366,8 +366,8 @@ async def test_a_write_waits_for_the_next_leader() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(elect)
-            answer = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
-        assert answer.status_code == 201
+            response = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
+        assert response.status_code == 201
 
 
 async def test_the_next_leader_may_be_this_node_itself() -> None:
@@ -384,16 +384,16 @@ async def test_the_next_leader_may_be_this_node_itself() -> None:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(elect)
-            answer = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
-        assert (answer.status_code, answer.json()["domain"]) == (201, "a.example")
+            response = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
+        assert (response.status_code, response.json()["domain"]) == (201, "a.example")
 
 
-async def test_a_leader_that_took_the_request_and_closed_leaves_the_outcome_open() -> None:
-    asked = 0
+async def test_leader_disconnect_after_request_reports_unknown_outcome() -> None:
+    request_count = 0
 
     async def take(stream: trio.SocketStream) -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal request_count
+        request_count += 1
         async with stream:
             await stream.receive_some(65536)
 
@@ -401,14 +401,14 @@ async def test_a_leader_that_took_the_request_and_closed_leaves_the_outcome_open
         (listener,) = await nursery.start(partial(trio.serve_tcp, take, 0, host="127.0.0.1"))
         port = listener.socket.getsockname()[1]
         async with follower(Follower(f"http://127.0.0.1:{port}")) as client:
-            answer = await client.post("/api/v1/certificate", json=BODY)
-        assert (answer.status_code, answer.json()["type"]) == (503, "/problems/outcome-unknown")
-        assert "send the request again" in answer.json()["detail"]
-        assert asked == 1
+            response = await client.post("/api/v1/certificate", json=BODY)
+        assert (response.status_code, response.json()["type"]) == (503, "/problems/outcome-unknown")
+        assert "send the request again" in response.json()["detail"]
+        assert request_count == 1
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_falls_silent_is_not_waited_for_once_another_leads() -> None:
+async def test_wait_for_unresponsive_leader_ends_on_leader_change() -> None:
     cluster, started = Follower(), trio.Event()
 
     async def hang() -> Response:
@@ -429,12 +429,12 @@ async def test_a_leader_that_falls_silent_is_not_waited_for_once_another_leads()
         with trio.fail_after(SOON):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(take_over)
-                answer = await client.post("/api/v1/certificate", json=BODY)
-        assert (answer.status_code, answer.json()["type"]) == (503, "/problems/outcome-unknown")
-        assert "'node-b' stopped being the leader before it responded" in answer.json()["detail"]
+                response = await client.post("/api/v1/certificate", json=BODY)
+        assert (response.status_code, response.json()["type"]) == (503, "/problems/outcome-unknown")
+        assert "'node-b' stopped being the leader before it responded" in response.json()["detail"]
 
 
-async def test_connections_that_a_restarted_leader_does_not_know_are_not_used() -> None:
+async def test_stale_connections_are_not_reused_after_leader_restart() -> None:
     cluster, first, second = Follower(), Recorder(), Recorder()
     async with follower(cluster) as client:
         async with serving(first.app) as leader:
@@ -446,43 +446,43 @@ async def test_connections_that_a_restarted_leader_does_not_know_are_not_used() 
 
 
 class Endless:
-    """Certificates whose making takes for ever."""
+    """A certificate service whose requests never finish."""
 
     async def request(self, *_: Any) -> None:
         await trio.sleep_forever()
 
 
-async def test_the_leader_keeps_to_the_caller_s_deadline() -> None:
+async def test_leader_honors_caller_deadline() -> None:
     async with pair(replaced={"certificates": Endless()}) as nodes:
         headers = {**nodes.leader.api.token(), "X-Acme-Manager-Deadline": str(QUICK)}
         for node in (nodes.follower, nodes.leader):
             async with node.client() as client:
-                answer = await client.post("/api/v1/certificate", json=BODY, headers=headers)
-                assert (answer.status_code, answer.json()["type"]) == (504, "/problems/too-slow")
-                assert answer.json()["owner"] == "alice"  # it is the leader's answer
+                response = await client.post("/api/v1/certificate", json=BODY, headers=headers)
+                assert (response.status_code, response.json()["type"]) == (504, "/problems/too-slow")
+                assert response.json()["owner"] == "alice"  # the response comes from the leader
 
 
-async def test_a_leader_that_does_not_keep_to_it_is_given_up() -> None:
+async def test_forwarding_times_out_when_leader_misses_deadline() -> None:
     async def hang() -> Response:
         await trio.sleep_forever()
         raise AssertionError
 
     waits = ForwardingTimeouts(response=QUICK, grace=QUICK)
     async with serving(Recorder(hang).app) as leader, follower(Follower(leader.url), waits=waits) as client:
-        answer = await client.post("/api/v1/certificate", json=BODY)
-        assert (answer.status_code, answer.json()["type"]) == (504, "/problems/too-slow")
+        response = await client.post("/api/v1/certificate", json=BODY)
+        assert (response.status_code, response.json()["type"]) == (504, "/problems/too-slow")
 
 
 @pytest.mark.parametrize("text", ["", "soon", "0", "-1", "nan", "inf"])
-async def test_a_deadline_that_is_no_number_of_seconds_is_refused(text: str) -> None:
+async def test_invalid_deadline_is_rejected(text: str) -> None:
     async with open_server() as server, server.client() as client:
         headers = {**server.api.token(), "X-Acme-Manager-Deadline": text}
-        answer = await client.post("/api/v1/certificate", json=BODY, headers=headers)
-        assert answer.status_code == 400
-        assert "X-Acme-Manager-Deadline must be a number of seconds above 0" in answer.json()["detail"]
+        response = await client.post("/api/v1/certificate", json=BODY, headers=headers)
+        assert response.status_code == 400
+        assert "X-Acme-Manager-Deadline must be a number of seconds above 0" in response.json()["detail"]
 
 
-async def test_a_write_is_answered_once_this_node_shows_it() -> None:
+async def test_write_response_waits_for_local_replica() -> None:
     async with pair(ForwardingTimeouts(replication=3600)) as nodes, nodes.follower.client() as client:
         nodes.cluster.caught_up = trio.Event()
         bearer = nodes.leader.api.token()
@@ -499,24 +499,24 @@ async def test_a_write_is_answered_once_this_node_shows_it() -> None:
                 await trio.sleep(QUICK)
                 assert not answers
                 nodes.cluster.caught_up.set()
-        assert [answer.status_code for answer in answers] == [201]
+        assert [response.status_code for response in answers] == [201]
         assert nodes.cluster.awaited == [nodes.leader.api.world.cluster.get_latest_stamp()]
         assert (await client.post("/api/v1/certificate", json=BODY, headers=bearer)).status_code == 409
         assert len(nodes.cluster.awaited) == 1  # nothing was written
 
 
-async def test_a_copy_that_lags_behind_delays_an_answer_for_a_while_only() -> None:
+async def test_wait_for_lagging_replica_is_bounded() -> None:
     async with pair(ForwardingTimeouts(replication=QUICK)) as nodes, nodes.follower.client() as client:
         nodes.cluster.caught_up = trio.Event()
         with structlog.testing.capture_logs() as lines:
-            answer = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
-        assert answer.status_code == 201
+            response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
+        assert response.status_code == 201
         assert [line["stamp"] for line in lines if "leader's latest write" in line["event"]] == [
             nodes.leader.api.world.cluster.get_latest_stamp()
         ]
 
 
-async def test_the_log_says_who_served_it_and_no_secret() -> None:
+async def test_log_names_serving_node_and_omits_secrets() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         with structlog.testing.capture_logs() as lines:
             bearer = nodes.leader.api.token()
@@ -541,7 +541,7 @@ async def test_the_log_says_who_served_it_and_no_secret() -> None:
         (httpx.RemoteProtocolError("left"), OutcomeUnknown, r"did not respond \(left\)"),
     ],
 )
-async def test_what_may_have_been_done_is_told_from_what_was_not(
+async def test_errors_distinguish_unknown_outcome_from_unsent_request(
     error: Exception, kind: type[Exception], words: str
 ) -> None:
     def fail(_request: httpx.Request) -> httpx.Response:
@@ -553,12 +553,12 @@ async def test_what_may_have_been_done_is_told_from_what_was_not(
 
 @pytest.fixture
 def flags(tmp_path: Path) -> Flags:
-    """TLS among nodes that only let each other in."""
+    """Return flags for mutual TLS that admits only the cluster's nodes."""
     files = server_files(tmp_path)
     return Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key), tls_client_ca_file=str(files.ca))
 
 
-async def test_nodes_know_each_other_by_their_certificates(flags: Flags) -> None:
+async def test_nodes_authenticate_with_certificates(flags: Flags) -> None:
     async with open_server(flags=flags) as leader:
         assert leader.url.startswith("https://")
         async with open_server(replaced={"cluster": Follower(leader.url)}, flags=flags) as server:
@@ -566,8 +566,8 @@ async def test_nodes_know_each_other_by_their_certificates(flags: Flags) -> None
             context = httpx.create_ssl_context(verify=False)
             trust.configure_cert(context)
             async with server.client(verify=context) as client:
-                answer = await client.post("/api/v1/certificate", json=BODY, headers=leader.api.token())
-                assert answer.status_code == 201
+                response = await client.post("/api/v1/certificate", json=BODY, headers=leader.api.token())
+                assert response.status_code == 201
 
 
 @pytest.mark.parametrize(
@@ -575,7 +575,7 @@ async def test_nodes_know_each_other_by_their_certificates(flags: Flags) -> None
     [trustme.CA().issue_cert("127.0.0.1"), authority().issue_cert("elsewhere.example")],
     ids=["of another CA", "for another address"],
 )
-async def test_a_node_whose_certificate_is_not_good_gets_nothing(
+async def test_request_is_not_forwarded_to_untrusted_leader(
     leaf: trustme.LeafCert, flags: Flags, tmp_path: Path
 ) -> None:
     leaf.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "other.pem"))
@@ -589,25 +589,27 @@ async def test_a_node_whose_certificate_is_not_good_gets_nothing(
                 context = httpx.create_ssl_context(verify=False)
                 authority().issue_cert("client.example").configure_cert(context)
                 async with server.client(verify=context) as client:
-                    answer = await client.post("/api/v1/certificate", json=BODY, headers={"Authorization": "Bearer x"})
-                assert (answer.status_code, answer.json()["type"]) == (503, "/problems/not-leader")
-                assert "certificate verify failed" in answer.json()["detail"]
+                    response = await client.post(
+                        "/api/v1/certificate", json=BODY, headers={"Authorization": "Bearer x"}
+                    )
+                assert (response.status_code, response.json()["type"]) == (503, "/problems/not-leader")
+                assert "certificate verify failed" in response.json()["detail"]
     assert recorder.scopes == []
 
 
-async def test_a_node_whose_certificate_the_others_refuse_gets_no_answer(flags: Flags, tmp_path: Path) -> None:
+async def test_forwarding_fails_when_client_certificate_is_rejected(flags: Flags, tmp_path: Path) -> None:
     certificate, key = self_signed(tmp_path)
     stranger = ServerTlsManager(attrs.evolve(flags, tls_cert_file=str(certificate), tls_key_file=str(key)))
     async with (
         open_server(flags=flags) as leader,
         open_api(replaced={"cluster": Follower(leader.url)}, tls=stranger, waits=IMPATIENT) as api,
     ):
-        answer = await api.client.post("/api/v1/certificate", json=BODY)
-        # In TLS 1.3 one is refused after one has sent, so nothing else can be said for sure.
-        assert (answer.status_code, (await answer.get_json())["type"]) == (503, "/problems/outcome-unknown")
+        response = await api.client.post("/api/v1/certificate", json=BODY)
+        # TLS 1.3 rejects a client after it has sent its request, so the outcome is unknown.
+        assert (response.status_code, (await response.get_json())["type"]) == (503, "/problems/outcome-unknown")
 
 
-async def test_where_tls_is_on_nothing_is_passed_on_without_it(flags: Flags) -> None:
+async def test_tls_node_never_forwards_over_plain_http(flags: Flags) -> None:
     recorder = Recorder()
     async with serving(recorder.app) as leader:
         serve_plainly = attrs.evolve(flags, tls_client_ca_file="")
@@ -616,7 +618,7 @@ async def test_where_tls_is_on_nothing_is_passed_on_without_it(flags: Flags) -> 
             open_server(replaced={"cluster": cluster}, flags=serve_plainly, waits=IMPATIENT) as server,
             server.client(verify=False) as client,
         ):
-            answer = await client.post("/api/v1/certificate", json=BODY)
-        assert answer.status_code == 503
-        assert "without TLS: enable TLS on the leader" in answer.json()["detail"]
+            response = await client.post("/api/v1/certificate", json=BODY)
+        assert response.status_code == 503
+        assert "without TLS: enable TLS on the leader" in response.json()["detail"]
     assert recorder.scopes == []

@@ -1,10 +1,10 @@
-"""The same requests in a row that the Go program was sent, and our answers beside its own.
+"""Replays requests recorded against the Go program, and compares our responses with the recorded responses.
 
-Where the two differ, `MEANT` has our answer and the reason. Everywhere:
+`MEANT` lists each intended difference with its reason. These differences apply everywhere:
 
-- An error is a problem document (RFC 9457), which has the members of the Go program, too.
+- An error is a problem document (RFC 9457) that also has the fields of the Go program.
 - The key of a certificate begins with its owner: `certificate 'ops/…'`, not `certificate 'certificate/ops/…'`.
-- There may be more members than the Go program has.
+- A response may have more fields than in the Go program.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import nowhere
 
 RECORDED = json.loads((Path(__file__).parents[2] / "data/go-answers.json").read_text())
-ONLY_OF_SOME = {"[]", "name", "labels", "days", "renewal_days", "csr"}  # a list is in no order
+ONLY_OF_SOME = {"[]", "name", "labels", "days", "renewal_days", "csr"}  # lists are unordered
 OF_ANOTHER_NAME = {
     "create again, other SAN": ["a.example.test"],
     "create, SAN not in the CSR": ["d.example.test"],
@@ -133,7 +133,7 @@ MEANT: Mapping[str, Mapping[str, str]] = {
 class Answer:
     status: int
     type: str
-    text: str | None  # None: it was too long to be recorded
+    text: str | None  # None if the body was too long to record
     members: Mapping[str, str] = attrs.field(factory=dict)
 
     @property
@@ -144,11 +144,11 @@ class Answer:
             return None
 
     def __str__(self) -> str:
-        """In short: what a client acts on."""
+        """Summarize the parts of the response that a client acts on."""
         document = self.document
         if self.status >= 400:
-            said = document.get("err") or document["error"] if isinstance(document, dict) else self.text
-            return f"{self.status} {said}".strip().replace("'certificate/", "'")
+            message = document.get("err") or document["error"] if isinstance(document, dict) else self.text
+            return f"{self.status} {message}".strip().replace("'certificate/", "'")
         entries = self.members.get("[]", len(document) if isinstance(document, list) else None)
         return f"{self.status} {self.type}".strip() + (f", {entries} entries" if entries is not None else "")
 
@@ -160,7 +160,7 @@ def members_of(document: Any) -> dict[str, Any]:
 
 @attrs.frozen
 class Client:
-    """Sends what was recorded, with credentials and signing requests of our own."""
+    """Replays recorded requests with our own credentials and CSRs."""
 
     api: Api
     callers: Mapping[str | None, Mapping[str, str]]
@@ -190,35 +190,39 @@ class Client:
         if isinstance(body, dict):
             csr = {"csr": self._csr(recorded["name"], body)} if body.get("csr") == "(a CSR)" else {}
             body = json.dumps(body | csr).replace("{id}", token_id)
-        answer = await self.api.client.open(
+        response = await self.api.client.open(
             recorded["path"].replace("{id}", token_id),
             method=recorded["method"],
             data=None if body is None else (body if isinstance(body, str) else json.dumps(body)).encode(),
             headers=self.callers[recorded["who"]],
         )
-        text = await answer.get_data(as_text=True)
-        kind = answer.headers["Content-Type"].partition(";")[0] if text else ""  # the client makes one up for nothing
-        return Answer(answer.status_code, kind, text)
+        text = await response.get_data(as_text=True)
+        kind = (
+            response.headers["Content-Type"].partition(";")[0] if text else ""
+        )  # the test client invents a content type for an empty body
+        return Answer(response.status_code, kind, text)
 
     def _csr(self, name: str, body: Mapping[str, str]) -> str:
         names = OF_ANOTHER_NAME.get(name) or [body.get("domain", "d.example.test"), *body.get("san", "").split(",")]
-        wanted = tuple(filter(None, names)) if " " not in names[0] else ("d.example.test",)
-        if name in {"update, new CSR", "update, revoke the old one"} or wanted not in self.csrs:
-            self.csrs[wanted] = csr_for(*wanted)
-        return self.csrs[wanted]
+        domains = tuple(filter(None, names)) if " " not in names[0] else ("d.example.test",)
+        if name in {"update, new CSR", "update, revoke the old one"} or domains not in self.csrs:
+            self.csrs[domains] = csr_for(*domains)
+        return self.csrs[domains]
 
 
 def with_issuer(api: Api, name: str) -> None:
-    """Have a single issuer of that name, by dns-01, and no DNS provider but its own."""
+    """Configure a single dns-01 issuer with this name, and only its DNS provider."""
     settings, issuers = api.services.settings, api.world.base.issuers
     config = attrs.evolve(settings.issuers["test"], name=name, http_challenge="", dns_challenge="memory")
     settings.apply_config(attrs.evolve(settings.config, issuers={name: config}))
     issuers.replace_all({name: ConfiguredIssuer(config, api.world.ca)})
-    known, others = issuers._dns_solver, nowhere()
-    issuers._dns_solver = lambda one, owner: known(one, owner) if one == "memory" else others.create_solver(one, owner)
+    original_solver, others = issuers._dns_solver, nowhere()
+    issuers._dns_solver = lambda one, owner: (
+        original_solver(one, owner) if one == "memory" else others.create_solver(one, owner)
+    )
 
 
-async def test_our_answers_are_those_of_the_go_program_but_for_what_is_meant_to_differ() -> None:
+async def test_responses_match_go_version_except_for_intended_differences() -> None:
     async with open_api() as api:
         with_issuer(api, "pebble")
         client, token_id, differing = await Client.of(api), "", dict[str, str]()
@@ -232,10 +236,12 @@ async def test_our_answers_are_those_of_the_go_program_but_for_what_is_meant_to_
                 differing[name] = str(ours).replace(token_id or "{id}", "{id}")
             elif recorded["path"] != "/swagger/doc.json":  # ours is OpenAPI 3
                 expected, there = theirs.members or members_of(theirs.document), members_of(ours.document)
-                assert {one for one in expected if there.get(one) != expected[one]} <= ONLY_OF_SOME, name
+                assert {field for field in expected if there.get(field) != expected[field]} <= ONLY_OF_SOME, name
                 if ours.status < 400 and theirs.type == "text/plain" and theirs.text is not None:
                     assert ours.text == theirs.text
                 elif ours.status >= 400 and theirs.document:
                     about = theirs.document.keys() - {"err", "error"}
-                    assert {one: ours.document[one] for one in about} == {one: theirs.document[one] for one in about}
+                    assert {field: ours.document[field] for field in about} == {
+                        field: theirs.document[field] for field in about
+                    }
         assert differing == {name: answer for answers in MEANT.values() for name, answer in answers.items()}

@@ -1,4 +1,4 @@
-"""A host gets a token of its own for a code: for one certificate, once, and within an hour."""
+"""Tests host enrollment: a single-use code, valid for an hour, yields a host token for one certificate."""
 
 from __future__ import annotations
 
@@ -21,50 +21,50 @@ HOST = "/api/v1/invitation/host"
 
 
 async def code_for(api: Api, domain: str = "example.com") -> str:
-    (found,) = [one for _, one in api.world.state.certificates.items() if one.domain == domain]
-    code, _ = await api.services.host_codes.create_enrollment_code(found)
+    (certificate,) = [candidate for _, candidate in api.world.state.certificates.items() if candidate.domain == domain]
+    code, _ = await api.services.host_codes.create_enrollment_code(certificate)
     return code.text
 
 
 async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> Any:
     headers = {"Authorization": f"Bearer {bearer}"} if bearer else {}
-    answer = await api.client.post(HOST, json={"code": code, "host": host}, headers=headers)
-    return answer.status_code, await answer.get_json()
+    response = await api.client.post(HOST, json={"code": code, "host": host}, headers=headers)
+    return response.status_code, await response.get_json()
 
 
 def tokens_of(api: Api, host: str) -> list[Token]:
-    return [one for one in api.services.tokens.list_tokens() if get_token_host_name(one) == host]
+    return [token for token in api.services.tokens.list_tokens() if get_token_host_name(token) == host]
 
 
 async def visible(api: Api, bearer: str) -> set[str]:
-    answer = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
-    return {one["domain"] for one in await answer.get_json()}
+    response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
+    return {certificate["domain"] for certificate in await response.get_json()}
 
 
-async def test_a_host_reads_one_certificate_and_a_further_one_after_a_further_code() -> None:
+async def test_each_code_grants_host_one_more_certificate() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(domain="*.example.com", dns_challenge="rfc2136"))
         for domain in ("www.example.com", "other.example.com"):
             await api.world.certificates.request(ALICE, wish(domain=domain))
         code = await code_for(api, "*.example.com")
-        _, shown = await join(api, code, host="")
-        assert (shown["owner"], shown["names"], shown["token"]) == ("alice", ["*.example.com"], "")
-        assert shown["certificate"]["issuer"] == "test"
+        _, preview = await join(api, code, host="")
+        assert (preview["owner"], preview["names"], preview["token"]) == ("alice", ["*.example.com"], "")
+        assert preview["certificate"]["issuer"] == "test"
 
-        status, made = await join(api, code)
+        status, enrollment = await join(api, code)
         assert status == 200
-        assert await visible(api, made["token"]) == {"*.example.com"}
+        assert await visible(api, enrollment["token"]) == {"*.example.com"}
         (token,) = tokens_of(api, "web-1")
         assert token.scope == (Scope.READ,)
         assert token.renewal is not None
 
-        status, again = await join(api, await code_for(api, "www.example.com"), bearer=made["token"])
+        status, again = await join(api, await code_for(api, "www.example.com"), bearer=enrollment["token"])
         assert (status, again["token"]) == (200, "")
-        assert await visible(api, made["token"]) == {"*.example.com", "www.example.com"}
+        assert await visible(api, enrollment["token"]) == {"*.example.com", "www.example.com"}
         assert tokens_of(api, "web-1") != [token]
 
 
-async def test_a_code_that_was_used_or_is_late_lets_nobody_in_and_says_so() -> None:
+async def test_used_or_expired_code_is_rejected_with_reason() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         await api.world.certificates.request(ALICE, wish())
@@ -105,38 +105,38 @@ async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: py
             assert (status, len(tokens_of(api, "web-1"))) == ((200, 1) if failing == "nothing/" else (503, 0))
 
 
-async def test_a_host_keeps_the_token_that_it_has_if_that_can_not_have_the_certificate() -> None:
+async def test_host_keeps_existing_token_that_cannot_access_certificate() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         code = await code_for(api)
-        for headers, why in (
+        for headers, reason in (
             (api.token(username="bob"), "an agent can have only one owner"),
             (
                 api.token(domains=("shop.example.com",), limits_reading=True),
                 "write the token to /etc/acme-manager/token",
             ),
         ):
-            answer = await api.client.post(HOST, json={"code": code, "host": "web-1"}, headers=headers)
-            assert answer.status_code == 409
-            assert why in (await answer.get_json())["detail"]
+            response = await api.client.post(HOST, json={"code": code, "host": "web-1"}, headers=headers)
+            assert response.status_code == 409
+            assert reason in (await response.get_json())["detail"]
         covered = await api.client.post(HOST, json={"code": code, "host": "web-1"}, headers=api.token(Scope.READ))
         assert (await covered.get_json())["token"] == ""
 
 
-async def test_what_a_code_was_for_may_be_gone_and_a_key_on_its_host_needs_none() -> None:
+async def test_code_for_deleted_certificate_or_host_held_key() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         code = await code_for(api)
-        found = api.services.certificates.get_metadata(
+        metadata = api.services.certificates.get_metadata(
             next(iter(api.world.state.certificates.items()))[1].id, ALL_CERTIFICATES
         )
         await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
         await api.settle()
         status, problem = await join(api, code)
         assert status == 404
-        assert found.key in problem["detail"]
+        assert metadata.key in problem["detail"]
         await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
-        own = api.services.certificates.get_metadata(found.id, ALL_CERTIFICATES)
+        own = api.services.certificates.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
             await api.services.host_codes.create_enrollment_code(own)
 
@@ -145,17 +145,17 @@ async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
     await api.world.certificates.update(ALICE, wish(domain=domain, **changes))
 
 
-async def test_a_host_sees_its_certificate_whatever_its_names_and_no_other() -> None:
+async def test_host_sees_only_its_certificate_after_names_change() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(san="old.example.com"))
-        _, made = await join(api, await code_for(api))
+        _, enrollment = await join(api, await code_for(api))
         await edit(api, san="new.example.com")
         await api.world.certificates.request(ALICE, wish(domain="new.example.com"))
         await api.world.certificates.request(ALICE, wish(domain="old.example.com"))
         await api.world.certificates.request(ALICE, wish(name="second"))
-        assert await visible(api, made["token"]) == {"example.com"}
-        answer = await api.client.get("/api/v1/events", headers={"Authorization": f"Bearer {made['token']}"})
-        assert len((await answer.get_json())["certificates"]) == 1
+        assert await visible(api, enrollment["token"]) == {"example.com"}
+        response = await api.client.get("/api/v1/events", headers={"Authorization": f"Bearer {enrollment['token']}"})
+        assert len((await response.get_json())["certificates"]) == 1
 
         (token,) = tokens_of(api, "web-1")
         same = TokenParams(id=token.id, username="alice", scope=("read",), domains=token.domains, issuers=token.issuers)
@@ -165,31 +165,31 @@ async def test_a_host_sees_its_certificate_whatever_its_names_and_no_other() -> 
         assert await visible(api, bearer) == {"new.example.com"}
 
 
-async def test_a_host_keeps_a_certificate_with_a_name_of_its_own_that_gets_another_domain() -> None:
+async def test_host_keeps_named_certificate_after_domain_change() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish(name="shop"))
-        _, made = await join(api, await code_for(api))
+        _, enrollment = await join(api, await code_for(api))
         await edit(api, "other.example", name="shop")
-        assert await visible(api, made["token"]) == {"other.example"}
+        assert await visible(api, enrollment["token"]) == {"other.example"}
 
 
-async def test_a_certificate_made_anew_reaches_the_old_one_s_host_only_with_the_same_names() -> None:
-    """It may have been deleted together with that host."""
+async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> None:
+    """The certificate may have been deleted because its host was decommissioned."""
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
-        _, made = await join(api, await code_for(api))
+        _, enrollment = await join(api, await code_for(api))
         for san, reached in (("", {"example.com"}), ("admin.example.com", set())):
             await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
             await api.settle()
-            assert await visible(api, made["token"]) == set()
+            assert await visible(api, enrollment["token"]) == set()
             await api.world.certificates.request(ALICE, wish(san=san))
-            assert await visible(api, made["token"]) == reached
+            assert await visible(api, enrollment["token"]) == reached
             await api.services.host_tokens.bind_legacy_tokens()
-            assert await visible(api, made["token"]) == reached
+            assert await visible(api, enrollment["token"]) == reached
 
 
-async def test_a_token_of_the_last_release_follows_the_certificates_that_it_was_made_for() -> None:
-    """Its record is as that release has written it for a host with two certificates."""
+async def test_previous_release_token_follows_its_original_certificates() -> None:
+    """The token record is in the previous release's format, for a host with two certificates."""
     record = {
         "id": "t-1",
         "duration": "90d",

@@ -21,13 +21,13 @@ def body(host: str = "web1", **facts: Any) -> dict[str, Any]:
 
 
 async def tell(api: Api, report: dict[str, Any]) -> None:
-    answer = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
-    assert (answer.status_code, await answer.get_data()) == (204, b"")
-    with api.services.worker_runs.record_run("hosts", 60, leader_only=True):  # the leader has read the others
+    response = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
+    assert (response.status_code, await response.get_data()) == (204, b"")
+    with api.services.worker_runs.record_run("hosts", 60, leader_only=True):  # the leader has loaded the other reports
         pass
 
 
-async def test_people_see_which_hosts_have_and_serve_the_current_certificate() -> None:
+async def test_host_list_shows_installed_and_served_certificate() -> None:
     async with open_api() as api:
         stored = await api.world.certificates.request(ALICE, wish())
         current = stored.certificate.fingerprint
@@ -35,10 +35,10 @@ async def test_people_see_which_hosts_have_and_serve_the_current_certificate() -
         await tell(api, body("web2", serial="03", installed_at="2026-11-24T12:00:00Z"))
         await tell(api, body("web1", fingerprint=current, check="127.0.0.1:443", listed=True, served=served))
         for where in (WHERE, WHERE.replace("example.com", "EXAMPLE.com")):
-            answer = await api.client.get(where, headers=api.token())
-            assert answer.status_code == 200
+            response = await api.client.get(where, headers=api.token())
+            assert response.status_code == 200
             facts = {"version": "1.0", "reported_at": "2026-11-24T12:00:00Z"}
-            assert await answer.get_json() == [
+            assert await response.get_json() == [
                 {
                     **facts,
                     "host": "web1",
@@ -70,15 +70,15 @@ async def test_people_see_which_hosts_have_and_serve_the_current_certificate() -
     assert f"acme_manager_certificate_hosts_not_served{labels} 0\n" in metrics
 
 
-async def test_a_report_of_what_is_not_there_makes_no_series() -> None:
+async def test_report_of_unknown_certificate_creates_no_metric_series() -> None:
     async with open_api() as api:
         await tell(api, body(domain="made-up.example"))
         assert "made-up" not in await (await api.client.get("/metrics")).get_data(as_text=True)
-        answer = await api.client.get(f"{HOSTS}?issuer=test&domain=made-up.example", headers=api.token())
-        assert answer.status_code == 404
+        response = await api.client.get(f"{HOSTS}?issuer=test&domain=made-up.example", headers=api.token())
+        assert response.status_code == 404
 
 
-async def test_others_and_those_without_the_scope_see_nothing() -> None:
+async def test_hosts_require_ownership_and_scope() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         await tell(api, body())
@@ -101,14 +101,14 @@ async def test_others_and_those_without_the_scope_see_nothing() -> None:
         ({"host": "a", "certificates": [{"serial": 1}] * 300}, {f"certificates/{n}/serial" for n in range(100)}),
     ],
 )
-async def test_every_wrong_member_is_named(report: dict[str, Any], complaints: set[str]) -> None:
+async def test_every_invalid_report_field_is_named(report: dict[str, Any], complaints: set[str]) -> None:
     async with open_api() as api:
-        answer = await api.client.post(REPORT, json=report, headers=api.token())
-        assert answer.status_code == 400
-        assert {one["field"] for one in (await answer.get_json())["complaints"]} == complaints
+        response = await api.client.post(REPORT, json=report, headers=api.token())
+        assert response.status_code == 400
+        assert {error["field"] for error in (await response.get_json())["complaints"]} == complaints
 
 
-async def test_members_are_read_as_everywhere() -> None:
+async def test_report_fields_follow_common_decoding_rules() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         await tell(
@@ -119,7 +119,7 @@ async def test_members_are_read_as_everywhere() -> None:
         assert "served" not in host
 
 
-async def test_a_service_that_can_not_be_seen_is_not_one_that_serves_the_wrong_certificate() -> None:
+async def test_unreachable_service_is_not_reported_as_outdated() -> None:
     async with open_api() as api:
         stored = await api.world.certificates.request(ALICE, wish())
         await tell(api, body(fingerprint=stored.certificate.fingerprint, check="mail:25/smtp", unseen="busy"))
@@ -130,23 +130,23 @@ async def test_a_service_that_can_not_be_seen_is_not_one_that_serves_the_wrong_c
     assert 'hosts_not_served{issuer="test",owner="alice",domain="example.com",name=""} 0\n' in metrics
 
 
-async def test_a_node_that_does_not_lead_keeps_no_report() -> None:
+async def test_follower_does_not_store_report() -> None:
     async with open_api(cluster=Follower(), load=False, lead=False) as api:
         api.world.state.loaded.set()
-        answer = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
-        assert answer.status_code == 503
+        response = await api.client.post(REPORT, json=body(), headers=api.token() | {"X-Acme-Manager-Hop": "b"})
+        assert response.status_code == 503
         assert api.services.reports.online_host_counts() == {}
 
 
-def test_no_new_certificate_gets_the_name_of_the_route() -> None:
+def test_route_name_is_reserved_for_new_certificates() -> None:
     with pytest.raises(InvalidRequest, match="is reserved for an API route"):
         check_certificate_name("reports")
 
 
-async def test_nobody_is_told_that_no_host_has_a_certificate_before_the_leader_has_read_their_reports() -> None:
+async def test_empty_host_list_is_not_returned_before_reports_are_loaded() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
-        answer = await api.client.get(WHERE, headers=api.token())
-        assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
+        response = await api.client.get(WHERE, headers=api.token())
+        assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         await tell(api, body())
         assert (await api.client.get(WHERE, headers=api.token())).status_code == 200

@@ -21,19 +21,19 @@ NOTHING = compute_certificates_digest([])
 
 
 def keep(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
-    one = Certificate(owner=owner, issuer="test", domain="a.example", fingerprint=fingerprint, updated_at=7)
-    api.world.state.certificates.put(one.id.key, one)
-    return one
+    certificate = Certificate(owner=owner, issuer="test", domain="a.example", fingerprint=fingerprint, updated_at=7)
+    api.world.state.certificates.put(certificate.id.key, certificate)
+    return certificate
 
 
-async def test_without_a_digest_the_answer_comes_at_once_with_what_there_is() -> None:
+async def test_poll_without_digest_returns_current_state_immediately() -> None:
     async with open_api() as api:
-        kept = keep(api, "f")
+        certificate = keep(api, "f")
         keep(api, "g", owner="bob")
         with trio.fail_after(SOON):
-            answer = await api.client.get(f"{EVENTS}?certificate=", headers=api.token(Scope.DELETE))
-        assert await answer.get_json() == {
-            "digest": compute_certificates_digest([kept]),
+            response = await api.client.get(f"{EVENTS}?certificate=", headers=api.token(Scope.DELETE))
+        assert await response.get_json() == {
+            "digest": compute_certificates_digest([certificate]),
             "changed": True,
             "certificates": [
                 {"issuer": "test", "domain": "a.example", "name": "", "fingerprint": "f", "updated_at": 7}
@@ -41,22 +41,22 @@ async def test_without_a_digest_the_answer_comes_at_once_with_what_there_is() ->
         }
 
 
-async def test_the_digest_is_that_of_the_metadata_list() -> None:
+async def test_digest_matches_metadata_list() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
-        told = await (await api.client.get(EVENTS, headers=api.token())).get_json()
-        assert told["digest"] == compute_certificates_digest(
+        event = await (await api.client.get(EVENTS, headers=api.token())).get_json()
+        assert event["digest"] == compute_certificates_digest(
             api.world.certificates.list(CertificateAccessFilter("alice"))
         )
 
 
-async def test_the_answer_comes_with_the_change() -> None:
+async def test_poll_returns_on_change() -> None:
     async with open_api() as api:
         answers: list[Any] = []
 
         async def poll() -> None:
-            answer = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=api.token())
-            answers.append(await answer.get_json())
+            response = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=api.token())
+            answers.append(await response.get_json())
 
         with trio.fail_after(SOON):
             async with trio.open_nursery() as nursery:
@@ -65,19 +65,19 @@ async def test_the_answer_comes_with_the_change() -> None:
                 keep(api, "g", owner="bob")
                 await wait_all_tasks_blocked(0.05)
                 assert answers == []
-                kept = keep(api, "f")
-        assert (answers[0]["digest"], answers[0]["changed"]) == (compute_certificates_digest([kept]), True)
+                certificate = keep(api, "f")
+        assert (answers[0]["digest"], answers[0]["changed"]) == (compute_certificates_digest([certificate]), True)
 
 
-async def test_when_nothing_happens_the_wait_is_over_in_time_and_counts_as_no_time_of_ours(
+async def test_poll_times_out_and_wait_is_excluded_from_latency(
     autojump_clock: MockClock,
 ) -> None:
     async with open_api() as api:
         began = trio.current_time()
         with structlog.testing.capture_logs() as lines:
             for wait in ("", "&wait=0", "&wait=300"):
-                answer = await api.client.get(f"{EVENTS}?digest={NOTHING}{wait}", headers=api.token())
-                assert await answer.get_json() == {"digest": NOTHING, "changed": False, "certificates": []}
+                response = await api.client.get(f"{EVENTS}?digest={NOTHING}{wait}", headers=api.token())
+                assert await response.get_json() == {"digest": NOTHING, "changed": False, "certificates": []}
         assert trio.current_time() - began == pytest.approx(325, abs=1)
         assert [line["log_level"] for line in lines if line.get("waited")] == ["debug"] * 2
         name = "acme_manager_http_request_duration_seconds_sum"
@@ -87,23 +87,23 @@ async def test_when_nothing_happens_the_wait_is_over_in_time_and_counts_as_no_ti
 
 
 @pytest.mark.parametrize("wait", ["-1", "301", "soon", "nan", "inf"])
-async def test_a_wait_that_can_not_be_names_the_parameter(wait: str) -> None:
+async def test_invalid_wait_error_names_parameter(wait: str) -> None:
     async with open_api() as api:
-        answer = await api.client.get(f"{EVENTS}?wait={wait}", headers=api.token())
-        assert answer.status_code == 400
-        assert (await answer.get_json())["complaints"] == [
+        response = await api.client.get(f"{EVENTS}?wait={wait}", headers=api.token())
+        assert response.status_code == 400
+        assert (await response.get_json())["complaints"] == [
             {"field": "wait", "detail": f"'wait' must be a number of seconds from 0 to 300, not '{wait}'"}
         ]
 
 
-async def test_a_token_that_is_revoked_ends_the_wait() -> None:
+async def test_token_revocation_ends_poll() -> None:
     async with open_api() as api:
         statuses: list[int] = []
         headers = api.token()
 
         async def poll() -> None:
-            answer = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers)
-            statuses.append(answer.status_code)
+            response = await api.client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers)
+            statuses.append(response.status_code)
 
         with trio.fail_after(SOON):
             async with trio.open_nursery() as nursery:
@@ -115,7 +115,7 @@ async def test_a_token_that_is_revoked_ends_the_wait() -> None:
         assert (await api.client.get(EVENTS)).status_code == 401
 
 
-async def test_a_stop_is_not_held_up_by_those_who_wait() -> None:
+async def test_long_polls_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(drain=10 * SOON)) as server, trio.open_nursery() as nursery:
         headers, answers = server.api.token(), []
         nursery.start_soon(server.api.services.changes.close_when, server.stopping)
@@ -123,8 +123,8 @@ async def test_a_stop_is_not_held_up_by_those_who_wait() -> None:
         async with server.client(limits=limits) as client, trio.open_nursery() as polls:
 
             async def poll() -> None:
-                answer = await client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers, timeout=60)
-                answers.append(answer.json()["changed"])
+                response = await client.get(f"{EVENTS}?digest={NOTHING}&wait=300", headers=headers, timeout=60)
+                answers.append(response.json()["changed"])
 
             for _ in range(50):
                 polls.start_soon(poll)

@@ -27,8 +27,8 @@ def read(sent: bytes) -> h11.Request:
         (b"*", b"*", b"x"),
     ],
 )
-def test_a_request_for_a_whole_url_is_one_for_its_path(target: bytes, path: bytes, host: bytes) -> None:
-    """As a forward proxy passes it on (RFC 9112 section 3.2.2)."""
+def test_absolute_form_target_is_reduced_to_path(target: bytes, path: bytes, host: bytes) -> None:
+    """Forward proxies send this form (RFC 9112 section 3.2.2)."""
     request = read(b"GET " + target + b" HTTP/1.1\r\nHost: x\r\n\r\n")
     assert (request.target, dict(request.headers)[b"host"]) == (path, host)
 
@@ -36,19 +36,19 @@ def test_a_request_for_a_whole_url_is_one_for_its_path(target: bytes, path: byte
 @pytest.mark.parametrize(
     "target", [b"metrics", b"http:///metrics", b"http://a@b/metrics", b"ftp://x/metrics", b"http:/metrics", b"x:443"]
 )
-def test_a_target_that_may_be_read_in_two_ways_is_refused(target: bytes) -> None:
+def test_ambiguous_target_is_rejected(target: bytes) -> None:
     with pytest.raises(h11.RemoteProtocolError) as raised:
         read(b"GET " + target + b" HTTP/1.1\r\nHost: x\r\n\r\n")
     assert raised.value.error_status_hint == 400
 
 
-def test_a_wish_for_another_protocol_is_not_heard() -> None:
+def test_upgrade_header_is_ignored() -> None:
     request = read(b"GET /health HTTP/1.1\r\nHost: x\r\n" + UPGRADE + b"\r\n")
     assert request.target == b"/health"
     assert b"upgrade" not in dict(request.headers)
 
 
-def test_http_2_begins_a_connection_or_never() -> None:
+def test_http2_preface_is_accepted_only_at_connection_start() -> None:
     preface = b"PRI * HTTP/2.0\r\n\r\n"
     assert read(preface).method == b"PRI"
     connection = ProxySafeHttp1Connection(1000, lambda: False)

@@ -1,4 +1,4 @@
-"""An invitation is handed out once, within an hour, and nobody can look for one."""
+"""Tests that an invitation is single-use, expires after an hour, and can't be guessed."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ async def test_an_invitation_works_once_and_for_an_hour() -> None:
         invitations = api.services.invitations
         for id in (ID, OTHER):
             await invitations.create_invitation(id, "sealed")
-        answer = await api.client.post(f"/api/v1/invitation/{ID}")
-        assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "sealed")
+        response = await api.client.post(f"/api/v1/invitation/{ID}")
+        assert (response.status_code, await response.get_data(as_text=True)) == (200, "sealed")
         again = await api.client.post(f"/api/v1/invitation/{ID}")
         assert again.status_code == 409
         assert "was already used at" in (await again.get_json())["detail"]
@@ -33,7 +33,7 @@ async def test_an_invitation_works_once_and_for_an_hour() -> None:
         assert await invitations.storage.list_versions(key) == []
 
 
-async def test_nobody_can_try_many_codes() -> None:
+async def test_code_guessing_is_rate_limited() -> None:
     async with open_api() as api:
         await api.services.invitations.create_invitation(ID, "sealed")
         tried = [
@@ -41,12 +41,12 @@ async def test_nobody_can_try_many_codes() -> None:
             for id in ["x", *map("{:032x}".format, range(9))]
         ]
         assert tried == [404] * 10
-        answer = await api.client.post(f"/api/v1/invitation/{ID}")
-        assert answer.status_code == 429
-        assert "Retry-After" in answer.headers
+        response = await api.client.post(f"/api/v1/invitation/{ID}")
+        assert response.status_code == 429
+        assert "Retry-After" in response.headers
 
 
-async def test_many_hosts_with_the_same_old_code_do_not_keep_the_next_one_out() -> None:
+async def test_retries_of_stale_code_do_not_block_new_code() -> None:
     async with open_api() as api:
         await api.services.invitations.create_invitation(ID, "sealed")
         tried = [(await api.client.post(f"/api/v1/invitation/{OTHER}")).status_code for _ in range(200)]

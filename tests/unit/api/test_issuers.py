@@ -10,7 +10,7 @@ from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import with_limits
 
 
-async def test_administrators_see_every_issuer_and_what_is_left_of_its_limits() -> None:
+async def test_admin_sees_all_issuers_and_remaining_rate_limits() -> None:
     async with open_api() as api:
         with_limits(api.world.base.context.settings, "letsencrypt")
         for _ in range(4):
@@ -19,8 +19,8 @@ async def test_administrators_see_every_issuer_and_what_is_left_of_its_limits() 
         api.world.budgets.record_failure(
             "test", [parse_identifier("b.example.com")], IssuerRateLimited("too many", too_many, 600.0)
         )
-        answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
-        bare, test = await answer.get_json()
+        response = await api.client.get("/api/v1/issuers", headers=ADMIN)
+        bare, test = await response.get_json()
     assert bare == {
         "name": "bare",
         "ca_dir_url": "https://ca.test/dir",
@@ -51,7 +51,7 @@ async def test_administrators_see_every_issuer_and_what_is_left_of_its_limits() 
     assert test["paused"] == [{"about": "b.example.com", "until": "2026-11-24T12:10:00Z"}]
 
 
-async def test_health_and_account_are_shown_once_this_node_has_looked() -> None:
+async def test_health_and_account_are_shown_after_first_check() -> None:
     async with open_api() as api:
         api.world.findings.record_check("test", None)
         api.world.findings.record_check("bare", AcmeDirectoryUnavailable("no such host"))
@@ -62,7 +62,7 @@ async def test_health_and_account_are_shown_once_this_node_has_looked() -> None:
     assert "account" not in bare
 
 
-async def test_a_ca_that_is_away_delays_nobody_for_long(autojump_clock: MockClock) -> None:
+async def test_unresponsive_ca_does_not_block_issuer_list(autojump_clock: MockClock) -> None:
     async def hang(step: str) -> None:
         if step == "facts":
             await trio.sleep_forever()
@@ -70,26 +70,26 @@ async def test_a_ca_that_is_away_delays_nobody_for_long(autojump_clock: MockCloc
     async with open_api(before=hang) as api:
         api.world.findings.record_check("test", None)
         with trio.fail_after(2):
-            answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
-        assert ["account" in one for one in await answer.get_json()] == [False, False]
+            response = await api.client.get("/api/v1/issuers", headers=ADMIN)
+        assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
 
 
-async def test_a_ca_that_fails_to_say_who_we_are_is_listed_all_the_same() -> None:
+async def test_issuer_is_listed_when_account_lookup_fails() -> None:
     async def fail(step: str) -> None:
         if step == "facts":
             raise IssuerUnavailable("away")
 
     async with open_api(before=fail) as api:
         api.world.findings.record_check("test", None)
-        answer = await api.client.get("/api/v1/issuers", headers=ADMIN)
-        assert ["account" in one for one in await answer.get_json()] == [False, False]
+        response = await api.client.get("/api/v1/issuers", headers=ADMIN)
+        assert ["account" in issuer for issuer in await response.get_json()] == [False, False]
 
 
 async def test_a_token_sees_the_issuers_that_it_may_use() -> None:
     async with open_api() as api:
         for issuers, seen in [((), ["bare", "test"]), (("te*",), ["test"]), (("nothing",), [])]:
             headers = api.token(username="-".join(issuers).strip("*") or "all", issuers=issuers)
-            answer = await api.client.get("/api/v1/issuers", headers=headers)
-            assert [one["name"] for one in await answer.get_json()] == seen
+            response = await api.client.get("/api/v1/issuers", headers=headers)
+            assert [issuer["name"] for issuer in await response.get_json()] == seen
         assert (await api.client.get("/api/v1/issuers")).status_code == 401
         assert (await api.client.get("/api/v1/issuers", headers={"X-API-Key": "wrong"})).status_code == 401

@@ -15,12 +15,12 @@ from tests.unit.services.world import ALICE
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=3)
 
 
-async def test_the_administrator_sees_everybody_and_an_owner_what_is_its_own() -> None:
+async def test_admin_sees_all_rate_limits_and_owner_sees_own() -> None:
     async with open_api(common=LIMITED) as api:
         for owner, name in (("alice", ""), ("bob", "web")):
-            wanted = Certificate(owner=owner, issuer="test", domain="example.com", name=name)
-            with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), wanted):
-                api.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
+            certificate = Certificate(owner=owner, issuer="test", domain="example.com", name=name)
+            with api.world.rate_limits.counting_order(attrs.evolve(ALICE, username=owner), certificate):
+                api.world.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
         everybody = await (await api.client.get("/ratelimits", headers=ADMIN)).get_json()
         assert everybody[0] == {
             "Owner": "alice",
@@ -35,18 +35,18 @@ async def test_the_administrator_sees_everybody_and_an_owner_what_is_its_own() -
         }
         own = await (await api.client.get("/ratelimits", headers=api.token(username="bob"))).get_json()
         assert everybody[1:] == own
-        assert [(one["Owner"], one["Name"]) for one in own] == [("bob", "web")]
+        assert [(entry["Owner"], entry["Name"]) for entry in own] == [("bob", "web")]
 
 
-async def test_one_order_too_many_is_answered_as_the_go_program_does() -> None:
+async def test_rate_limit_response_matches_go_version() -> None:
     async with open_api(common=attrs.evolve(LIMITED, rate_limit_max_requests=1)) as api:
-        wanted = {"issuer": "test", "domain": "example.com"}
+        body = {"issuer": "test", "domain": "example.com"}
         for method in ("POST", "PUT"):
-            answered = await api.client.open("/api/v1/certificate", method=method, json=wanted, headers=api.token())
-            wanted["san"] = "b.example.com"
-        assert answered.status_code == 429
-        assert answered.headers["Retry-After"] == "3600"
-        problem = await answered.get_json()
+            response = await api.client.open("/api/v1/certificate", method=method, json=body, headers=api.token())
+            body["san"] = "b.example.com"
+        assert response.status_code == 429
+        assert response.headers["Retry-After"] == "3600"
+        problem = await response.get_json()
         assert problem["type"] == "/problems/rate-limited"
         assert problem["error"] == problem["err"] == "rate limit exceeded, retry after 3600s"
         assert {name: problem[name] for name in ("owner", "issuer", "domain", "name")} == {
@@ -58,7 +58,7 @@ async def test_one_order_too_many_is_answered_as_the_go_program_does() -> None:
 
 
 @pytest.mark.parametrize("headers", [{}, {"X-API-Key": "guess"}, {"Authorization": "Bearer guess"}])
-async def test_nobody_else_sees_anything(headers: dict[str, str]) -> None:
+async def test_rate_limits_are_hidden_from_other_callers(headers: dict[str, str]) -> None:
     async with open_api() as api:
         assert (await api.client.get("/ratelimits", headers=headers)).status_code == 401
 
@@ -74,5 +74,5 @@ async def test_nobody_else_sees_anything(headers: dict[str, str]) -> None:
         (timedelta(-1), "expired"),
     ],
 )
-def test_what_remains_is_told_in_two_units(time: timedelta, text: str) -> None:
+def test_remaining_time_is_formatted_in_two_units(time: timedelta, text: str) -> None:
     assert _format_remaining_time(time.total_seconds()) == text

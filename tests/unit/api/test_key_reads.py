@@ -1,4 +1,4 @@
-"""Who fetches a private key is in the audit log, if an administrator wants that."""
+"""Tests the optional audit log entries for private key reads."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def switch(api: Api, *, on: bool) -> None:
     settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, audit_key_reads=on)))
 
 
-async def test_an_entry_says_who_fetched_which_key_and_one_a_day_how_often(autojump_clock: MockClock) -> None:
+async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api, audited(api):
         alice, other = api.token(purpose="web-1"), api.token(Scope.READ)
@@ -46,12 +46,12 @@ async def test_an_entry_says_who_fetched_which_key_and_one_a_day_how_often(autoj
         assert (first["owner"], first["status"], second["actor"]) == ("alice", 200, "token t-alice-read")
         clock.at += timedelta(days=1)
         await trio.sleep(30)
-        assert [(one["actor"], one.get("count", 1)) for one in await entries(api, "?action=key&limit=1")] == [
+        assert [(entry["actor"], entry.get("count", 1)) for entry in await entries(api, "?action=key&limit=1")] == [
             ("token t-alice-", 2)
         ]
 
 
-async def test_a_key_that_its_host_has_made_is_fetched_by_nobody() -> None:
+async def test_host_generated_key_has_no_read_entry() -> None:
     async with open_api() as api, audited(api):
         switch(api, on=True)
         body = BODY | {"csr": csr_for("a.example")}
@@ -61,7 +61,7 @@ async def test_a_key_that_its_host_has_made_is_fetched_by_nobody() -> None:
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_every_node_notes_what_it_has_handed_out(leads: bool, autojump_clock: MockClock) -> None:
+async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: MockClock) -> None:
     async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
         switch(api, on=True)
@@ -71,4 +71,4 @@ async def test_every_node_notes_what_it_has_handed_out(leads: bool, autojump_clo
         api.world.cluster.leading = True
         async with audited(api):
             await trio.sleep(30)
-            assert [one["object"] for one in await entries(api, "?action=key")] == ["alice/test/a.example"]
+            assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]

@@ -1,4 +1,4 @@
-"""How a node knows that it talks to the leader, and what `/ready` says if it can't."""
+"""Tests how a node authenticates the leader, and what `/ready` reports when that fails."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Telling(Follower):
 
 @pytest.fixture
 def flags(tmp_path: Path) -> Flags:
-    """Those of the administrator guide: a certificate that names no address, and is its own CA."""
+    """Return the flags of the administrator guide: a self-signed certificate without an address."""
     certificate, key = self_signed(tmp_path)
     return Flags(tls_cert_file=str(certificate), tls_key_file=str(key))
 
@@ -54,59 +54,57 @@ async def looked(cluster: Follower, tls: ServerTlsManager) -> str | None:
 
 
 @pytest.mark.parametrize("client_ca", [False, True])
-async def test_a_leader_is_known_by_the_certificate_that_it_publishes(flags: Flags, *, client_ca: bool) -> None:
+async def test_leader_is_authenticated_by_published_certificate(flags: Flags, *, client_ca: bool) -> None:
     flags = attrs.evolve(flags, tls_client_ca_file=flags.tls_cert_file if client_ca else "")
     tls, recorder = ServerTlsManager(flags), Recorder()
     async with serving(recorder.app, tls=tls) as leader:
         assert await looked(Telling(leader.url, tls.certificate), tls) is None
-        asked = [(scope["method"], scope["path"]) for scope in recorder.scopes]
-        assert asked == [("GET", "/health")]
+        requests = [(scope["method"], scope["path"]) for scope in recorder.scopes]
+        assert requests == [("GET", "/health")]
 
 
-async def test_without_it_the_nodes_know_each_other_by_the_certificate_that_they_share(flags: Flags) -> None:
+async def test_shared_certificate_is_fallback_for_leader_authentication(flags: Flags) -> None:
     async with serving(Recorder().app, tls=ServerTlsManager(flags)) as leader:
         assert await looked(Telling(leader.url), ServerTlsManager(flags)) is None
 
 
-async def test_without_either_the_start_says_what_to_change(flags: Flags, tmp_path: Path) -> None:
-    shown = ServerTlsManager(flags)
+async def test_untrusted_leader_error_says_what_to_change(flags: Flags, tmp_path: Path) -> None:
+    leader_tls = ServerTlsManager(flags)
     self_signed(tmp_path)
-    async with serving(Recorder().app, tls=shown) as leader:
-        wrong = await looked(Telling(leader.url), ServerTlsManager(flags))
-    assert wrong is not None
-    assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in wrong
-    assert "change `common.ring_keys` on all nodes" in wrong
+    async with serving(Recorder().app, tls=leader_tls) as leader:
+        error = await looked(Telling(leader.url), ServerTlsManager(flags))
+    assert error is not None
+    assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in error
+    assert "change `common.ring_keys` on all nodes" in error
 
 
 @pytest.mark.parametrize("trusted", [True, False])
-async def test_another_certificate_than_the_published_one_needs_a_ca(
-    flags: Flags, tmp_path: Path, trusted: bool
-) -> None:
-    """As that of a proxy before the leader has."""
+async def test_unpublished_certificate_requires_trusted_ca(flags: Flags, tmp_path: Path, trusted: bool) -> None:
+    """For example, the certificate of a proxy in front of the leader."""
     files = server_files(tmp_path)
-    shown = ServerTlsManager(Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key)))
+    leader_tls = ServerTlsManager(Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key)))
     own = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca) if trusted else flags.tls_cert_file))
     own_server = ServerTlsManager(flags)
-    async with serving(Recorder().app, tls=shown) as proxy:
+    async with serving(Recorder().app, tls=leader_tls) as proxy:
         cluster = Telling(proxy.url, own.certificate)
         async with open_leader_forwarder(cluster, own) as api:
             for _ in range(2):
-                wrong = (await api.check_leader_reachable())["forwarding"]
-                assert wrong is None if trusted else wrong and "certificate verify failed" in wrong
+                error = (await api.check_leader_reachable())["forwarding"]
+                assert error is None if trusted else error and "certificate verify failed" in error
             async with serving(Recorder().app, tls=own_server) as itself:  # the proxy has gone
                 cluster.url = itself.url
                 assert [(await api.check_leader_reachable())["forwarding"] is None for _ in range(2)][-1]
 
 
-async def test_an_expired_certificate_still_says_who_the_leader_is(tmp_path: Path) -> None:
-    """Or nodes could not renew it with the cluster's help."""
+async def test_expired_certificate_still_authenticates_leader(tmp_path: Path) -> None:
+    """Otherwise nodes could not renew the certificate through the cluster."""
     certificate, key = self_signed(tmp_path, expired=True)
     tls = ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
     async with serving(Recorder().app, tls=tls) as leader:
         assert await looked(Telling(leader.url, tls.certificate), tls) is None
 
 
-async def test_a_renewed_certificate_is_published_once_it_is_shown(flags: Flags, tmp_path: Path) -> None:
+async def test_renewed_certificate_is_published_once_served(flags: Flags, tmp_path: Path) -> None:
     tls, cluster = ServerTlsManager(flags), SingleNode("node-b")
     async with open_leader_forwarder(cluster, tls), serving(Recorder().app, tls=tls) as leader:
         await eventually(lambda: cluster.get("member/node-b/tls") == tls.certificate)
@@ -118,16 +116,16 @@ async def test_a_renewed_certificate_is_published_once_it_is_shown(flags: Flags,
         assert "verify failed" in (await looked(Telling(leader.url, first), ServerTlsManager(flags)) or "")
 
 
-async def test_a_node_that_is_refused_as_a_client_says_why(flags: Flags, tmp_path: Path) -> None:
+async def test_rejected_client_certificate_is_reported(flags: Flags, tmp_path: Path) -> None:
     files = server_files(tmp_path)
     tls = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca)))
     async with serving(Recorder().app, tls=tls) as leader:
-        wrong = await looked(Telling(leader.url, tls.certificate), tls)
-    assert wrong is not None
-    assert "does not accept this node's TLS certificate as a client certificate (self-signed certificate)" in wrong
+        error = await looked(Telling(leader.url, tls.certificate), tls)
+    assert error is not None
+    assert "does not accept this node's TLS certificate as a client certificate (self-signed certificate)" in error
 
 
-async def test_only_a_leader_that_does_its_work_is_fine() -> None:
+async def test_leader_check_requires_healthy_leader() -> None:
     async def fail() -> Response:
         return Response(b"", 502)
 
@@ -137,7 +135,7 @@ async def test_only_a_leader_that_does_its_work_is_fine() -> None:
     assert "can't be reached" in (await looked(Follower(leader.url), tls) or "")
 
 
-async def test_without_a_leader_there_is_nothing_to_look_at() -> None:
+async def test_leader_check_is_skipped_without_leader() -> None:
     cluster = Follower()
     async with open_leader_forwarder(cluster, ServerTlsManager(Flags())) as api:
         assert await api.check_leader_reachable() == {}

@@ -1,4 +1,4 @@
-"""One port for TLS and plain HTTP: the first byte says what a client speaks."""
+"""Tests serving TLS and plain HTTP on one port, where the first byte selects the protocol."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def open_switched() -> AsyncIterator[tuple[Switch, Serving, httpx.AsyncCli
         yield tls, server, client
 
 
-async def test_tls_may_come_and_go_while_the_server_runs() -> None:
+async def test_tls_can_be_toggled_at_runtime() -> None:
     async with open_switched() as (tls, server, client):
         plain, secure = f"http://{server.address}/health", f"https://{server.address}/health"
         assert (await client.get(plain)).text == "Server is healthy"
@@ -69,7 +69,7 @@ async def test_tls_may_come_and_go_while_the_server_runs() -> None:
             assert (await another.get("/health")).status_code == 400
 
 
-async def test_a_connection_without_tls_does_not_outlast_the_time_in_which_both_are_served() -> None:
+async def test_plain_connection_closes_when_transition_period_ends() -> None:
     async with open_switched() as (tls, server, _client):
         tls.turn(on=True, admits_plain=True)
         stream = await server.connect()
@@ -80,15 +80,17 @@ async def test_a_connection_without_tls_does_not_outlast_the_time_in_which_both_
         assert b"requires HTTPS" in await stream.receive_some()
 
 
-async def test_another_node_that_does_not_know_yet_is_told_to_ask_again() -> None:
+async def test_node_forwarding_without_tls_is_asked_to_retry() -> None:
     async with open_switched() as (tls, server, _client):
         tls.turn(on=True, admits_plain=False)
         async with server.client() as client:
-            answer = await client.post("/api/v1/token", headers={**ADMIN, HOP_HEADER: "node-b"}, json={"username": "a"})
-            assert (answer.status_code, answer.headers[HOP_HEADER]) == (400, HOP_REFUSED)
+            response = await client.post(
+                "/api/v1/token", headers={**ADMIN, HOP_HEADER: "node-b"}, json={"username": "a"}
+            )
+            assert (response.status_code, response.headers[HOP_HEADER]) == (400, HOP_REFUSED)
 
 
-async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told() -> None:
+async def test_tls_only_port_redirects_browsers_and_rejects_api_clients() -> None:
     async with open_switched() as (tls, server, _client):
         tls.turn(on=True, admits_plain=False)
         async with server.client() as client:
@@ -98,32 +100,32 @@ async def test_where_only_tls_is_served_browsers_are_led_there_and_programs_told
             programs: tuple[dict[str, Any], ...] = (
                 {"method": "GET", "url": "/api/v1/token", "headers": ADMIN},
                 {"method": "POST", "url": "/ui/login", "headers": PAGE, "data": {"secret": "admin"}},
-                {"method": "GET", "url": "/ui/", "headers": PAGE | {"X-Forwarded-Proto": "https"}},  # no endless circle
+                {"method": "GET", "url": "/ui/", "headers": PAGE | {"X-Forwarded-Proto": "https"}},  # no redirect loop
                 {"method": "GET", "url": "/metrics"},
             )
             for request in programs:
-                answer = await client.request(**request)
-                assert (answer.status_code, answer.json()["type"]) == (400, "/problems/needs-tls"), request
-                assert "use https:// in the URL, also in the settings of any reverse proxy" in answer.json()["detail"]
-                assert answer.headers["Connection"] == "close"
-            challenge = await client.get("/.well-known/acme-challenge/x")  # CAs come without TLS
+                response = await client.request(**request)
+                assert (response.status_code, response.json()["type"]) == (400, "/problems/needs-tls"), request
+                assert "use https:// in the URL, also in the settings of any reverse proxy" in response.json()["detail"]
+                assert response.headers["Connection"] == "close"
+            challenge = await client.get("/.well-known/acme-challenge/x")  # CAs validate over plain HTTP
             assert challenge.json()["type"] == "/problems/challenge-not-found"
-            crl = await client.get("/crl/00.crl")  # and so do clients that download a CRL
+            crl = await client.get("/crl/00.crl")  # clients download CRLs over plain HTTP
             assert (crl.status_code, "key identifier" in crl.text) == (404, True)
 
 
-async def test_cas_get_their_answers_also_where_clients_need_a_certificate(tmp_path: Path) -> None:
-    """Otherwise renewals end on the day on which somebody asks clients for one."""
+async def test_challenges_are_served_when_client_certificates_are_required(tmp_path: Path) -> None:
+    """Otherwise renewals would fail as soon as client certificates are required."""
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
     tls = ServerTlsManager(Flags(), TlsConfig(secret=bytes(32), client_ca_file=tmp_path / "clients.pem"), ["127.0.0.1"])
     async with open_api() as api, serving(api.app, tls=tls) as server, httpx.AsyncClient(timeout=SOON) as client:
-        answer = await client.get(f"http://{server.address}/.well-known/acme-challenge/x")
-        assert answer.json()["type"] == "/problems/challenge-not-found"
-        answer = await client.get(f"http://{server.address}/metrics")
-        assert answer.json()["type"] == "/problems/needs-tls"
+        response = await client.get(f"http://{server.address}/.well-known/acme-challenge/x")
+        assert response.json()["type"] == "/problems/challenge-not-found"
+        response = await client.get(f"http://{server.address}/metrics")
+        assert response.json()["type"] == "/problems/needs-tls"
 
 
-async def test_a_client_with_tls_is_not_answered_in_http_where_there_is_none() -> None:
+async def test_tls_client_gets_no_http_response_on_plain_port() -> None:
     async with open_server() as server:
         with structlog.testing.capture_logs() as lines:
             for _ in range(3):
@@ -131,30 +133,30 @@ async def test_a_client_with_tls_is_not_answered_in_http_where_there_is_none() -
                 client = trio.SSLStream(stream, ssl.create_default_context(), server_hostname="localhost")
                 with pytest.raises(trio.BrokenResourceError):
                     await client.do_handshake()
-        told = [line for line in lines if "TLS connection refused" in line["event"]]
-        assert [line["client"] for line in told] == ["127.0.0.1"]
+        refusals = [line for line in lines if "TLS connection refused" in line["event"]]
+        assert [line["client"] for line in refusals] == ["127.0.0.1"]
 
 
 @pytest.mark.parametrize("tls", [False, True])
-async def test_who_says_nothing_holds_up_no_stop(tls: bool) -> None:
+async def test_silent_client_does_not_delay_shutdown(tls: bool) -> None:
     async with open_switched() as (switch, _, _), open_api() as api:
         switch.turn(on=tls, admits_plain=True)
         async with serving(api.app, tls=switch, limits=ConnectionTimeouts(header=600, drain=600)) as server:
-            silent, known = await server.connect(), await server.connect()
-            await known.send_all(HEALTH)
-            await read_head(known)
+            silent, active = await server.connect(), await server.connect()
+            await active.send_all(HEALTH)
+            await read_head(active)
             server.stopping.set()
             assert await closed_by_server(silent) == b""
             with trio.fail_after(SOON):
                 await server.stopped.wait()
 
 
-async def test_who_says_nothing_is_cut() -> None:
+async def test_silent_client_is_disconnected() -> None:
     async with open_server(ConnectionTimeouts(header=QUICK)) as server:
         assert await closed_by_server(await server.connect()) == b""
 
 
-async def test_a_balancer_that_only_looks_whether_the_port_is_open_leaves_the_log_alone() -> None:
+async def test_tcp_health_check_is_not_logged() -> None:
     async with open_switched() as (tls, server, client):
         for on in (False, True):
             tls.turn(on=on, admits_plain=True)

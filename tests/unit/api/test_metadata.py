@@ -25,7 +25,7 @@ PATH = "/api/v1/certificate/metadata"
 @pytest.fixture
 async def api() -> AsyncIterator[Api]:
     async with open_api() as opened:
-        kept = [
+        certificates = [
             Certificate(owner="alice", issuer="a", domain="one.example", labels="team=x,env=prod", updated_at=3),
             Certificate(owner="alice", issuer="a", domain="two.example", labels="team=y", updated_at=1),
             Certificate(owner="alice", issuer="b", domain="one.example", san="WWW.one.example", updated_at=2),
@@ -34,21 +34,21 @@ async def api() -> AsyncIterator[Api]:
             ),
             Certificate(owner="alicia", issuer="b", domain="other.example"),
         ]
-        for one in kept:
+        for one in certificates:
             opened.world.state.certificates.put(one.id.key, one)
         yield opened
 
 
 async def found(api: Api, query: str) -> list[str]:
-    answer = await api.client.get(f"{PATH}{query}", headers=api.token(Scope.CREATE))
-    assert answer.status_code == 200, await answer.get_data(as_text=True)
-    records = await answer.get_json()
+    response = await api.client.get(f"{PATH}{query}", headers=api.token(Scope.CREATE))
+    assert response.status_code == 200, await response.get_data(as_text=True)
+    records = await response.get_json()
     assert isinstance(records, list)
-    assert answer.headers["Owner"] == "alice"
-    return [f"{one['issuer']}/{one['domain']}" for one in records]
+    assert response.headers["Owner"] == "alice"
+    return [f"{record['issuer']}/{record['domain']}" for record in records]
 
 
-async def test_all_of_the_owner_s_certificates_are_listed_without_any_scope_but_a_token(api: Api) -> None:
+async def test_any_token_lists_all_certificates_of_its_owner(api: Api) -> None:
     assert await found(api, "") == ["a/one.example", "a/two.example", "b/one.example", "b/web.example"]
 
 
@@ -92,8 +92,8 @@ async def test_filters_order_and_page_narrow_the_list(api: Api, query: str, expe
     ],
 )
 async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed: str) -> None:
-    one = Certificate(owner="alice", issuer="a", domain="numbered.example", serial="a5c0012f95c6a8b9d")
-    api.world.state.certificates.put(one.id.key, one)
+    certificate = Certificate(owner="alice", issuer="a", domain="numbered.example", serial="a5c0012f95c6a8b9d")
+    api.world.state.certificates.put(certificate.id.key, certificate)
     assert await found(api, f"?{urlencode({'q': printed})}") == ["a/numbered.example"]
 
 
@@ -113,40 +113,40 @@ async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed:
     ],
 )
 async def test_names_are_found_whatever_their_spelling(api: Api, query: str, expected: list[str]) -> None:
-    for domain in ("xn--mnchen-3ya.example", "Old.Example"):  # the second was written by another program
-        one = Certificate(owner="alice", issuer="a", domain=domain)
-        api.world.state.certificates.put(one.id.key, one)
+    for domain in ("xn--mnchen-3ya.example", "Old.Example"):  # the second domain was stored by another program
+        certificate = Certificate(owner="alice", issuer="a", domain=domain)
+        api.world.state.certificates.put(certificate.id.key, certificate)
     assert await found(api, query) == expected
 
 
 @pytest.mark.parametrize("sort", SORTABLE_FIELDS)
-async def test_every_promised_order_works(api: Api, sort: str) -> None:
+async def test_every_documented_sort_order_works(api: Api, sort: str) -> None:
     assert sorted(await found(api, f"?sort={sort}")) == sorted(await found(api, f"?sort=-{sort}"))
 
 
-async def test_a_look_up_by_issuer_and_domain_says_when_there_is_none(api: Api) -> None:
-    answer = await api.client.get(f"{PATH}?issuer=b&domain=web.example", headers=api.token())
-    assert answer.status_code == 404
-    assert (await answer.get_json())["error"] == "certificate 'alice/b/web.example' not found"
+async def test_lookup_by_issuer_and_domain_reports_no_match(api: Api) -> None:
+    response = await api.client.get(f"{PATH}?issuer=b&domain=web.example", headers=api.token())
+    assert response.status_code == 404
+    assert (await response.get_json())["error"] == "certificate 'alice/b/web.example' not found"
 
 
 async def test_versions_are_read_for_a_hundred_certificates_at_most(api: Api) -> None:
     caller = api.token()
     await api.client.post("/api/v1/certificate", json={"issuer": "test", "domain": "new.example"}, headers=caller)
     (record,) = await (await api.client.get(f"{PATH}?issuer=test&versions=true", headers=caller)).get_json()
-    assert [(one["version"], one["valid"]) for one in record["versions"]] == [(1, True)]
+    assert [(version["version"], version["valid"]) for version in record["versions"]] == [(1, True)]
     for number in range(100):
-        one = Certificate(owner="alice", issuer="c", domain=f"{number}.example")
-        api.world.state.certificates.put(one.id.key, one)
+        certificate = Certificate(owner="alice", issuer="c", domain=f"{number}.example")
+        api.world.state.certificates.put(certificate.id.key, certificate)
     assert (await api.client.get(f"{PATH}?issuer=c&versions=true", headers=caller)).status_code == 200
     refused = await api.client.get(f"{PATH}?versions=true", headers=caller)
     assert (refused.status_code, "at most 100 certificates" in await refused.get_data(as_text=True)) == (400, True)
 
 
-async def test_pages_name_their_neighbours_and_the_total(api: Api) -> None:
-    answer = await api.client.get(f"{PATH}?limit=1&offset=1&sort=domain&label=team", headers=api.token())
-    assert answer.headers["X-Total-Count"] == "2"
-    assert answer.headers["Link"] == (
+async def test_pages_have_link_and_total_headers(api: Api) -> None:
+    response = await api.client.get(f"{PATH}?limit=1&offset=1&sort=domain&label=team", headers=api.token())
+    assert response.headers["X-Total-Count"] == "2"
+    assert response.headers["Link"] == (
         f'<{PATH}?limit=1&sort=domain&label=team&offset=0>; rel="first", '
         f'<{PATH}?limit=1&sort=domain&label=team&offset=0>; rel="prev", '
         f'<{PATH}?limit=1&sort=domain&label=team&offset=1>; rel="last"'
@@ -159,76 +159,82 @@ def next_page(answer: Response) -> str:
 
 
 @pytest.mark.parametrize("sort", ["", *SORTABLE_FIELDS, *(f"-{name}" for name in SORTABLE_FIELDS)])
-async def test_who_follows_next_misses_nothing_while_certificates_come_and_go(api: Api, sort: str) -> None:
-    known, seen = api.world.state.certificates, []
-    there = {key for key, one in known.items() if one.owner == "alice"}
+async def test_pagination_skips_nothing_during_inserts_and_deletes(api: Api, sort: str) -> None:
+    certificates, seen = api.world.state.certificates, []
+    initial_keys = {key for key, certificate in certificates.items() if certificate.owner == "alice"}
     url = f"{PATH}?limit=1&sort={sort}"
     while url:
-        answer = await api.client.get(url, headers=api.token())
-        (one,) = await answer.get_json()
-        seen.append(f"alice/{one.get('name') or one['issuer'] + '/' + one['domain']}")
-        known.remove(seen[-1])
-        url = next_page(answer)
-    assert len(seen) == len(there)
-    assert set(seen) == there
+        response = await api.client.get(url, headers=api.token())
+        (certificate,) = await response.get_json()
+        seen.append(f"alice/{certificate.get('name') or certificate['issuer'] + '/' + certificate['domain']}")
+        certificates.remove(seen[-1])
+        url = next_page(response)
+    assert len(seen) == len(initial_keys)
+    assert set(seen) == initial_keys
 
 
 @pytest.mark.parametrize("step", [11, 1000])
 @pytest.mark.parametrize("sort", ["expires", "renewal_date", "updated_at", "renewal_count"])
-async def test_who_follows_next_and_renews_each_certificate_sees_each_once(api: Api, sort: str, step: int) -> None:
-    known = api.world.state.certificates
-    there = [key for key, one in known.items() if one.owner == "alice"]
+async def test_pagination_lists_each_certificate_once_during_renewals(api: Api, sort: str, step: int) -> None:
+    certificates = api.world.state.certificates
+    initial_keys = [key for key, certificate in certificates.items() if certificate.owner == "alice"]
 
     def renew(key: str, days: int, changed: int) -> None:
-        at, one = format_go_time(NOW + timedelta(days=days)), known.get(key)
-        assert one is not None
+        at, certificate = format_go_time(NOW + timedelta(days=days)), certificates.get(key)
+        assert certificate is not None
         facts = {"expires": at, "renewal_date": at, "renewal_count": days, "issued_at": changed, "updated_at": changed}
-        known.put(key, replace(one, **facts))
+        certificates.put(key, replace(certificate, **facts))
 
-    for number, key in enumerate(there):
+    for number, key in enumerate(initial_keys):
         renew(key, 10 * number, number)
     seen, url = list[str](), f"{PATH}?limit=2&sort={sort}"
-    while url and len(seen) <= len(there):
-        answer = await api.client.get(url, headers=api.token())
-        for one in await answer.get_json():
-            seen.append(f"alice/{one.get('name') or one['issuer'] + '/' + one['domain']}")
+    while url and len(seen) <= len(initial_keys):
+        response = await api.client.get(url, headers=api.token())
+        for certificate in await response.get_json():
+            seen.append(f"alice/{certificate.get('name') or certificate['issuer'] + '/' + certificate['domain']}")
             renew(seen[-1], 10 * len(seen) + step, 100 + len(seen))
-        url = next_page(answer)
-    assert seen == there
+        url = next_page(response)
+    assert seen == initial_keys
 
 
 @pytest.mark.parametrize(
     "query", ["limit=-1", "limit=x", "limit=1e3", "offset=-1", "offset=%EF%BC%99", "sort=csr", "after=x"]
 )
-async def test_a_bad_parameter_is_named(api: Api, query: str) -> None:
-    answer = await api.client.get(f"{PATH}?{query}", headers=api.token())
-    document = await answer.get_json()
+async def test_invalid_parameter_is_named(api: Api, query: str) -> None:
+    response = await api.client.get(f"{PATH}?{query}", headers=api.token())
+    document = await response.get_json()
     name = query.partition("=")[0]
-    assert answer.status_code == 400
+    assert response.status_code == 400
     assert document["complaints"][0]["field"] == name
     assert f"'{name}' must be" in document["error"]
 
 
-async def test_labels_that_another_program_wrote_wrongly_match_nothing(api: Api) -> None:
+async def test_malformed_stored_labels_match_nothing(api: Api) -> None:
     odd = Certificate(owner="alice", issuer="c", domain="odd.example", labels="not-a-name=1,team=x")
     api.world.state.certificates.put(odd.id.key, odd)
     assert await found(api, "?label=team=x") == ["a/one.example"]
 
 
-async def test_a_line_is_the_record_with_its_marks_and_its_renewal_whatever_has_changed(api: Api) -> None:
+async def test_cached_list_entry_tracks_record_warnings_and_renewal(api: Api) -> None:
     state, services = api.world.state, api.services
     issuer = services.settings.issuers["test"]
 
     async def lines() -> bytes:
-        answer = await api.client.get(PATH, headers=api.token())
-        return bytes(await answer.get_data())
+        response = await api.client.get(PATH, headers=api.token())
+        return bytes(await response.get_data())
 
     def expected() -> bytes:
-        found = [one for key, one in state.certificates.items() if key.startswith("alice/")]
-        marks = [dict(services.certificates.get_warning_fields(one, CertificateAccessFilter("alice"))) for one in found]
-        renewals = [{"renewal": services.plans.describe_renewal(one)} for one in found]
+        certificates = [certificate for key, certificate in state.certificates.items() if key.startswith("alice/")]
+        marks = [
+            dict(services.certificates.get_warning_fields(certificate, CertificateAccessFilter("alice")))
+            for certificate in certificates
+        ]
+        renewals = [{"renewal": services.plans.describe_renewal(certificate)} for certificate in certificates]
         return encode_go_json(
-            [certificate_to_json(one) | mark | its for one, mark, its in zip(found, marks, renewals, strict=True)]
+            [
+                certificate_to_json(certificate) | mark | renewal
+                for certificate, mark, renewal in zip(certificates, marks, renewals, strict=True)
+            ]
         )
 
     def publish(name: str, **facts: str) -> None:
@@ -238,7 +244,7 @@ async def test_a_line_is_the_record_with_its_marks_and_its_renewal_whatever_has_
     for change in (
         lambda: publish("new", labels="team=a&b<c>\u2028"),
         lambda: publish("new", labels="team=\u00fc"),
-        lambda: publish("NEW"),  # which looks like the other
+        lambda: publish("NEW"),  # differs only in case
         lambda: state.publish_renewal_state("alice/new", RenewalState(failures=1, error="<no>")),
         lambda: state.unpublish_certificate("alice/NEW"),
         lambda: services.settings.apply_config(attrs.evolve(services.settings.config, issuers={"a": issuer})),
@@ -251,7 +257,7 @@ async def test_a_line_is_the_record_with_its_marks_and_its_renewal_whatever_has_
     assert b'"lookalikes":["new"]' in b"".join(seen)
 
 
-async def test_the_lines_of_a_list_are_forgotten_after_a_while_and_made_again(api: Api) -> None:
+async def test_cached_list_entries_expire_and_are_rebuilt(api: Api) -> None:
     headers, plans = api.token(Scope.CREATE), api.services.plans
     before = await (await api.client.get(PATH, headers=headers)).get_data()
     await plans.evict_idle_cache()

@@ -14,20 +14,20 @@ TOTAL = "acme_manager_http_requests_total"
 
 
 @pytest.mark.parametrize("offered", ["abc", "req_0123", "a.b:c/d+e=", "x" * 128])
-def test_a_sane_request_id_is_kept(offered: str) -> None:
+def test_valid_request_id_is_kept(offered: str) -> None:
     assert choose_request_id(offered) == offered
 
 
 @pytest.mark.parametrize("offered", ["", "x" * 129, "a b", "a\nb", "é", '"', "a\n"])
-def test_another_one_is_replaced(offered: str) -> None:
+def test_invalid_request_id_is_replaced(offered: str) -> None:
     assert re.fullmatch(r"req_[0-9a-f]{32}", choose_request_id(offered))
 
 
-async def test_the_request_id_is_sent_back_with_every_answer() -> None:
+async def test_every_response_has_request_id() -> None:
     async with open_api() as api:
         for path in ("/health", "/nope", "/api/v1/certificate/metadata"):
-            answer = await api.client.get(path, headers={"X-Request-ID": "mine"})
-            assert answer.headers["X-Request-ID"] == "mine"
+            response = await api.client.get(path, headers={"X-Request-ID": "mine"})
+            assert response.headers["X-Request-ID"] == "mine"
 
 
 async def test_a_request_is_one_log_line_without_secrets() -> None:
@@ -55,7 +55,7 @@ async def test_a_request_is_one_log_line_without_secrets() -> None:
         assert caller["Authorization"].removeprefix("Bearer ") not in str(line)
 
 
-async def test_what_monitoring_asks_for_is_only_logged_if_it_fails() -> None:
+async def test_monitoring_requests_are_logged_only_on_failure() -> None:
     async with open_api() as api:
         with structlog.testing.capture_logs() as lines:
             for path in ("/health", "/metrics", "/metrics?certificates=some"):
@@ -67,7 +67,7 @@ async def test_what_monitoring_asks_for_is_only_logged_if_it_fails() -> None:
         ]
 
 
-async def test_requests_are_counted_by_route_and_not_by_address() -> None:
+async def test_requests_are_counted_by_route_not_path() -> None:
     async with open_api() as api:
         for name in ("a", "b"):
             await api.client.get(f"/api/v1/certificate/test/{name}.example", headers=api.token())
@@ -81,7 +81,7 @@ async def test_requests_are_counted_by_route_and_not_by_address() -> None:
         assert api.served("acme_manager_http_requests_in_flight") == 0
 
 
-async def test_a_caller_that_hangs_up_is_seen_too() -> None:
+async def test_client_disconnect_is_recorded() -> None:
     class Hanging:
         async def get(self, _id: Any, _sight: Any) -> None:
             started.set()

@@ -1,4 +1,4 @@
-"""Who is told the addresses of all nodes, and of which."""
+"""Tests which node addresses are advertised, and to which clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 
 
 class Three(SingleNode):
-    """The third one has come without the ring's key, or has no TLS."""
+    """A cluster whose third node joined without the gossip key, or has no TLS."""
 
     def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": f"n{number}", "url": f"https://10.0.0.{number}:8989"} for number in (1, 2, 3)]
@@ -34,11 +34,11 @@ class Three(SingleNode):
         ("https", {}, "https://acme.example.com", ""),
     ],
 )
-async def test_agents_hear_of_the_nodes_that_are_surely_ours_unless_a_proxy_stands_for_them(
+async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
     scheme: str, headers: dict[str, str], outside: str, told: str
 ) -> None:
     async with open_api(replaced={"cluster": Three()}) as api:
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
-        answer = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
-        assert (answer.status_code, answer.headers[NODES]) == (200, told)
+        response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
+        assert (response.status_code, response.headers[NODES]) == (200, told)

@@ -1,4 +1,4 @@
-"""Certificates get another owner, with their keys, and nothing is ordered for that."""
+"""Tests transferring certificates and their keys to another owner, without new orders."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def transfer(api: Api, to: str = "web", **more: object) -> dict[str, Any]:
     return await (await api.client.post("/api/v1/operations/transfer", json=body, headers=ADMIN)).get_json()
 
 
-async def test_a_certificate_goes_to_another_owner_and_back() -> None:
+async def test_certificate_is_transferred_and_transferred_back() -> None:
     async with open_api() as api, audited(api):
         alice, web = api.token(), api.token(username="web")
         await api.services.certificates.request(ALICE, wish())
@@ -56,13 +56,13 @@ async def test_a_certificate_goes_to_another_owner_and_back() -> None:
         assert (await transfer(api, "alice"))["changed"] == 1
         assert (await api.client.delete(f"{CERTIFICATE}?revoke=true", headers=alice)).status_code == 204
         revoked = {
-            one.info.serial for one in await api.world.removal.revocations.find_by_serial(first.serial, [THEIRS])
+            match.info.serial for match in await api.world.removal.revocations.find_by_serial(first.serial, [THEIRS])
         }
         assert (len(api.world.ca.revoked), revoked) == (2, set())
 
 
 @pytest.mark.parametrize("renewed", [(), ("alice",), ("web",), ("alice", "web"), ("web", "alice")], ids=str)
-async def test_what_is_cut_off_is_ended_by_the_same_request(renewed: Sequence[str]) -> None:
+async def test_repeating_request_completes_interrupted_transfer(renewed: Sequence[str]) -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         web = api.token(username="web")
@@ -79,7 +79,7 @@ async def test_what_is_cut_off_is_ended_by_the_same_request(renewed: Sequence[st
         for owner in renewed:
             clock.at += timedelta(hours=1)
             latest = (await api.services.certificates.renew(replace(THEIRS, owner=owner), "it is due")).certificate
-        api.world.state.unpublish_certificate("web/test/example.com")  # as if storage had not said that it has the copy
+        api.world.state.unpublish_certificate("web/test/example.com")  # as if storage had not confirmed the copy
         assert await transfer(api) == NOTHING | {"changed": 1}
         (left,) = api.world.state.certificates.records()
         assert (left.owner, left.serial) == ("web", latest.serial)
@@ -88,7 +88,7 @@ async def test_what_is_cut_off_is_ended_by_the_same_request(renewed: Sequence[st
 
 
 @pytest.mark.parametrize("case", ["a host", "an ACME client", "a known key", "one that is there"])
-async def test_what_others_still_use_or_know_stays(case: str) -> None:
+async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str) -> None:
     async with open_api() as api, audited(api):
         api.token(username="web")
         await api.services.certificates.request(ALICE, wish())
@@ -105,22 +105,22 @@ async def test_what_others_still_use_or_know_stays(case: str) -> None:
             api.world.state.disclosures.publish(THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0))
         else:
             await api.services.certificates.request(attrs.evolve(ALICE, username="web"), wish())
-        found = await transfer(api, owners=["alice"])
-        told = {
+        result = await transfer(api, owners=["alice"])
+        reasons = {
             "a host": "the host web1 uses this certificate",
             "an ACME client": "an ACME client renews this certificate",
             "a known key": "private key was exposed",
         }
-        assert told.get(case, "web/test/example.com") in found["errors"][THEIRS.key]
+        assert reasons.get(case, "web/test/example.com") in result["errors"][THEIRS.key]
         assert api.world.state.certificates.get(THEIRS.key) is not None
-        assert (await transfer(api, preview=True))["errors"] == (found["errors"] if case in told else {})
+        assert (await transfer(api, preview=True))["errors"] == (result["errors"] if case in reasons else {})
         await transfer(api, "wed")
         refused, failed = await entries(api, "?action=certificate.transfer")
         assert (refused["status"], failed["status"]) == (400, 502)
-        assert found["errors"][THEIRS.key] in failed["error"]
+        assert result["errors"][THEIRS.key] in failed["error"]
 
 
-async def test_nobody_gets_a_certificate_by_a_mistake() -> None:
+async def test_invalid_transfer_is_rejected() -> None:
     async with open_api() as api:
         api.token(username="web-team")
         await api.services.certificates.request(ALICE, wish())
@@ -128,17 +128,17 @@ async def test_nobody_gets_a_certificate_by_a_mistake() -> None:
         assert "this server's own" in (await transfer(api, "acme-server"))["detail"]
 
 
-async def test_ticked_certificates_get_another_owner_on_a_page() -> None:
+async def test_selected_certificates_are_transferred_in_ui() -> None:
     async with open_api() as api:
         api.token(username="web")
         await api.services.certificates.request(ALICE, wish())
         admin = await administrator(api)
         form = (await admin.get("certificates")).form("operation-preview")
-        (one,) = api.services.certificates.list(ALICE.read_access)
-        asked = await admin.post("certificates-owner", form.with_({"serials": one.serial}))
-        assert asked.root.one("h1").text == "Owner of 1 certificate"
-        wrong = await admin.submit(asked.form("certificates-transfer"), to="wed")
-        assert (wrong.status, wrong.form("certificates-transfer").values["to"]) == (400, "wed")
-        done = await admin.submit(wrong.form("certificates-transfer"), to="web ")
+        (certificate,) = api.services.certificates.list(ALICE.read_access)
+        form_page = await admin.post("certificates-owner", form.with_({"serials": certificate.serial}))
+        assert form_page.root.one("h1").text == "Owner of 1 certificate"
+        error_page = await admin.submit(form_page.form("certificates-transfer"), to="wed")
+        assert (error_page.status, error_page.form("certificates-transfer").values["to"]) == (400, "wed")
+        done = await admin.submit(error_page.form("certificates-transfer"), to="web ")
         assert "Transferred 1 certificate" in done.said
-        assert [one.owner for one in api.world.state.certificates.records()] == ["web"]
+        assert [certificate.owner for certificate in api.world.state.certificates.records()] == ["web"]

@@ -1,4 +1,4 @@
-"""The server's own certificates: they exist for nobody but administrators, whatever a token is called."""
+"""Tests that only administrators can see the server's own certificates, whatever a token's username is."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ OWN = {"domain": HOST, "issuer": "test", "name": HOST}
 
 @asynccontextmanager
 async def with_own() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
-    """A node with a certificate of its own, and the headers of a token that an earlier release has given its name."""
+    """Yield a node with a server certificate, and the headers of a legacy token that has the server's owner name."""
     async with open_api() as api:
         await api.world.certificates.request(SERVER_CALLER, wish(**OWN))
         headers = api.token(username=SERVER_OWNER)
-        made = await api.client.post(
+        created = await api.client.post(
             "/api/v1/certificate", json={"domain": "theirs.example", "issuer": "test"}, headers=headers
         )
-        assert made.status_code < 300
+        assert created.status_code < 300
         yield api, headers
 
 
-async def test_a_token_that_is_called_like_the_server_keeps_what_is_its_own_and_reads_nothing_else() -> None:
+async def test_token_with_server_owner_name_reads_only_its_own_certificates() -> None:
     async with with_own() as (api, headers):
         for path in ("/api/v1/certificate/metadata", "/api/v1/events", "/certificates", "/ui/certificates"):
             text = await (await api.client.get(path, headers=headers)).get_data(as_text=True)
@@ -41,7 +41,7 @@ async def test_a_token_that_is_called_like_the_server_keeps_what_is_its_own_and_
         assert "private_key" in await theirs.get_json()
 
 
-async def test_for_such_a_token_it_is_as_if_they_did_not_exist() -> None:
+async def test_server_certificates_appear_nonexistent_to_legacy_token() -> None:
     async with with_own() as (api, headers):
         before = dict(api.world.state.certificates.items())
         calls: list[tuple[str, str, Any]] = [
@@ -52,24 +52,24 @@ async def test_for_such_a_token_it_is_as_if_they_did_not_exist() -> None:
             ("PUT", "", {**OWN, "name": "{name}", "labels": "a=b"}),
         ]
         for method, path, body in calls:
-            told = []
+            outcomes = []
             for name in (HOST, "none.example.com"):
                 sent = body and {key: value.format(name=name) for key, value in body.items()}
                 address = f"/api/v1/certificate{path.format(name=name)}"
-                answer = await api.client.open(address, method=method, json=sent, headers=headers)
-                assert answer.status_code == 404, (method, address)
-                told.append((await answer.get_json())["detail"].replace(name, ""))
-            assert told[0] == told[1], (method, path)
+                response = await api.client.open(address, method=method, json=sent, headers=headers)
+                assert response.status_code == 404, (method, address)
+                outcomes.append((await response.get_json())["detail"].replace(name, ""))
+            assert outcomes[0] == outcomes[1], (method, path)
         assert dict(api.world.state.certificates.items()) == before
 
 
-async def test_such_a_token_can_not_make_the_certificate_that_the_server_will_use() -> None:
+async def test_legacy_token_cannot_create_server_certificate() -> None:
     async with open_api() as api:
-        answer = await api.client.post("/api/v1/certificate", json=OWN, headers=api.token(username=SERVER_OWNER))
-        assert (answer.status_code, api.world.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
+        response = await api.client.post("/api/v1/certificate", json=OWN, headers=api.token(username=SERVER_OWNER))
+        assert (response.status_code, api.world.state.certificates.get(f"{SERVER_OWNER}/{HOST}")) == (400, None)
 
 
-async def test_administrators_and_the_server_go_on_changing_them() -> None:
+async def test_admin_and_server_can_change_server_certificates() -> None:
     async with with_own() as (api, _):
         changed = await api.world.certificates.update(SERVER_CALLER, wish(**OWN, labels="by=server"))
         assert changed.certificate.labels == "by=server"
@@ -79,7 +79,7 @@ async def test_administrators_and_the_server_go_on_changing_them() -> None:
         assert (await api.world.certificates.get(changed.certificate.id)).certificate.labels == "by=root"
 
 
-async def test_such_a_token_does_not_notice_when_they_change() -> None:
+async def test_legacy_token_gets_no_events_for_server_certificates() -> None:
     async with with_own() as (api, headers):
         first = await (await api.client.get("/api/v1/events", headers=headers)).get_json()
         async with trio.open_nursery() as nursery:

@@ -12,7 +12,7 @@ from tests.unit.api.world import open_api
 DEB = "acme-manager-client_0.1.0+1335.g5ec7e1c8_amd64.deb"
 
 
-async def test_hosts_get_the_files_of_the_folder_without_a_token_and_no_others(tmp_path: Path) -> None:
+async def test_only_package_folder_is_served_without_token(tmp_path: Path) -> None:
     content = bytes(range(256)) * 4096
     (tmp_path / "agent/repodata").mkdir(parents=True)
     (tmp_path / "agent" / DEB).write_bytes(content)
@@ -39,9 +39,9 @@ async def test_a_server_without_packages_says_how_to_get_them(tmp_path: Path, mo
     monkeypatch.setattr(build, "_AGENT_PACKAGE_FOLDERS", (tmp_path / "dist/agent", tmp_path / "share/agent"))
     async with open_api() as api:
         assert not api.services.agent_packages.find_newest_files()
-        answer = await api.client.get("/install/packages/Packages")
-        assert answer.status_code == 404
-        assert "scripts/release --agent" in (await answer.get_json())["detail"]
+        response = await api.client.get("/install/packages/Packages")
+        assert response.status_code == 404
+        assert "scripts/release --agent" in (await response.get_json())["detail"]
         (tmp_path / "dist/agent").mkdir(parents=True)
         (tmp_path / "dist/agent" / DEB).touch()
         assert api.services.agent_packages.find_newest_files() == {("deb", "amd64"): DEB}

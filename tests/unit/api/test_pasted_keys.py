@@ -1,4 +1,4 @@
-"""A private key that somebody sends where none belongs is refused, and kept nowhere."""
+"""Tests that a private key sent in the wrong place is rejected and never stored."""
 
 from __future__ import annotations
 
@@ -59,13 +59,13 @@ _BODIES = (
     RestoreRevocationsParams,
     RetireRootParams,
 )
-SHAPES = {one.__name__: one for one in _BODIES}
+SHAPES = {body_class.__name__: body_class for body_class in _BODIES}
 
 
 def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each text that a body can have, by its place in complaints, as the only one in a body."""
+    """Yield each text field's error path, with a body in which only that field is set."""
     for name, hint in typing.get_type_hints(shape).items():
-        inner = [one for one in typing.get_args(hint) if attrs.has(one)]
+        inner = [argument for argument in typing.get_args(hint) if attrs.has(argument)]
         if hint is str:
             yield name, {name: value}
         elif hint == tuple[str, ...]:
@@ -77,7 +77,7 @@ def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def everything(api: Api) -> str:
-    """All that the node has, in storage and in the shared map."""
+    """Return all of the node's data in storage and in the shared map."""
     versions = [version.value for history in api.world.storage._histories.values() for version in history]
     return f"{versions} {list(api.world.cluster.items(''))}"
 
@@ -86,9 +86,9 @@ def is_there(text: str) -> bool:
     return any(line in text for line in KEY.splitlines()[1:-1]) or base64.b64encode(KEY.encode()).decode()[:60] in text
 
 
-async def test_every_text_of_every_body_is_refused_if_it_has_a_key_in_it_and_nothing_is_kept() -> None:
+async def test_private_key_in_any_text_field_is_rejected_and_not_stored() -> None:
     async with open_api() as api, audited(api):
-        asked = 0
+        request_count = 0
         with structlog.testing.capture_logs() as logs:
             for path, methods in build_openapi_document(api.app)["paths"].items():
                 for method, operation in methods.items():
@@ -98,36 +98,38 @@ async def test_every_text_of_every_body_is_refused_if_it_has_a_key_in_it_and_not
                     shape = SHAPES[schema["schema"]["$ref"].rpartition("/")[2]]
                     for text in (KEY, base64.b64encode(KEY.encode()).decode()):
                         for where, body in bodies(shape, text):
-                            answered = await api.client.open(
+                            response = await api.client.open(
                                 path, method=method.upper(), json=body, headers=api.token() | ADMIN
                             )
-                            told = await answered.get_json()
-                            assert answered.status_code == 400, (path, where, told)
-                            assert [one["field"] for one in told["complaints"]] == [where]
-                            assert "private key" in told["detail"]
-                            assert not is_there(str(told))
-                            asked += 1
-        assert asked > 150
+                            problem = await response.get_json()
+                            assert response.status_code == 400, (path, where, problem)
+                            assert [error["field"] for error in problem["complaints"]] == [where]
+                            assert "private key" in problem["detail"]
+                            assert not is_there(str(problem))
+                            request_count += 1
+        assert request_count > 150
         assert not is_there(str(logs))
         assert not is_there(everything(api))
 
 
-async def test_fields_that_nobody_reads_do_not_matter() -> None:
-    """Such as `private_key`, if a program sends back what it has read."""
+async def test_private_key_in_ignored_field_is_accepted() -> None:
+    """For example `private_key`, when a client sends back a response."""
     async with open_api() as api:
-        made = await api.client.post(
+        created = await api.client.post(
             "/api/v1/certificate", json={"domain": "a.example", "issuer": "test"}, headers=api.token()
         )
-        record = await made.get_json()
+        record = await created.get_json()
         assert contains_private_key(record["private_key"])
-        answered = await api.client.put("/api/v1/certificate", json=record | {"labels": "a=b"}, headers=api.token())
-        assert answered.status_code == 200
+        response = await api.client.put("/api/v1/certificate", json=record | {"labels": "a=b"}, headers=api.token())
+        assert response.status_code == 200
 
 
-async def test_a_key_in_an_address_is_refused_and_not_logged() -> None:
+async def test_private_key_in_url_is_rejected_and_not_logged() -> None:
     async with open_api() as api, audited(api):
-        # Without slashes, which would make another path of it.
-        key = next(one for _ in range(100) if "/" not in (one := key_to_pem(generate_private_key(KeyType.EC256))))
+        # A slash in the key would change the path.
+        key = next(
+            candidate for _ in range(100) if "/" not in (candidate := key_to_pem(generate_private_key(KeyType.EC256)))
+        )
         with structlog.testing.capture_logs() as logs:
             for method, path in (
                 ("GET", f"/ui/certificate-request?csr={quote(key)}"),
@@ -137,22 +139,22 @@ async def test_a_key_in_an_address_is_refused_and_not_logged() -> None:
                 ("DELETE", f"/api/v1/certificate/{quote(key)}"),
                 ("DELETE", f"/api/v1/token/{quote(key)}"),
             ):
-                answered = await api.client.open(path, method=method, headers=api.token())
-                assert answered.status_code == 400, path
-                assert "Location" not in answered.headers
+                response = await api.client.open(path, method=method, headers=api.token())
+                assert response.status_code == 400, path
+                assert "Location" not in response.headers
         body = key.splitlines()[1]
         assert body not in str(logs)
         assert body not in everything(api)
-        answered = await api.client.post("/ring", data=f"forget={quote(key)}".encode(), headers=ADMIN)
-        assert answered.status_code == 400
+        response = await api.client.post("/ring", data=f"forget={quote(key)}".encode(), headers=ADMIN)
+        assert response.status_code == 400
 
 
-async def test_what_was_stored_before_is_shown_without_its_key_and_marked() -> None:
+async def test_previously_stored_key_is_redacted_and_flagged() -> None:
     async with open_api(storage=await first_release()) as api:
         await api.world.services.pasted_keys.run_once()
-        answered = await api.client.get("/api/v1/certificate/metadata", headers=api.token(Scope.CREATE))
-        listed = {one["domain"]: one for one in await answered.get_json()}
-        assert {name: one.get("key_disclosed") for name, one in listed.items()} == {
+        response = await api.client.get("/api/v1/certificate/metadata", headers=api.token(Scope.CREATE))
+        listed = {entry["domain"]: entry for entry in await response.get_json()}
+        assert {name: entry.get("key_disclosed") for name, entry in listed.items()} == {
             "web.example.com": True,
             "made.example.com": True,
             "old.example.com": None,

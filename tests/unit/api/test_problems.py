@@ -61,24 +61,24 @@ class Failing:
 
 
 @pytest.mark.parametrize(("error", "status", "slug", "wait"), TABLE, ids=lambda value: str(value)[:40])
-async def test_every_error_has_its_answer(error: Exception, status: int, slug: str, wait: str | None) -> None:
+async def test_every_error_maps_to_its_response(error: Exception, status: int, slug: str, wait: str | None) -> None:
     async with open_api(replaced={"certificates": Failing(error)}) as api:
-        answer = await api.client.get(PATH, headers=api.token())
-        document = await answer.get_json()
-        assert (answer.status_code, document["status"], document["type"]) == (status, status, f"/problems/{slug}")
-        assert answer.headers.get("Retry-After") == wait
+        response = await api.client.get(PATH, headers=api.token())
+        document = await response.get_json()
+        assert (response.status_code, document["status"], document["type"]) == (status, status, f"/problems/{slug}")
+        assert response.headers.get("Retry-After") == wait
         assert document["error"] == document["err"] == document["detail"]
-        assert document["request_id"] == answer.headers["X-Request-ID"]
+        assert document["request_id"] == response.headers["X-Request-ID"]
 
 
-def test_every_error_of_ours_has_a_kind_of_its_own_or_of_its_family() -> None:
+def test_every_error_class_has_problem_kind() -> None:
     for _, error in inspect.getmembers(errors, inspect.isclass):
-        at_terminal = issubclass(error, errors.EmbeddedStorageFailed)  # before there is an API
-        if issubclass(error, errors.AcmeManagerError) and error is not errors.AcmeManagerError and not at_terminal:
+        is_startup_error = issubclass(error, errors.EmbeddedStorageFailed)  # raised before the API starts
+        if issubclass(error, errors.AcmeManagerError) and error is not errors.AcmeManagerError and not is_startup_error:
             assert set(error.__mro__) & set(PROBLEM_KINDS) - {Exception}, error
 
 
-async def test_what_the_ca_said_is_passed_on_whole() -> None:
+async def test_ca_problem_document_is_passed_through() -> None:
     async with open_api(replaced={"certificates": Failing(errors.IssuanceFailed("failed", _CAA))}) as api:
         document = await (await api.client.get(PATH, headers=api.token())).get_json()
         assert document["issuer_problem"] == {
@@ -91,12 +91,12 @@ async def test_what_the_ca_said_is_passed_on_whole() -> None:
         }
 
 
-async def test_an_unforeseen_error_is_logged_once_and_not_shown() -> None:
+async def test_unexpected_error_is_logged_once_and_not_exposed() -> None:
     async with open_api(replaced={"certificates": Failing(RuntimeError("the password is hunter2"))}) as api:
         with structlog.testing.capture_logs() as lines:
-            answer = await api.client.get(PATH, headers=api.token() | {"X-Request-ID": "r1"})
-        text = await answer.get_data(as_text=True)
-        assert answer.status_code == 500
+            response = await api.client.get(PATH, headers=api.token() | {"X-Request-ID": "r1"})
+        text = await response.get_data(as_text=True)
+        assert response.status_code == 500
         assert "hunter2" not in text
         assert "RuntimeError" not in text
         assert '"request_id":"r1"' in text
@@ -104,7 +104,7 @@ async def test_an_unforeseen_error_is_logged_once_and_not_shown() -> None:
         assert [(line["request_id"], str(line["exc_info"])) for line in failures] == [("r1", "the password is hunter2")]
 
 
-async def test_the_address_of_a_type_explains_it() -> None:
+async def test_problem_type_url_serves_explanation() -> None:
     async with open_api() as api:
         for kind in ALL_PROBLEM_KINDS:
             page = await api.client.get(f"/problems/{kind.slug}")

@@ -1,4 +1,4 @@
-"""What proxies send first: the bytes are those of HAProxy, except where they are broken."""
+"""Tests parsing PROXY protocol headers. The valid samples come from HAProxy."""
 
 from __future__ import annotations
 
@@ -32,5 +32,5 @@ V6 = bytes.fromhex("21 21 0024 20010db8000000000000000000000007 20010db800000000
         (b"", None),
     ],
 )
-def test_a_header_is_read_if_it_is_whole(start: bytes, header: ProxyProtocolHeader | None) -> None:
+def test_complete_header_is_parsed(start: bytes, header: ProxyProtocolHeader | None) -> None:
     assert parse_proxy_header(start) == header

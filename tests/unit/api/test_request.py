@@ -1,4 +1,4 @@
-"""Credentials that are wrong, or in the wrong place."""
+"""Tests invalid and misplaced credentials."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIST = "/api/v1/token"
 
 
 def places(secret: str) -> Iterator[tuple[str, str]]:
-    """Where people put a credential by mistake."""
+    """Yield requests with the credential in places where users put it by mistake."""
     text = quote(secret, safe="")
     yield "GET", f"/api/v1/token/{text}"
     yield "DELETE", f"/api/v1/token/{text}"
@@ -35,7 +35,7 @@ def places(secret: str) -> Iterator[tuple[str, str]]:
     yield "GET", f"/ui/token-revoke?id={text}"
 
 
-async def test_a_credential_in_an_address_is_in_no_log_and_no_error() -> None:
+async def test_credential_in_url_is_not_logged_or_echoed() -> None:
     async with open_api() as api, audited(api):
         _, bearer = await api.services.tokens.create_token(token_wish())
         id, secret = decode_bearer_token(bearer)
@@ -47,16 +47,16 @@ async def test_a_credential_in_an_address_is_in_no_log_and_no_error() -> None:
             for method, path in places(credential):
                 for headers in ({"X-API-Key": key}, api.token(), {}):
                     with structlog.testing.capture_logs() as lines:
-                        answer = await api.client.open(path, method=method, headers=headers)
-                    assert credential not in "".join(str(one) for line in lines for one in line.values())
-                    assert credential not in unescape(await answer.get_data(as_text=True)), (method, path)
-        found = await api.client.get("/api/v1/audit?limit=1000", headers={"X-API-Key": key})
-        text = await found.get_data(as_text=True)
-        assert not [one for one in (secret, bearer, other, key) if one in text]
+                        response = await api.client.open(path, method=method, headers=headers)
+                    assert credential not in "".join(str(value) for line in lines for value in line.values())
+                    assert credential not in unescape(await response.get_data(as_text=True)), (method, path)
+        audit_response = await api.client.get("/api/v1/audit?limit=1000", headers={"X-API-Key": key})
+        text = await audit_response.get_data(as_text=True)
+        assert not [sensitive for sensitive in (secret, bearer, other, key) if sensitive in text]
         assert "[a credential]" in text
 
 
-async def test_nor_is_one_that_was_sent_as_an_id() -> None:
+async def test_credential_sent_as_id_is_not_logged() -> None:
     async with open_api() as api, audited(api):
         _, bearer = await api.services.tokens.create_token(token_wish())
         body = {"id": bearer, "username": "bob", "scope": ["read"]}
@@ -69,7 +69,7 @@ async def test_nor_is_one_that_was_sent_as_an_id() -> None:
         assert bearer not in str(lines)
 
 
-async def test_names_are_logged_as_they_are() -> None:
+async def test_names_are_logged_unredacted() -> None:
     async with open_api() as api:
         for name in ("my-very-long-certificate-name-for-production", "2001:db8::1", "web1"):
             with structlog.testing.capture_logs() as lines:
@@ -85,36 +85,36 @@ async def statuses(api: Api, path: str, key: str, times: int, **headers: str) ->
 
 
 @pytest.mark.parametrize("path", [LIST, "/ui/tokens"])
-async def test_wrong_api_keys_are_slowed_down_and_the_right_one_is_not(path: str) -> None:
+async def test_only_wrong_api_keys_are_throttled(path: str) -> None:
     async with open_api() as api:
         assert await statuses(api, path, "guess", 12) == [401] * 10 + [429] * 2
-        answer = await api.client.get(path, headers={"X-API-Key": "guess", "Accept": "application/json"})
-        assert 0 < int(answer.headers["Retry-After"]) <= 12
+        response = await api.client.get(path, headers={"X-API-Key": "guess", "Accept": "application/json"})
+        assert 0 < int(response.headers["Retry-After"]) <= 12
         assert await statuses(api, path, "admin", 2) == [200] * 2
         assert await statuses(api, path, "guess", 1, **{"X-Forwarded-For": "192.0.2.7"}) == [401]
         assert (await api.client.get("/ui/login")).status_code == 200
 
 
-async def test_who_uses_an_api_key_that_was_replaced_is_in_the_log() -> None:
+async def test_use_of_replaced_api_key_is_logged() -> None:
     async with open_api() as api:
         headers = ADMIN | {"User-Agent": "curl/8.5.0", "X-Forwarded-For": "192.0.2.7"}
         for replaced in (False, True):
             with structlog.testing.capture_logs() as lines:
                 assert (await api.client.get(LIST, headers=headers)).status_code == 200
-            said = [(one["event"], one["program"]) for one in lines if one["log_level"] == "warning"]
-            assert bool(said) == replaced
+            warnings = [(line["event"], line["program"]) for line in lines if line["log_level"] == "warning"]
+            assert bool(warnings) == replaced
             end = to_unix_milliseconds(api.services.clock.now() + timedelta(days=1))
             api.services.settings.replaced_keys = {hash_secret("admin"): ApiKeyReplacement(hash_secret("new"), end)}
-        ((event, program),) = said
+        ((event, program),) = warnings
         assert event.startswith("192.0.2.7 via ")
         assert program == "curl/8.5.0"
 
 
-async def test_what_can_have_a_secret_is_kept_by_no_cache() -> None:
+async def test_responses_with_secrets_are_not_cacheable() -> None:
     async with open_api() as api:
-        made = await api.client.post(LIST, json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
+        created = await api.client.post(LIST, json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
         wish = {"domain": "example.com", "issuer": "test"}
         issued = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
         read = await api.client.get("/api/v1/certificate/test/example.com", headers=api.token(Scope.READ))
         assert "private_key" in await read.get_json()
-        assert [one.headers["Cache-Control"] for one in (made, issued, read)] == ["no-store"] * 3
+        assert [response.headers["Cache-Control"] for response in (created, issued, read)] == ["no-store"] * 3

@@ -36,7 +36,7 @@ from tests.unit.api.world import ADMIN, open_api
 
 HEALTH = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n"
 QUICK = 0.3  # seconds; the limit under test
-TWO_ENDS = (  # where one program may find the end of a request, and another one a second request
+TWO_ENDS = (  # parsers may disagree on where these requests end
     (b"Content-Length: 0\r\nContent-Length: 34", b"400"),
     (b"Content-Length: 0, 34", b"400"),
     (b"Content-Length: +34", b"400"),
@@ -48,7 +48,7 @@ TWO_ENDS = (  # where one program may find the end of a request, and another one
 
 
 async def closed_by_server(stream: trio.SocketStream) -> bytes:
-    """What the server sent before it closed; fails if it does not close."""
+    """Return the bytes received until the server closes the connection; fail if it stays open."""
     received = b""
     with trio.fail_after(SOON):
         try:
@@ -69,25 +69,25 @@ async def read_head(stream: trio.SocketStream) -> bytes:
     return received
 
 
-async def test_answers_carry_no_server_name() -> None:
+async def test_responses_have_no_server_header() -> None:
     async with open_server() as server, server.client() as client:
-        answer = await client.get("/health")
-        assert answer.text == "Server is healthy"
-        assert "server" not in answer.headers
+        response = await client.get("/health")
+        assert response.text == "Server is healthy"
+        assert "server" not in response.headers
 
 
-async def test_a_connection_survives_a_refusal_that_comes_before_the_body() -> None:
+async def test_connection_survives_rejection_before_body() -> None:
     head = b"POST /api/v1/certificate HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n"
     async with open_server() as server, await server.connect() as stream:
         await stream.send_all(head)
-        await trio.sleep(0.05)  # the server refuses it meanwhile: it has no token
+        await trio.sleep(0.05)  # the server rejects the request meanwhile, because it has no token
         await stream.send_all(b"{}" + HEALTH)
         received = await read_head(stream)
     assert received.startswith(b"HTTP/1.1 401")
     assert b"connection: close" not in received.lower()
 
 
-async def test_a_request_with_two_lengths_is_the_last_of_its_connection() -> None:
+async def test_request_with_ambiguous_length_closes_connection() -> None:
     head = b"GET /health HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     async with open_server() as server, await server.connect() as stream:
         await stream.send_all(head + HEALTH)
@@ -105,7 +105,7 @@ async def test_a_request_with_two_lengths_is_the_last_of_its_connection() -> Non
         (":0", ("0.0.0.0", 0)),
     ],
 )
-def test_addresses_are_read_as_go_reads_them(text: str, expected: tuple[str | None, int]) -> None:
+def test_listen_addresses_are_parsed_like_go(text: str, expected: tuple[str | None, int]) -> None:
     assert parse_listen_address(text) == expected
 
 
@@ -115,7 +115,7 @@ def test_a_bad_address_names_its_flag(text: str) -> None:
         parse_listen_address(text)
 
 
-async def test_all_addresses_of_ipv6_include_those_of_ipv4_as_for_go(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_ipv6_wildcard_includes_ipv4_like_go(monkeypatch: pytest.MonkeyPatch) -> None:
     async def listen(port: int, *, host: str | None, backlog: int | None) -> list[str]:
         await trio.lowlevel.checkpoint()
         if (host, port) == ("0.0.0.0", 81):
@@ -134,7 +134,7 @@ async def test_all_addresses_of_ipv6_include_those_of_ipv4_as_for_go(monkeypatch
     ]
 
 
-async def test_a_port_that_is_taken_names_its_flag() -> None:
+async def test_port_in_use_error_names_flag() -> None:
     async with open_server() as server, open_api() as api:
         flags = Flags(listen_address=server.url.partition("//")[2])
         with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: can't listen on"):
@@ -143,18 +143,18 @@ async def test_a_port_that_is_taken_names_its_flag() -> None:
             )
 
 
-def test_limits_come_from_the_flags_and_zero_is_none() -> None:
+def test_timeouts_come_from_flags_and_zero_disables() -> None:
     assert get_connection_timeouts(Flags(http_read_timeout=900)) == ConnectionTimeouts(header=10.0, idle=900.0)
     assert get_connection_timeouts(Flags(http_read_header_timeout=0, http_read_timeout=7)).header == 7.0
     assert get_connection_timeouts(Flags(http_read_header_timeout=0, http_read_timeout=0)).idle == float("inf")
 
 
-def test_a_connection_is_kept_for_longer_than_googles_load_balancer_keeps_it() -> None:
+def test_keep_alive_outlasts_google_load_balancer() -> None:
     assert min(get_connection_timeouts(Flags(http_read_timeout=seconds)).idle for seconds in (0, 7, 300)) > 600
 
 
 @pytest.mark.parametrize("sent", [b"", b"G", b"GET /health HTTP/1.1\r\nHost: x\r\n", HEALTH + b"GET /hea"])
-async def test_a_client_that_does_not_finish_its_head_is_cut(sent: bytes) -> None:
+async def test_incomplete_headers_time_out(sent: bytes) -> None:
     async with open_server(ConnectionTimeouts(header=QUICK)) as server:
         stream = await server.connect()
         if sent:
@@ -163,7 +163,7 @@ async def test_a_client_that_does_not_finish_its_head_is_cut(sent: bytes) -> Non
         assert (b"Server is healthy" in received) == sent.startswith(HEALTH)
 
 
-async def test_a_head_that_comes_byte_by_byte_gains_no_time_by_it() -> None:
+async def test_trickled_headers_do_not_extend_timeout() -> None:
     async with open_server(ConnectionTimeouts(header=QUICK)) as server, trio.open_nursery() as nursery:
         stream = await server.connect()
 
@@ -181,7 +181,7 @@ async def test_a_head_that_comes_byte_by_byte_gains_no_time_by_it() -> None:
         pytest.fail("the server took all of it")
 
 
-async def test_idle_connections_are_closed_after_a_while_and_not_before(forward_clock: MockClock) -> None:
+async def test_idle_connections_close_after_idle_timeout(forward_clock: MockClock) -> None:
     async with open_server(ConnectionTimeouts(header=1000, idle=4000)) as server:
         stream = await server.connect()
         for passes in (3000, 4000):
@@ -192,7 +192,7 @@ async def test_idle_connections_are_closed_after_a_while_and_not_before(forward_
         assert await closed_by_server(stream) == b""
 
 
-async def test_fifty_idle_connections_do_not_hold_up_a_stop() -> None:
+async def test_idle_connections_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(drain=60)) as server:
         streams = [await server.connect() for _ in range(50)]
         for stream in streams:
@@ -205,7 +205,7 @@ async def test_fifty_idle_connections_do_not_hold_up_a_stop() -> None:
             assert await closed_by_server(stream) == b""
 
 
-async def test_a_request_that_meets_a_stop_on_a_kept_connection_is_answered_as_its_last(
+async def test_keep_alive_request_during_shutdown_is_served_then_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("acme_manager.api.hypercorn_connection._SHUTDOWN_IDLE_GRACE_SECONDS", SOON)
@@ -222,7 +222,7 @@ async def test_a_request_that_meets_a_stop_on_a_kept_connection_is_answered_as_i
             assert b"connection: close" in received.lower()
 
 
-async def test_an_answer_without_a_body_is_sent_too() -> None:
+async def test_response_without_body_is_sent() -> None:
     async with open_server() as server, server.client() as client:
         assert (await client.head("/health")).headers["Content-Length"] == "17"
         deleted = await client.delete("/api/v1/token/t-alice-", headers=ADMIN)
@@ -233,7 +233,7 @@ async def test_an_answer_without_a_body_is_sent_too() -> None:
 
 
 class Slow:
-    """Certificates whose reading takes until it is let go."""
+    """A certificate service whose reads block until the test releases them."""
 
     def __init__(self) -> None:
         self.started, self.go, self.cancelled = trio.Event(), trio.Event(), trio.Event()
@@ -248,7 +248,7 @@ class Slow:
         raise LookupError(id)
 
 
-async def test_a_request_in_flight_is_answered_before_the_stop() -> None:
+async def test_in_flight_request_completes_before_shutdown() -> None:
     slow = Slow()
     async with open_server(ConnectionTimeouts(drain=60), replaced={"certificates": slow}) as server:
         stream = await server.connect()
@@ -267,7 +267,7 @@ async def test_a_request_in_flight_is_answered_before_the_stop() -> None:
         assert b"internal-error" in received
 
 
-async def test_a_request_that_never_ends_delays_a_stop_by_the_drain_time_only() -> None:
+async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
     slow = Slow()
     async with open_server(ConnectionTimeouts(drain=QUICK), replaced={"certificates": slow}) as server:
         stream = await server.connect()
@@ -282,7 +282,7 @@ async def test_a_request_that_never_ends_delays_a_stop_by_the_drain_time_only() 
         assert slow.cancelled.is_set()
 
 
-async def test_a_client_that_hangs_up_cancels_its_read() -> None:
+async def test_client_disconnect_cancels_read() -> None:
     slow = Slow()
     async with open_server(replaced={"certificates": slow}) as server:
         stream = await server.connect()
@@ -299,7 +299,7 @@ async def test_a_client_that_hangs_up_cancels_its_read() -> None:
 @pytest.mark.parametrize(
     "limits", [ConnectionTimeouts(write=QUICK), ConnectionTimeouts(write=60, drain=QUICK)], ids=["write", "drain"]
 )
-async def test_a_client_that_does_not_take_its_answer_is_cut(limits: ConnectionTimeouts) -> None:
+async def test_client_that_does_not_read_response_is_disconnected(limits: ConnectionTimeouts) -> None:
     async with open_server(limits, ApiLimits(response_timeout=60)) as server:
         stream = await server.connect()
         stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_RCVBUF, 4096)
@@ -311,19 +311,19 @@ async def test_a_client_that_does_not_take_its_answer_is_cut(limits: ConnectionT
         await stream.aclose()
 
 
-async def test_a_long_list_reaches_a_slow_client_whole() -> None:
+async def test_slow_client_receives_complete_long_list() -> None:
     async with open_server(settings=ApiLimits(response_timeout=QUICK)) as server, server.client() as client:
         for number in range(200):
             long = Certificate(owner="alice", issuer="a", domain=f"{number}.example", labels=f"note={'x' * 60_000}")
             server.api.world.state.certificates.put(long.key, long)
         path = "/api/v1/certificate/metadata"
-        async with client.stream("GET", path, headers=server.api.token()) as answer:
+        async with client.stream("GET", path, headers=server.api.token()) as response:
             await trio.sleep(2 * QUICK)
-            await answer.aread()
-        assert len(answer.json()) == 200
+            await response.aread()
+        assert len(response.json()) == 200
 
 
-async def test_requests_that_came_with_the_last_one_do_not_hold_up_a_stop() -> None:
+async def test_pipelined_requests_do_not_delay_shutdown() -> None:
     async with open_server(ConnectionTimeouts(idle=600, drain=600)) as server:
         stream = await server.connect()
         await stream.send_all(b"GET /swagger/swagger-ui-bundle.js HTTP/1.1\r\nHost: x\r\n\r\n" * 20)
@@ -334,7 +334,7 @@ async def test_requests_that_came_with_the_last_one_do_not_hold_up_a_stop() -> N
             await server.stopped.wait()
 
 
-async def test_a_connection_that_its_client_closed_is_forgotten_at_once() -> None:
+async def test_connection_closed_by_client_is_released_immediately() -> None:
     async with open_server(ConnectionTimeouts(idle=600, drain=600)) as server:
         stream = await server.connect()
         await stream.send_all(HEALTH)
@@ -343,7 +343,7 @@ async def test_a_connection_that_its_client_closed_is_forgotten_at_once() -> Non
         assert await closed_by_server(stream) == b""
 
 
-async def test_a_body_that_is_too_large_is_refused_announced_or_not() -> None:
+async def test_oversized_body_is_rejected_with_or_without_content_length() -> None:
     async with open_server(settings=ApiLimits(max_body=1000)) as server, server.client() as client:
         announced = await client.post("/api/v1/token", content=b"x" * 1001, headers=ADMIN)
         assert (announced.status_code, announced.json()["type"]) == (413, "/problems/body-too-large")
@@ -357,7 +357,7 @@ async def test_a_body_that_is_too_large_is_refused_announced_or_not() -> None:
         assert (await closed_by_server(stream)).startswith(b"HTTP/1.1 413 ")
 
 
-async def test_a_large_body_that_nobody_reads_does_not_keep_the_connection() -> None:
+async def test_large_unread_body_closes_connection() -> None:
     async with open_server(ConnectionTimeouts(drain=60)) as server:
         stream = await server.connect()
         head = b"POST /api/v1/token HTTP/1.1\r\nHost: x\r\nContent-Length: 3000000\r\n\r\n"
@@ -393,17 +393,17 @@ async def test_a_body_that_does_not_arrive_in_time_is_a_408() -> None:
         (b"GET health HTTP/1.1\r\nHost: x\r\n\r\n", b"400"),
         (b"GET /health HTTP/1.1\r\nHost: x\r\nHost: y\r\n\r\n", b"400"),
         *((b"GET /health HTTP/1.1\r\nHost: x\r\n" + length + b"\r\n\r\n", status) for length, status in TWO_ENDS),
-        (b"\x16\x03\x01\0\x05hello", b"400"),  # TLS, which is not spoken here
+        (b"\x16\x03\x01\0\x05hello", b"400"),  # TLS on a plain HTTP port
     ],
 )
-async def test_what_is_not_http_is_refused(sent: bytes, status: bytes) -> None:
+async def test_non_http_data_is_rejected(sent: bytes, status: bytes) -> None:
     async with open_server() as server:
         stream = await server.connect()
         await stream.send_all(sent)
         assert (await closed_by_server(stream)).startswith(b"HTTP/1.1 " + status)
 
 
-async def test_no_listener_changes_to_another_protocol(ca: trustme.CA) -> None:
+async def test_no_listener_upgrades_protocol(ca: trustme.CA) -> None:
     context, trust = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), ssl.create_default_context()
     ca.issue_cert("127.0.0.1").configure_cert(context)
     ca.configure_trust(trust)
@@ -420,11 +420,11 @@ async def test_no_listener_changes_to_another_protocol(ca: trustme.CA) -> None:
             for url in (server.url, f"https://{address}"):
                 async with httpx.AsyncClient(verify=trust, trust_env=False, timeout=SOON) as client:
                     headers = {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"}
-                    answer = await client.get(f"{url}/health", headers=headers)
-                    assert (answer.status_code, answer.http_version) == (200, "HTTP/1.1")
+                    response = await client.get(f"{url}/health", headers=headers)
+                    assert (response.status_code, response.http_version) == (200, "HTTP/1.1")
 
 
-async def test_a_client_hears_in_tls_that_a_port_has_no_certificate_yet() -> None:
+async def test_port_without_certificate_sends_tls_alert() -> None:
     async def absent() -> None:
         return None
 
@@ -437,14 +437,14 @@ async def test_a_client_hears_in_tls_that_a_port_has_no_certificate_yet() -> Non
     assert "alert internal error" in str(refused.value.__cause__)
 
 
-async def test_an_address_with_umlauts_is_read_as_curl_sends_it() -> None:
+async def test_non_ascii_url_is_decoded_as_curl_sends_it() -> None:
     async with open_server() as server:
         stream = await server.connect()
         await stream.send_all("GET /health?q=bücher HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert (await read_head(stream)).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_an_error_inside_one_connection_leaves_the_others_alone() -> None:
+async def test_error_in_one_connection_does_not_affect_others() -> None:
     async with open_server() as server, server.client() as client:
         # Hypercorn decodes an HTTP/2 path as ASCII and does not catch what that raises.
         connection = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding=None))
@@ -476,7 +476,7 @@ def tls_flags(folder: Path, **more: Any) -> Flags:
     return Flags(tls_cert_file=str(folder / "server.pem"), tls_key_file=str(folder / "server.key"), **more)
 
 
-async def test_tls_serves_those_that_trust_it_and_survives_nonsense(ca: trustme.CA, tmp_path: Path) -> None:
+async def test_tls_serves_trusting_clients_and_survives_garbage(ca: trustme.CA, tmp_path: Path) -> None:
     trust = ssl.create_default_context()
     ca.configure_trust(trust)
     async with open_server(flags=tls_flags(tmp_path)) as server, server.client(verify=trust) as client:
@@ -501,7 +501,7 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
         first = chain.read_text()
         assert await served() == first
         chain.write_text("half of it")
-        await trio.sleep(0.1)  # time to notice: the old one has to stay
+        await trio.sleep(0.1)  # time for a reload, which must keep the old certificate
         assert await served() == first
         renewed = ca.issue_cert("127.0.0.1")
         renewed.private_key_pem.write_to_path(str(tmp_path / "server.key"))
@@ -513,15 +513,15 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
         await eventually(is_served)
 
 
-async def test_with_a_client_ca_only_its_clients_get_in(ca: trustme.CA, tmp_path: Path) -> None:
+async def test_client_ca_admits_only_its_clients(ca: trustme.CA, tmp_path: Path) -> None:
     flags = tls_flags(tmp_path, tls_client_ca_file=str(tmp_path / "ca.pem"))
-    stranger, known = ssl.create_default_context(), ssl.create_default_context()
-    for context in (stranger, known):
+    stranger, authorized = ssl.create_default_context(), ssl.create_default_context()
+    for context in (stranger, authorized):
         ca.configure_trust(context)
-    ca.issue_cert("client@example.com").configure_cert(known)
+    ca.issue_cert("client@example.com").configure_cert(authorized)
     trustme.CA().issue_cert("client@example.com").configure_cert(stranger)
     async with open_server(flags=flags) as server:
-        async with server.client(verify=known) as client:
+        async with server.client(verify=authorized) as client:
             assert (await client.get("/health")).status_code == 200
         async with server.client(verify=stranger) as client:
             with pytest.raises(httpx.TransportError):
@@ -537,14 +537,12 @@ async def test_with_a_client_ca_only_its_clients_get_in(ca: trustme.CA, tmp_path
         ({"tls_cert_file": "", "tls_key_file": "", "tls_client_ca_file": "x"}, "-server.tls-client-ca-file"),
     ],
 )
-def test_tls_files_that_can_not_be_used_name_their_flag(
-    ca: trustme.CA, tmp_path: Path, change: dict[str, Any], flag: str
-) -> None:
+def test_unusable_tls_file_error_names_flag(ca: trustme.CA, tmp_path: Path, change: dict[str, Any], flag: str) -> None:
     with pytest.raises(ConfigInvalid, match=flag.replace(".", r"\.")):
         ServerTlsManager(attrs.evolve(tls_flags(tmp_path), **change))
 
 
-async def test_under_hypercorn_s_own_worker_idle_connections_are_closed_too() -> None:
+async def test_idle_connections_close_under_hypercorn_worker() -> None:
     config = Config()
     config.bind, config.errorlog, config.keep_alive_timeout = ["127.0.0.1:0"], None, QUICK
     stop = trio.Event()
@@ -559,7 +557,7 @@ async def test_under_hypercorn_s_own_worker_idle_connections_are_closed_too() ->
         stop.set()
 
 
-async def test_too_many_connections_are_one_line_a_minute(
+async def test_too_many_connections_is_logged_once_per_minute(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accept, tried = trio.SocketListener.accept, trio.Event()
@@ -577,6 +575,6 @@ async def test_too_many_connections_are_one_line_a_minute(
     async with open_server() as server, server.client() as client:
         await tried.wait()
         assert (await client.get("/health")).is_success
-    (line,) = (one.getMessage() for one in caplog.records if one.name == "trio.serve_listeners")
+    (line,) = (record.getMessage() for record in caplog.records if record.name == "trio.serve_listeners")
     assert line.startswith("new connections can't be accepted and have to wait; ")
     assert line.endswith("Too many open files")

@@ -1,4 +1,4 @@
-"""Where other nodes forward requests to."""
+"""Tests the advertised URL to which other nodes forward requests."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ RING = "192.0.2.7"
         ({"listen_address": "127.0.0.1:80", "advertise_url": "https://acme.example/"}, "https://acme.example"),
     ],
 )
-def test_it_follows_from_the_flags(flags: dict[str, str], url: str) -> None:
+def test_advertised_url_is_derived_from_flags(flags: dict[str, str], url: str) -> None:
     assert compute_advertised_url(Flags(**flags), RING, is_clustered=True, uses_tls="tls_cert_file" in flags) == url  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "[::1]"])
-def test_a_node_of_a_cluster_is_not_hidden_behind_its_own_loopback(host: str) -> None:
+def test_cluster_node_does_not_advertise_loopback(host: str) -> None:
     flags = Flags(listen_address=f"{host}:8989")
     with pytest.raises(ConfigInvalid, match="set -server"):
         compute_advertised_url(flags, RING, is_clustered=True, uses_tls=False)
@@ -36,6 +36,6 @@ def test_a_node_of_a_cluster_is_not_hidden_behind_its_own_loopback(host: str) ->
 
 
 @pytest.mark.parametrize("url", ["acme.example", "ftp://acme.example", "https://acme.example/acme", "https://"])
-def test_what_is_no_url_of_a_node_is_refused(url: str) -> None:
+def test_invalid_advertised_url_is_rejected(url: str) -> None:
     with pytest.raises(ConfigInvalid, match="is not a URL such as"):
         compute_advertised_url(Flags(advertise_url=url), RING, is_clustered=True, uses_tls=False)

@@ -1,4 +1,4 @@
-"""Requests that are too large: refused before anything happens, in few words."""
+"""Tests that oversized requests are rejected with a short error and without side effects."""
 
 from __future__ import annotations
 
@@ -53,22 +53,22 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
         (OPERATION, "owners", ["o" * 300] * 1000),
     ],
 )
-async def test_too_much_is_refused_before_anything_happens(path: str, field: str, value: Any) -> None:
+async def test_oversized_request_is_rejected_without_side_effects(path: str, field: str, value: Any) -> None:
     async with open_api() as api:
         before = api.world.cluster.get_latest_stamp()
         body = {CERTIFICATE: WISH, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {field: value}
-        answer = await api.client.post(path, json=body, headers=api.token() if path == CERTIFICATE else ADMIN)
-        assert (answer.status_code, (await answer.get_json())["complaints"][0]["field"]) == (400, field)
-        assert len(await answer.get_data(as_text=False)) < 5000
+        response = await api.client.post(path, json=body, headers=api.token() if path == CERTIFICATE else ADMIN)
+        assert (response.status_code, (await response.get_json())["complaints"][0]["field"]) == (400, field)
+        assert len(await response.get_data(as_text=False)) < 5000
         assert api.world.ca.requests == []
         assert await api.world.storage.list("certificates") == await api.world.storage.list("tokens") == []
         assert api.world.cluster.get_latest_stamp() == before
 
 
-async def test_the_check_says_so_too() -> None:
+async def test_check_endpoint_reports_size_limit() -> None:
     async with open_api() as api:
-        answer = await api.client.post(f"{CERTIFICATE}/check", json=WISH | {"san": MANY}, headers=api.token())
-        assert (await answer.get_json())["findings"] == [
+        response = await api.client.post(f"{CERTIFICATE}/check", json=WISH | {"san": MANY}, headers=api.token())
+        assert (await response.get_json())["findings"] == [
             {
                 "check": "request",
                 "ok": False,
@@ -77,7 +77,7 @@ async def test_the_check_says_so_too() -> None:
         ]
 
 
-async def test_an_answer_about_many_names_is_short() -> None:
+async def test_error_about_many_names_is_short() -> None:
     san = ",".join(f"h{number}.example.org" for number in range(MAX_NAMES_PER_CERTIFICATE - 1))
     async with open_api() as api:
         limited = api.token(domains=("*.example.com",))
@@ -91,7 +91,7 @@ async def test_an_answer_about_many_names_is_short() -> None:
         assert len(await refused.get_data(as_text=False)) < 100 * KIB
 
 
-async def test_what_an_earlier_version_accepted_may_stay(tmp_path: Path) -> None:
+async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) -> None:
     large = Certificate(owner="alice", issuer="test", domain="example.com", labels=f"note={'x' * 60_000}")
     async with open_api() as api:
         key = "certificates/alice/test/example.com"
@@ -100,14 +100,14 @@ async def test_what_an_earlier_version_accepted_may_stay(tmp_path: Path) -> None
         )
         await api.services.resync()
         assert api.world.state.certificates.get("alice/test/example.com") == large
-        kept = certificate_to_json(large) | {"renewal_days": "20"}
-        changed = await api.client.put(CERTIFICATE, json=kept, headers=api.token())
+        existing = certificate_to_json(large) | {"renewal_days": "20"}
+        changed = await api.client.put(CERTIFICATE, json=existing, headers=api.token())
         assert (changed.status_code, (await changed.get_json())["renewal_days"]) == (200, "20")
-        longer = await api.client.put(CERTIFICATE, json=kept | {"labels": f"{large.labels}x"}, headers=api.token())
+        longer = await api.client.put(CERTIFICATE, json=existing | {"labels": f"{large.labels}x"}, headers=api.token())
         assert longer.status_code == 400
 
 
-async def test_the_limits_are_in_the_api_document_and_in_the_manual() -> None:
+async def test_limits_are_documented_in_openapi_and_manual() -> None:
     async with open_api() as api:
         schemas = (await (await api.client.get("/swagger/doc.json")).get_json())["components"]["schemas"]
     certificate, token = schemas["CertificateParams"]["properties"], schemas["TokenParams"]["properties"]

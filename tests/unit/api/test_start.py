@@ -1,4 +1,4 @@
-"""The first answers of a cluster that was stopped as a whole."""
+"""Tests the first responses after a restart of the whole cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ METADATA = "/api/v1/certificate/metadata"
 
 
 class Slow(MemoryStorage):
-    """Takes a second for each certificate."""
+    """A storage that takes a second to read each certificate."""
 
     async def get(self, key: str, version: int | None = None) -> VersionedValue:
         if key.startswith(("certificates/alice/", "certificates/bob/")):
@@ -27,23 +27,23 @@ class Slow(MemoryStorage):
         return await super().get(key, version)
 
 
-async def test_owners_who_wait_are_answered_before_everything_is_read(autojump_clock: MockClock) -> None:
+async def test_waiting_owners_are_served_before_loading_completes(autojump_clock: MockClock) -> None:
     storage, owners = Slow(FixedClock()), {"alice": 40, "bob": 20, "carol": 0}
     async with open_world(storage) as world:
         bearers = {}
         for owner, count in owners.items():
             _, bearers[owner] = await world.tokens.create_token(token_wish(username=owner))
-            token = next(one for _, one in world.state.tokens.items() if one.username == owner)
+            token = next(candidate for _, candidate in world.state.tokens.items() if candidate.username == owner)
             for number in range(count):
                 await world.certificates.request(token, wish(name=f"n{number}"))
     async with open_api(storage=storage, load=False) as api, trio.open_nursery() as nursery:
-        answered: dict[str, tuple[int, float]] = {}
+        responses: dict[str, tuple[int, float]] = {}
 
         async def ask(who: str, headers: dict[str, str], path: str = METADATA) -> None:
-            answer = await api.client.get(path, headers=headers)
-            answered[who] = answer.status_code, trio.current_time()
+            response = await api.client.get(path, headers=headers)
+            responses[who] = response.status_code, trio.current_time()
             if path == METADATA:
-                assert len(await answer.get_json()) == owners[who]
+                assert len(await response.get_json()) == owners[who]
 
         async def lead() -> None:
             await api.world.reconciler.take_over_as_leader()
@@ -59,12 +59,12 @@ async def test_owners_who_wait_are_answered_before_everything_is_read(autojump_c
         await api.world.state.loaded.wait()
         read = trio.current_time()
         await wait_all_tasks_blocked()
-        assert [status for status, _ in answered.values()] == [200] * 3
-        assert answered["carol"][1] == began
-        assert answered["bob"][1] < read == answered["administrator"][1]
+        assert [status for status, _ in responses.values()] == [200] * 3
+        assert responses["carol"][1] == began
+        assert responses["bob"][1] < read == responses["administrator"][1]
 
 
-async def test_a_node_that_has_no_certificates_yet_lets_the_leader_answer_their_owners() -> None:
+async def test_follower_without_certificates_forwards_owner_reads() -> None:
     async with (
         open_server() as leader,
         open_server(replaced={"cluster": (cluster := Follower())}, load=False) as starting,
@@ -72,10 +72,10 @@ async def test_a_node_that_has_no_certificates_yet_lets_the_leader_answer_their_
         starting.client(headers=leader.api.token()) as here,
         trio.open_nursery() as nursery,
     ):
-        answered: dict[str, httpx.Response] = {}
+        responses: dict[str, httpx.Response] = {}
 
         async def ask(who: str, **headers: str) -> None:
-            answered[who] = await here.get(METADATA, headers=headers)
+            responses[who] = await here.get(METADATA, headers=headers)
 
         await there.post("/api/v1/certificate", json={"domain": "a.example", "issuer": "test"})
         state = starting.api.world.state
@@ -85,7 +85,7 @@ async def test_a_node_that_has_no_certificates_yet_lets_the_leader_answer_their_
             async with trio.open_nursery() as waiting:
                 waiting.start_soon(ask, "agent")
                 cluster.url = leader.url
-            assert [one["domain"] for one in answered["agent"].json()] == ["a.example"]
+            assert [certificate["domain"] for certificate in responses["agent"].json()] == ["a.example"]
             state.loaded.set()
-        assert answered["node"].status_code == 401  # it took this one for the leader, and is not sent on to another
+        assert responses["node"].status_code == 401  # a request that was already forwarded is not forwarded again
         nursery.cancel_scope.cancel()

@@ -16,46 +16,48 @@ from tests.unit.api.world import ADMIN, open_api
 
 async def test_health_is_constant() -> None:
     async with open_api(load=False) as api:
-        answer = await api.client.get("/health")
-        assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "Server is healthy")
+        response = await api.client.get("/health")
+        assert (response.status_code, await response.get_data(as_text=True)) == (200, "Server is healthy")
 
 
-async def test_ready_says_what_works_and_what_does_not() -> None:
-    async def wrong() -> str:
+async def test_ready_reports_status_of_each_check() -> None:
+    async def failing_check() -> str:
         return "sealed"
 
-    async def right() -> None:
+    async def passing_check() -> None:
         return None
 
-    async with open_api(replaced={"health": NodeHealthChecker({"vault": wrong, "state": right})}) as api:
-        answer = await api.client.get("/ready")
-        assert answer.status_code == 503
-        assert await answer.get_json() == {"ready": False, "parts": {"vault": "sealed", "state": "ok"}}
-    async with open_api(replaced={"health": NodeHealthChecker({"state": right})}) as api:
-        answer = await api.client.get("/ready")
-        assert (answer.status_code, (await answer.get_json())["ready"]) == (200, True)
+    async with open_api(
+        replaced={"health": NodeHealthChecker({"vault": failing_check, "state": passing_check})}
+    ) as api:
+        response = await api.client.get("/ready")
+        assert response.status_code == 503
+        assert await response.get_json() == {"ready": False, "parts": {"vault": "sealed", "state": "ok"}}
+    async with open_api(replaced={"health": NodeHealthChecker({"state": passing_check})}) as api:
+        response = await api.client.get("/ready")
+        assert (response.status_code, (await response.get_json())["ready"]) == (200, True)
 
 
-async def test_ready_does_not_wait_for_a_part_that_hangs(autojump_clock: MockClock) -> None:
-    async def look() -> HealthResults:
+async def test_ready_does_not_wait_for_hanging_check(autojump_clock: MockClock) -> None:
+    async def hanging_check() -> HealthResults:
         await trio.sleep(3)
         return {"storage": "no response"}
 
-    async with open_api(replaced={"health": (health := NodeHealthChecker({}, [look]))}) as api:
+    async with open_api(replaced={"health": (health := NodeHealthChecker({}, [hanging_check]))}) as api:
         await health.refresh()
         with trio.fail_after(1):
-            answer = await api.client.get("/ready")
-        assert (answer.status_code, (await answer.get_json())["parts"]) == (200, {"storage": "no response"})
+            response = await api.client.get("/ready")
+        assert (response.status_code, (await response.get_json())["parts"]) == (200, {"storage": "no response"})
 
 
-async def test_a_node_that_has_not_loaded_asks_callers_to_come_back() -> None:
+async def test_node_asks_callers_to_retry_until_state_is_loaded() -> None:
     async with open_api(load=False) as api:
-        answer = await api.client.get("/api/v1/certificate/metadata", headers=api.token())
-        assert answer.status_code == 503
-        assert answer.headers["Retry-After"] == "2"
+        response = await api.client.get("/api/v1/certificate/metadata", headers=api.token())
+        assert response.status_code == 503
+        assert response.headers["Retry-After"] == "2"
 
 
-async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ever(autojump_clock: MockClock) -> None:
+async def test_request_during_startup_waits_for_state_with_timeout(autojump_clock: MockClock) -> None:
     async with open_api(load=False) as api, trio.open_nursery() as nursery:
         nursery.start_soon(api.world.state.wait_until_caught_up, api.world.cluster)
         await trio.sleep(1)
@@ -79,19 +81,21 @@ async def test_a_request_in_the_first_seconds_waits_for_the_state_but_not_for_ev
         await ask("/health")
         assert statuses[2:] == [200]
         for _, token in tuple(api.world.state.tokens.items()):
-            api.world.state.tokens.publish(token.id, token)  # as a leader does: what only this node knows is dropped
+            api.world.state.tokens.publish(
+                token.id, token
+            )  # publish like a leader, because local-only state is dropped
         api.world.state.announce_load_complete(api.world.cluster.get_latest_stamp())
         await trio.sleep(0.1)
         assert statuses[2:] == [200, 200]
 
 
-async def test_challenges_are_answered_with_nothing_but_the_key_authorization() -> None:
+async def test_challenge_response_is_only_key_authorization() -> None:
     async with open_api() as api:
-        one = Challenge(parse_identifier("a.example"), "http-01", "tok-1", "tok-1.thumb")
-        traces = await api.world.challenges.plan_records([one])
+        challenge = Challenge(parse_identifier("a.example"), "http-01", "tok-1", "tok-1.thumb")
+        traces = await api.world.challenges.plan_records([challenge])
         async with api.world.challenges.present(traces):
-            answer = await api.client.get("/.well-known/acme-challenge/tok-1")
-            assert (answer.status_code, await answer.get_data(as_text=True)) == (200, "tok-1.thumb")
+            response = await api.client.get("/.well-known/acme-challenge/tok-1")
+            assert (response.status_code, await response.get_data(as_text=True)) == (200, "tok-1.thumb")
         gone = await api.client.get("/.well-known/acme-challenge/tok-1")
         assert (gone.status_code, (await gone.get_json())["error"]) == (404, "challenge id 'tok-1' not found")
         assert (await api.client.get("/.well-known/acme-challenge/")).status_code == 400
@@ -106,37 +110,37 @@ async def test_challenges_are_answered_with_nothing_but_the_key_authorization() 
         ("PUT", "/api/v1/token/self", "GET, HEAD, OPTIONS"),
     ],
 )
-async def test_a_wrong_method_is_told_the_right_ones(method: str, path: str, allowed: str) -> None:
+async def test_wrong_method_response_lists_allowed_methods(method: str, path: str, allowed: str) -> None:
     async with open_api() as api:
-        answer = await api.client.open(path, method=method)
-        assert (answer.status_code, answer.headers["Allow"]) == (405, allowed)
-        assert answer.content_type == "application/problem+json"
+        response = await api.client.open(path, method=method)
+        assert (response.status_code, response.headers["Allow"]) == (405, allowed)
+        assert response.content_type == "application/problem+json"
 
 
 @pytest.mark.parametrize(
     "path", ["/nope", "/api/v1/token/", "/api/v1/certificate/a/b/c", "//evil.example/nope", "/swagger/../x"]
 )
-async def test_unknown_addresses_are_problems_and_never_redirects(path: str) -> None:
+async def test_unknown_paths_return_problem_without_redirect(path: str) -> None:
     async with open_api() as api:
-        answer = await api.client.get(path)
-        assert answer.status_code == 404
-        assert (await answer.get_json())["type"] == "/problems/no-such-page"
+        response = await api.client.get(path)
+        assert response.status_code == 404
+        assert (await response.get_json())["type"] == "/problems/no-such-page"
 
 
-async def test_repeated_slashes_mean_one_for_every_method() -> None:
-    """As agents of the Go program ask when their server's address ends with a slash."""
+async def test_repeated_slashes_are_merged_for_every_method() -> None:
+    """Agents of the Go program send such paths when their server URL ends with a slash."""
     async with open_api() as api:
         client, bearer, wish = api.client, api.token(), {"domain": "a.example", "issuer": "test"}
         assert (await (await client.get("/api/v1//token/self", headers=bearer)).get_json())["username"] == "alice"
         assert (await client.post("/api/v1//certificate", json=wish, headers=bearer)).status_code == 201
         changed = await client.put("/api/v1///certificate", json={**wish, "labels": "a=b"}, headers=bearer)
         assert (changed.status_code, (await changed.get_json())["labels"]) == (200, "a=b")
-        found = await client.get("//api/v1//certificate/metadata?domain=a//b", headers=bearer)
-        assert (found.status_code, await found.get_json()) == (200, [])
+        listed = await client.get("//api/v1//certificate/metadata?domain=a//b", headers=bearer)
+        assert (listed.status_code, await listed.get_json()) == (200, [])
         assert (await client.delete("/api/v1//certificate/test//a.example", headers=bearer)).status_code == 204
 
 
-async def test_head_answers_like_get() -> None:
+async def test_head_responds_like_get() -> None:
     async with open_api() as api:
         assert (await api.client.head("/health")).status_code == 200
         assert (await api.client.head("/api/v1/certificate/metadata")).status_code == 401
@@ -144,8 +148,8 @@ async def test_head_answers_like_get() -> None:
 
 async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
     async with open_api() as api:
-        answer = await api.client.get("/swagger/doc.json")
-        record = await answer.get_json()
+        response = await api.client.get("/swagger/doc.json")
+        record = await response.get_json()
         validate(record)
         assert record["openapi"].startswith("3.0")
         routes = {
@@ -161,16 +165,29 @@ async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
         assert {"201", "400", "401", "403", "409", "429", "503"} <= set(create["responses"])
         schemas = record["components"]["schemas"]
         assert schemas["CertificateParams"]["required"] == ["domain", "issuer"]
-        properties = [one for schema in schemas.values() for one in schema.get("properties", {}).values()]
-        assert [one for one in properties if "nullable" in one and "type" not in one] == []
-        assert [name for name, one in schemas.items() if "\n    " in one.get("description", "")] == []
-        asked = [one for path in record["paths"].values() for method in path.values() for one in method["parameters"]]
-        assert [one["name"] for one in asked if one["in"] == "query" and not one["description"]] == []
-        types = {one["name"]: one["schema"].get("type") for one in asked if one["in"] == "query"}
+        properties = [
+            field_schema for schema in schemas.values() for field_schema in schema.get("properties", {}).values()
+        ]
+        assert [
+            field_schema for field_schema in properties if "nullable" in field_schema and "type" not in field_schema
+        ] == []
+        assert [name for name, schema in schemas.items() if "\n    " in schema.get("description", "")] == []
+        parameters = [
+            parameter
+            for path in record["paths"].values()
+            for method in path.values()
+            for parameter in method["parameters"]
+        ]
+        assert [
+            parameter["name"] for parameter in parameters if parameter["in"] == "query" and not parameter["description"]
+        ] == []
+        types = {
+            parameter["name"]: parameter["schema"].get("type") for parameter in parameters if parameter["in"] == "query"
+        }
         assert (types["wait"], types["revoke"], types["versions"]) == ("number", "boolean", "boolean")
 
 
-async def test_what_swagger_fills_in_is_accepted() -> None:
+async def test_swagger_examples_are_accepted() -> None:
     async with open_api() as api:
         headers = {**api.token(), **ADMIN}
         record = json.loads(
@@ -178,14 +195,18 @@ async def test_what_swagger_fills_in_is_accepted() -> None:
         )
         schemas = record["components"]["schemas"]
         for path, methods in record["paths"].items():
-            asked = {
-                one["name"]: "" if one["schema"].get("default") == [] else one["schema"].get("default", "")
-                for one in methods.get("get", {}).get("parameters", [])
-                if one["in"] == "query" and one["name"] != "wait"
+            query_examples = {
+                parameter["name"]: ""
+                if parameter["schema"].get("default") == []
+                else parameter["schema"].get("default", "")
+                for parameter in methods.get("get", {}).get("parameters", [])
+                if parameter["in"] == "query" and parameter["name"] != "wait"
             }
-            if asked:
+            if query_examples:
                 route = path.format(issuer="test", domain="www.example.com")
-                answers = [await api.client.get(route, headers=headers, query_string=query) for query in ({}, asked)]
+                answers = [
+                    await api.client.get(route, headers=headers, query_string=query) for query in ({}, query_examples)
+                ]
                 assert answers[1].status_code == answers[0].status_code, path
         for method, path, status in (
             ("POST", "token", 201),
@@ -200,14 +221,14 @@ async def test_what_swagger_fills_in_is_accepted() -> None:
         ):
             body = record["paths"][f"/api/v1/{path}"][method.lower()]["requestBody"]["content"]["application/json"]
             example = schemas[body["schema"]["$ref"].rpartition("/")[2]]["example"]
-            answer = await api.client.open(f"/api/v1/{path}", method=method, json=example, headers=headers)
-            assert (path, answer.status_code) == (path, status), await answer.get_data(as_text=True)
-            assert "Ignored-Fields" not in answer.headers
-            if path == "token":  # the others work with that one
-                headers["Authorization"] = f"Bearer {(await answer.get_json())['token']}"
+            response = await api.client.open(f"/api/v1/{path}", method=method, json=example, headers=headers)
+            assert (path, response.status_code) == (path, status), await response.get_data(as_text=True)
+            assert "Ignored-Fields" not in response.headers
+            if path == "token":  # the following requests use this token
+                headers["Authorization"] = f"Bearer {(await response.get_json())['token']}"
 
 
-async def test_swagger_comes_from_the_package_and_loads_nothing_from_elsewhere() -> None:
+async def test_swagger_ui_is_bundled_without_external_resources() -> None:
     async with open_api() as api:
         assert (await api.client.get("/swagger")).headers["Location"] == "swagger/index.html"
         assert (await api.client.get("/swagger/")).headers["Location"] == "index.html"
@@ -216,11 +237,11 @@ async def test_swagger_comes_from_the_package_and_loads_nothing_from_elsewhere()
         assert "://" not in text
         assert "default-src 'none'" in page.headers["Content-Security-Policy"]
         for file in re.findall(r"(?:src|href)=([\w.-]+)", text):
-            answer = await api.client.get(f"/swagger/{file}")
-            assert (answer.status_code, len(await answer.get_data(as_text=False)) > 50) == (200, True)
+            response = await api.client.get(f"/swagger/{file}")
+            assert (response.status_code, len(await response.get_data(as_text=False)) > 50) == (200, True)
 
 
-async def test_metrics_are_in_the_format_that_is_asked_for() -> None:
+async def test_metrics_format_follows_accept_header() -> None:
     async with open_api() as api:
         plain = await api.client.get("/metrics")
         assert plain.content_type.startswith("text/plain")

@@ -10,23 +10,23 @@ from tests.unit.services.world import NOW
 PATH = "/api/v1/plugins"
 
 
-async def test_administrators_see_the_plugins_and_how_they_did_and_no_value_of_a_variable(tmp_path: Path) -> None:
+async def test_admin_sees_plugin_runs_without_environment_values(tmp_path: Path) -> None:
     quiet = plugin(tmp_path, "true", "quiet", type="hook", checksum="", env={"TOKEN": "planted-1", "KEY": "planted-2"})
     refusing = plugin(tmp_path, "echo planted-output; exit 3", "refusing", type="hook")
     async with open_api(common=CommonConfig(plugins=(quiet, refusing))) as api:
-        answer = await api.client.post(
+        response = await api.client.post(
             "/api/v1/certificate", headers=api.token(), json={"domain": "example.com", "issuer": "test"}
         )
-        assert answer.status_code == 500
-        problem = await answer.get_json()
+        assert response.status_code == 500
+        problem = await response.get_json()
         assert problem["type"] == "/problems/order-refused"
         assert "hook 'refusing' rejected the order with exit code 3" in problem["detail"]
         assert "planted" not in str(problem)
 
-        answer = await api.client.get(PATH, headers=ADMIN)
-        assert answer.status_code == 200
-        assert "planted" not in await answer.get_data(as_text=True)
-        first, second = await answer.get_json()
+        response = await api.client.get(PATH, headers=ADMIN)
+        assert response.status_code == 200
+        assert "planted" not in await response.get_data(as_text=True)
+        first, second = await response.get_json()
         assert first.pop("last_run")["outcome"] == "0"
         assert first == {
             "name": "quiet",
@@ -43,12 +43,12 @@ async def test_administrators_see_the_plugins_and_how_they_did_and_no_value_of_a
         assert (run["action"], run["outcome"], run["at"][:10]) == ("hook", "3", NOW.date().isoformat())
 
 
-async def test_one_that_never_ran_has_no_run(tmp_path: Path) -> None:
+async def test_unused_plugin_has_no_run(tmp_path: Path) -> None:
     async with open_api(common=CommonConfig(plugins=(plugin(tmp_path, "true"),))) as api:
         (shown,) = await (await api.client.get(PATH, headers=ADMIN)).get_json()
         assert "last_run" not in shown
 
 
-async def test_it_is_for_administrators() -> None:
+async def test_plugin_list_requires_admin() -> None:
     async with open_api() as api:
         assert (await api.client.get(PATH, headers=api.token())).status_code == 401

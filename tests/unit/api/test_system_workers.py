@@ -6,7 +6,7 @@ from acme_manager.errors import StorageUnavailable
 from tests.unit.api.world import ADMIN, open_api
 
 
-async def test_the_administrator_sees_the_last_round_of_each_worker() -> None:
+async def test_admin_sees_last_run_of_each_worker() -> None:
     async with open_api() as api:
         worker_runs = api.services.worker_runs
         with pytest.raises(StorageUnavailable), worker_runs.record_run("cleanup", 3600, leader_only=True):

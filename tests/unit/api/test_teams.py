@@ -37,7 +37,7 @@ async def test_old_and_new_field_names_are_equivalent():
         assert await put(api, {"most_certificates": 1, "max_certificates": 2}) == 400
         for field in ("most_certificates", "max_certificates"):
             problem = await (await api.client.put(SHOP, json={field: -1}, headers=ADMIN)).get_json()
-            assert [complaint["field"] for complaint in problem["complaints"]] == [field]
+            assert [error["field"] for error in problem["complaints"]] == [field]
 
 
 async def test_nobody_gains_rights_from_omitted_fields():

@@ -1,4 +1,4 @@
-"""What new connections use: the server's own certificate, that of a CA for its names, and none."""
+"""Tests which certificate new connections get: the built-in one, a CA-issued one, or none."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Time:
 
 
 def client(authority: x509.Certificate | None = None) -> ssl.SSLContext:
-    """One that trusts only this CA, or whatever it sees."""
+    """Return a client context that trusts only `authority`, or any certificate if it is None."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = authority is not None
     if authority is None:
@@ -61,15 +61,15 @@ def der(certificate: x509.Certificate) -> bytes:
 
 
 def certify(secret: bytes, *names: str) -> str:
-    """What a CA makes of the server's request."""
+    """Return the certificate that a CA issues for the server's CSR."""
     csr = x509.load_der_x509_csr(
-        parse_csr(ServerIdentity(secret).build_csr([parse_identifier(one) for one in names])).der
+        parse_csr(ServerIdentity(secret).build_csr([parse_identifier(name) for name in names])).der
     )
-    key, begun = ec.generate_private_key(ec.SECP256R1()), Time().at
+    key, not_before = ec.generate_private_key(ec.SECP256R1()), Time().at
     issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "A CA")])
     names_in = csr.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (
-        x509.CertificateBuilder(issuer, csr.subject, csr.public_key(), 7, begun, begun + timedelta(days=90))
+        x509.CertificateBuilder(issuer, csr.subject, csr.public_key(), 7, not_before, not_before + timedelta(days=90))
         .add_extension(names_in, critical=False)
         .sign(key, hashes.SHA256())
         .public_bytes(Encoding.PEM)
@@ -82,7 +82,7 @@ def seen(tls: ServerTlsManager, name: str | None = None) -> x509.Certificate:
     return x509.load_der_x509_certificate(perform_in_memory_handshake(tls.server_context, client(), name))
 
 
-def test_with_a_secret_alone_the_server_has_a_certificate_of_its_own() -> None:
+def test_secret_alone_yields_built_in_certificate() -> None:
     tls = ServerTlsManager(Flags(), OWN, NAMES)
     assert tls.server_context is not None
     assert not tls.allows_plain_http
@@ -96,13 +96,13 @@ def test_with_a_secret_alone_the_server_has_a_certificate_of_its_own() -> None:
 
 def test_without_secret_and_files_there_is_no_tls() -> None:
     assert [
-        (one.server_context, one.allows_plain_http)
-        for one in (ServerTlsManager(Flags()), ServerTlsManager(Flags(), TlsConfig()))
+        (manager.server_context, manager.allows_plain_http)
+        for manager in (ServerTlsManager(Flags()), ServerTlsManager(Flags(), TlsConfig()))
     ] == [(None, True)] * 2
 
 
-def test_a_certificate_of_a_ca_is_for_those_who_ask_for_its_names() -> None:
-    """Whoever trusts the server's own by its address goes on."""
+def test_ca_issued_certificate_is_selected_by_sni() -> None:
+    """Clients that connect by IP address and trust the built-in certificate keep working."""
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME, "*.apps.example.com")), NAMES)
     own = seen(tls, ACME)
     tls.install_ordered_certificate(certify(SECRET, ACME, "*.apps.example.com"))
@@ -114,22 +114,22 @@ def test_a_certificate_of_a_ca_is_for_those_who_ask_for_its_names() -> None:
     assert tls.certificate == der(ServerIdentity(SECRET).ca_certificate) + der(issued)
 
 
-def test_one_with_addresses_is_for_those_who_ask_for_no_name() -> None:
+def test_certificate_with_ip_addresses_is_served_without_sni() -> None:
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=("192.0.2.1",)), NAMES)
     own = seen(tls)
     tls.install_ordered_certificate(certify(SECRET, "192.0.2.1"))
     assert seen(tls) != own
 
 
-def test_one_for_another_key_is_not_shown() -> None:
-    """As after a change of the secret, until the CA has issued another."""
+def test_certificate_for_different_key_is_not_served() -> None:
+    """This happens after the secret changes, until the CA issues a new certificate."""
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME,)), NAMES)
     tls.install_ordered_certificate(certify(bytes(32), ACME))
     assert seen(tls, ACME) == seen(tls)
 
 
-def test_the_server_s_own_certificate_is_for_every_address_of_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also for those that other nodes don't use: programs that trust its CA come by any of them."""
+def test_built_in_certificate_covers_every_host_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients that trust the built-in CA may use any address, including addresses that other nodes don't use."""
     addresses = [ip_address(one) for one in ("127.0.0.1", "10.0.0.1", "192.0.2.1", "2001:db8::1")]
     monkeypatch.setattr("acme_manager.app.list_local_addresses", lambda: addresses)
     for address, covered in ((":8989", True), ("0.0.0.0:8989", True), ("10.0.0.1:8989", False)):
@@ -145,7 +145,7 @@ def test_the_server_s_own_certificate_is_for_every_address_of_the_host(monkeypat
                 perform_in_memory_handshake(tls.server_context, trusting, "192.0.2.1")
 
 
-async def test_settings_that_change_are_used_at_once_and_bad_ones_never(tmp_path: Path) -> None:
+async def test_valid_settings_apply_immediately_and_invalid_are_ignored(tmp_path: Path) -> None:
     tls = ServerTlsManager(Flags())
     config = Config(common=None, issuers={}, vault=None)  # type: ignore[arg-type]
 
@@ -168,39 +168,39 @@ async def test_settings_that_change_are_used_at_once_and_bad_ones_never(tmp_path
     assert tls.server_context is None
 
 
-async def test_its_own_certificate_is_replaced_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_built_in_certificate_is_rotated_before_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.01)
     time = Time()
-    tls, told = ServerTlsManager(Flags(), OWN, NAMES, time), list[bytes]()
+    tls, published = ServerTlsManager(Flags(), OWN, NAMES, time), list[bytes]()
     first = seen(tls)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(tls.watch_and_reload, lambda: told.append(tls.certificate))
+        nursery.start_soon(tls.watch_and_reload, lambda: published.append(tls.certificate))
         time.at += timedelta(days=181)
         await eventually(lambda: seen(tls) != first)
-        await eventually(lambda: len(told) > 1)
+        await eventually(lambda: len(published) > 1)
         nursery.cancel_scope.cancel()
-    assert set(told) == {der(ServerIdentity(SECRET).ca_certificate)}
+    assert set(published) == {der(ServerIdentity(SECRET).ca_certificate)}
 
 
-async def test_only_nodes_with_the_same_secret_know_each_other_without_a_key_of_the_ring() -> None:
-    """Whatever the names in their certificates are. With a key, the secret can be replaced on one node at a time."""
-    shown, other = (
+async def test_nodes_without_gossip_key_authenticate_by_shared_secret() -> None:
+    """Certificate names don't matter. With a gossip key, the secret can be rotated one node at a time."""
+    server_tls, other = (
         ServerTlsManager(Flags(), OWN, ["node-2"]),
         ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), ["node-1"]),
     )
-    async with serving(Recorder().app, tls=shown) as leader:
+    async with serving(Recorder().app, tls=server_tls) as leader:
         assert await looked(Telling(leader.url), ServerTlsManager(Flags(), OWN, ["node-1"])) is None
         assert "common.ring_keys" in str(await looked(Telling(leader.url), other))
-        assert await looked(Telling(leader.url, shown.certificate), other) is None
+        assert await looked(Telling(leader.url, server_tls.certificate), other) is None
 
 
-async def test_a_node_without_tls_reaches_one_that_has_it_already() -> None:
-    shown = ServerTlsManager(Flags(), OWN, NAMES)
-    async with serving(Recorder().app, tls=shown) as leader:
-        assert await looked(Telling(leader.url, shown.certificate), ServerTlsManager(Flags())) is None
+async def test_node_without_tls_reaches_node_with_tls() -> None:
+    server_tls = ServerTlsManager(Flags(), OWN, NAMES)
+    async with serving(Recorder().app, tls=server_tls) as leader:
+        assert await looked(Telling(leader.url, server_tls.certificate), ServerTlsManager(Flags())) is None
 
 
-async def test_with_a_client_ca_the_nodes_still_let_each_other_in(tmp_path: Path) -> None:
+async def test_nodes_accept_each_other_with_client_ca(tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
     settings = attrs.evolve(OWN, client_ca_file=tmp_path / "clients.pem")
     async with serving(Recorder().app, tls=ServerTlsManager(Flags(), settings, NAMES)) as leader:
@@ -212,7 +212,7 @@ async def test_with_a_client_ca_the_nodes_still_let_each_other_in(tmp_path: Path
 
 
 @pytest.mark.parametrize(("keyed", "plain", "secure"), [(True, True, True), (False, False, True), (False, True, False)])
-async def test_other_nodes_are_told_to_use_tls_once_all_of_them_can(*, keyed: bool, plain: bool, secure: bool) -> None:
+async def test_https_url_is_advertised_once_all_nodes_support_tls(*, keyed: bool, plain: bool, secure: bool) -> None:
     class Node(SingleNode):
         def get_authenticated_node_attribute(self, member: str | None, name: str) -> bytes | None:
             return super().get_authenticated_node_attribute(member, name) if keyed else None
@@ -223,13 +223,13 @@ async def test_other_nodes_are_told_to_use_tls_once_all_of_them_can(*, keyed: bo
         assert node.tls is secure
 
 
-def test_a_start_is_not_tried_again_with_a_file_that_has_to_be_corrected(tmp_path: Path) -> None:
-    """systemd learns that from the error's source (cli/failure.py). A file that is missing may still come."""
+def test_startup_is_not_retried_for_invalid_tls_file(tmp_path: Path) -> None:
+    """The error's source decides whether systemd retries (cli/failure.py). A missing file may still appear."""
     certificate, key = self_signed(tmp_path)
-    for wrong, content, in_file in ((certificate, b"x", True), (key, b"x", True), (certificate, None, False)):
-        before = wrong.read_bytes()
-        wrong.unlink() if content is None else wrong.write_bytes(content)
-        with pytest.raises(ConfigInvalid, match=f"-server.tls-{'key' if wrong == key else 'cert'}-file") as caught:
+    for bad_file, content, in_file in ((certificate, b"x", True), (key, b"x", True), (certificate, None, False)):
+        before = bad_file.read_bytes()
+        bad_file.unlink() if content is None else bad_file.write_bytes(content)
+        with pytest.raises(ConfigInvalid, match=f"-server.tls-{'key' if bad_file == key else 'cert'}-file") as caught:
             ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
         assert caught.value.is_in_file is in_file
-        wrong.write_bytes(before)
+        bad_file.write_bytes(before)

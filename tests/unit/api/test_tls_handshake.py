@@ -19,9 +19,9 @@ PAST = datetime(2020, 1, 1, tzinfo=UTC)
 
 @pytest.fixture
 def context() -> ssl.SSLContext:
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    trustme.CA().issue_cert("a.test").configure_cert(made)
-    return made
+    server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("a.test").configure_cert(server_context)
+    return server_context
 
 
 class Client:
@@ -45,9 +45,7 @@ def connected() -> tuple[trio.SocketStream, trio.SocketStream]:
     return trio.SocketStream(here), trio.SocketStream(there)
 
 
-async def test_a_client_whose_message_waits_for_a_busy_server_is_served(
-    context: ssl.SSLContext, forward_clock: MockClock
-) -> None:
+async def test_client_hello_queued_at_busy_server_is_served(context: ssl.SSLContext, forward_clock: MockClock) -> None:
     (stream, there), client = connected(), Client()
 
     async def serve() -> None:
@@ -57,16 +55,16 @@ async def test_a_client_whose_message_waits_for_a_busy_server_is_served(
         async with stream, there, trio.open_nursery() as nursery:
             nursery.start_soon(serve)
             await trio.testing.wait_all_tasks_blocked()
-            stream.socket._sock.send(client.step())  # the server has no turn before it is late: it is busy
+            stream.socket._sock.send(client.step())  # simulate a busy server, which does not run before the timeout
             forward_clock.jump(2 * SOON)
-            answer = await stream.receive_some()
+            reply = await stream.receive_some()
             await trio.testing.wait_all_tasks_blocked()
-            stream.socket._sock.send(client.step(answer))
+            stream.socket._sock.send(client.step(reply))
             forward_clock.jump(2 * SOON)
 
 
 @pytest.mark.parametrize("whole", [0, 10, 100])
-async def test_a_client_that_does_not_finish_its_message_is_cut(context: ssl.SSLContext, whole: int) -> None:
+async def test_incomplete_client_hello_times_out(context: ssl.SSLContext, whole: int) -> None:
     (stream, there), hello = connected(), Client().step()
 
     async def drip() -> None:
@@ -83,7 +81,7 @@ async def test_a_client_that_does_not_finish_its_message_is_cut(context: ssl.SSL
             nursery.cancel_scope.cancel()
 
 
-async def test_a_client_that_has_gone_meanwhile_costs_no_handshake(context: ssl.SSLContext) -> None:
+async def test_handshake_is_skipped_for_disconnected_client(context: ssl.SSLContext) -> None:
     seen = list[object]()
     context.sni_callback = lambda *hello: seen.append(hello)
 
@@ -107,7 +105,7 @@ async def test_a_client_that_has_gone_meanwhile_costs_no_handshake(context: ssl.
     ("ends", "told"),
     [(None, CLIENT_CERTIFICATE_REQUIRED_MESSAGE), (PAST, "it refuses the client certificate, which has expired")],
 )
-async def test_a_client_is_told_that_it_needs_a_certificate(
+async def test_client_gets_certificate_required_alert(
     context: ssl.SSLContext, ends: datetime | None, told: str
 ) -> None:
     context.verify_mode, clients = ssl.CERT_REQUIRED, trustme.CA()
@@ -131,7 +129,7 @@ async def test_a_client_is_told_that_it_needs_a_certificate(
     assert describe_connection_error(caught.value) == told
 
 
-async def test_when_many_wait_the_newest_is_next() -> None:
+async def test_newest_queued_handshake_runs_first() -> None:
     turns, served, scopes = _HandshakeRateLimiter(), list[int](), [trio.CancelScope() for _ in range(5)]
 
     async def wait(number: int) -> None:
@@ -139,7 +137,7 @@ async def test_when_many_wait_the_newest_is_next() -> None:
             await turns.wait_for_turn()
             served.append(number)
 
-    turns._free_slots = 0  # a crowd is being served
+    turns._free_slots = 0  # all handshake slots are in use
     async with trio.open_nursery() as nursery:
         for number in range(5):
             nursery.start_soon(wait, number)

@@ -1,4 +1,4 @@
-"""What people are told where requests come without TLS."""
+"""Tests the warnings about requests that arrive without TLS."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ON = TlsConfig(secret=bytes(32))
 
 
 class Ring(SingleNode):
-    """This node, and others with these URLs."""
+    """A cluster of this node and other nodes with the given URLs."""
 
     def __init__(self, *urls: str) -> None:
         super().__init__("n0")
@@ -35,10 +35,10 @@ class Ring(SingleNode):
 def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags: Any) -> TlsStatusMonitor:
     settings = world.services.settings
     settings.apply_config(attrs.evolve(settings.config, tls=tls))
-    given = Flags(**flags)
+    parsed_flags = Flags(**flags)
     return TlsStatusMonitor(
-        tls=ServerTlsManager(given, tls),
-        flags=given,
+        tls=ServerTlsManager(parsed_flags, tls),
+        flags=parsed_flags,
         settings=settings,
         cluster=ring or Ring(),
         plain_http=world.services.plain,
@@ -46,7 +46,9 @@ def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags:
 
 
 def shown(world: World) -> list[str]:
-    return [one.title for one in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)]
+    return [
+        alert.title for alert in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -60,7 +62,7 @@ def shown(world: World) -> list[str]:
         (attrs.evolve(ON, allow_plain_http=True), ":8989", False),
     ],
 )
-async def test_an_api_that_others_can_listen_to_is_told_loudly(tls: TlsConfig, address: str, *, exposed: bool) -> None:
+async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str, *, exposed: bool) -> None:
     async with open_world() as world:
         watched = watch(world, tls, listen_address=address)
         with capture_logs() as logs:
@@ -71,23 +73,23 @@ async def test_an_api_that_others_can_listen_to_is_told_loudly(tls: TlsConfig, a
         assert ("The API does not use TLS" in shown(world)) is exposed
 
 
-async def test_a_node_that_alone_lacks_tls_says_so_at_once() -> None:
+async def test_only_node_without_tls_reports_it_immediately() -> None:
     async with open_world() as world:
         plain, secure = "http://10.0.0.1:8989", "https://10.0.0.1:8989"
         for urls, alone in (((plain, secure), True), ((plain, plain), False), ((secure, secure), False)):
-            found = await watch(world, TlsConfig(), Ring(*urls)).check_tls_status()
-            assert ("tls" in found) is alone
+            status = await watch(world, TlsConfig(), Ring(*urls)).check_tls_status()
+            assert ("tls" in status) is alone
         assert await watch(world, ON, Ring(plain, secure)).check_tls_status() == {}
 
 
-async def test_whoever_comes_without_tls_is_named_while_both_are_served() -> None:
+async def test_plain_http_callers_are_listed_during_transition() -> None:
     async with open_api() as api:
         await watch(api.world, attrs.evolve(ON, allow_plain_http=True)).check_tls_status()
         headers = {**api.token(username="alice"), "User-Agent": "acme-manager-client/0.1"}
         await api.client.get("/api/v1/certificate/metadata", headers=headers)
         await api.client.get("/.well-known/acme-challenge/x")
         await api.client.get("/ready", headers={"X-Forwarded-Proto": "https"})
-        assert [(one.owner, one.program) for one in api.world.services.plain.recent_callers()] == [
+        assert [(caller.owner, caller.program) for caller in api.world.services.plain.recent_callers()] == [
             ("alice", "acme-manager-client/0.1")
         ]
         assert "The server still accepts requests without TLS" in shown(api.world)
@@ -96,12 +98,12 @@ async def test_whoever_comes_without_tls_is_named_while_both_are_served() -> Non
             assert needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
 
 
-async def test_the_login_page_says_what_the_browser_has_warned_of() -> None:
+async def test_login_page_explains_browser_certificate_warning() -> None:
     async with open_api() as api:
 
         async def page(scheme: str, host: str = "10.0.0.1:8989") -> str:
-            answer = await api.client.get("/ui/login", scheme=scheme, headers={"Host": host})
-            return await answer.get_data(as_text=True)
+            response = await api.client.get("/ui/login", scheme=scheme, headers={"Host": host})
+            return await response.get_data(as_text=True)
 
         warned, readable = "uses a self-signed certificate", "others on the network can read"
         await watch(api.world, TlsConfig()).check_tls_status()
@@ -112,6 +114,6 @@ async def test_the_login_page_says_what_the_browser_has_warned_of() -> None:
         assert warned in await page("https", "acme.example.com:8989")
         watched.tls.install_ordered_certificate(certify(ON.secret, "acme.example.com"))
         assert warned in await page("https")
-        shown = await page("https", "acme.example.com:8989")
-        assert warned not in shown
-        assert readable not in shown
+        html = await page("https", "acme.example.com:8989")
+        assert warned not in html
+        assert readable not in html

@@ -16,12 +16,12 @@ PATH = "/api/v1/token"
 WISH = {"username": "bob", "scope": ["read", "create"]}
 
 
-async def test_a_token_is_made_used_replaced_and_revoked() -> None:
+async def test_token_is_created_used_replaced_and_revoked() -> None:
     async with open_api() as api:
         client = api.client
-        made = await client.post(PATH, json=WISH, headers=ADMIN)
-        record = await made.get_json()
-        assert made.status_code == 201
+        created = await client.post(PATH, json=WISH, headers=ADMIN)
+        record = await created.get_json()
+        assert created.status_code == 201
         assert list(record) == sorted(record, key=str.lower) == [
             "duration", "expires", "id", "rate_limit_max_requests", "rate_limit_window", "scope", "token", "tokenHash",
             "username",
@@ -51,10 +51,10 @@ async def test_a_token_is_made_used_replaced_and_revoked() -> None:
         assert (await client.get(f"{PATH}/{record['id']}", headers=ADMIN)).status_code == 404
 
 
-async def test_allow_lists_are_answered_where_they_are_used() -> None:
+async def test_allow_lists_are_returned_when_set() -> None:
     async with open_api() as api:
-        made = await api.client.post(PATH, json={**WISH, "domains": ["*.example.com"]}, headers=ADMIN)
-        record = await made.get_json()
+        created = await api.client.post(PATH, json={**WISH, "domains": ["*.example.com"]}, headers=ADMIN)
+        record = await created.get_json()
         assert record["domains"] == ["*.example.com"]
         assert "issuers" not in record
 
@@ -65,7 +65,7 @@ async def test_the_list_has_every_token_and_no_hash() -> None:
         api.token(Scope.READ, username="bob")
         listed = await api.client.get(PATH, headers=ADMIN)
         text = await listed.get_data(as_text=True)
-        assert [(one["id"], one["username"]) for one in await listed.get_json()] == [
+        assert [(token["id"], token["username"]) for token in await listed.get_json()] == [
             ("t-alice-", "alice"),
             ("t-bob-read", "bob"),
         ]
@@ -83,15 +83,15 @@ async def test_only_the_administrator_manages_tokens(
     method: str, path: str, headers: dict[str, str], message: str
 ) -> None:
     async with open_api() as api:
-        answer = await api.client.open(PATH + path, method=method, json=WISH, headers=headers)
-        assert (answer.status_code, (await answer.get_json())["error"]) == (401, message)
-        assert "X-API-Key" in answer.headers["WWW-Authenticate"]
+        response = await api.client.open(PATH + path, method=method, json=WISH, headers=headers)
+        assert (response.status_code, (await response.get_json())["error"]) == (401, message)
+        assert "X-API-Key" in response.headers["WWW-Authenticate"]
 
 
-async def test_self_without_a_token_is_an_id_like_any_other() -> None:
+async def test_self_without_bearer_token_is_treated_as_id() -> None:
     async with open_api() as api:
-        answer = await api.client.get(f"{PATH}/self", headers=ADMIN)
-        assert (answer.status_code, (await answer.get_json())["error"]) == (404, "token ID 'self' not found")
+        response = await api.client.get(f"{PATH}/self", headers=ADMIN)
+        assert (response.status_code, (await response.get_json())["error"]) == (404, "token ID 'self' not found")
 
 
 @pytest.mark.parametrize(
@@ -107,30 +107,30 @@ async def test_self_without_a_token_is_an_id_like_any_other() -> None:
         ({**WISH, "duration": "soon"}, "invalid duration for 'expires' parameter"),
     ],
 )
-async def test_a_bad_body_is_refused_in_the_original_words(body: object, message: str) -> None:
+async def test_invalid_body_gets_go_error_message(body: object, message: str) -> None:
     async with open_api() as api:
-        answer = await api.client.post(PATH, json=body, headers=ADMIN)
-        assert answer.status_code == 400
-        assert message in (await answer.get_json())["error"]
+        response = await api.client.post(PATH, json=body, headers=ADMIN)
+        assert response.status_code == 400
+        assert message in (await response.get_json())["error"]
 
 
-async def test_a_token_that_is_not_there_can_be_neither_replaced_nor_revoked() -> None:
+async def test_unknown_token_cannot_be_replaced_or_revoked() -> None:
     async with open_api() as api:
-        for answer in (
+        for response in (
             await api.client.put(PATH, json={**WISH, "id": "x"}, headers=ADMIN),
             await api.client.delete(f"{PATH}/x", headers=ADMIN),
         ):
-            assert (answer.status_code, (await answer.get_json())["error"]) == (404, "token ID 'x' not found")
+            assert (response.status_code, (await response.get_json())["error"]) == (404, "token ID 'x' not found")
 
 
 async def test_a_pattern_that_can_never_match_is_refused_and_a_unicode_one_matches() -> None:
     async with open_api() as api:
         lists = {"domains": ["blog.example.com:443", " www.example.com "], "issuers": ["le/prod"]}
-        answer = await api.client.post(PATH, json={**WISH, **lists}, headers=ADMIN)
-        assert answer.status_code == 400
-        assert [one["field"] for one in (await answer.get_json())["complaints"]] == ["domains", "issuers"]
-        made = await api.client.post(PATH, json={**WISH, "domains": [" bücher.example.com"]}, headers=ADMIN)
-        record = await made.get_json()
+        response = await api.client.post(PATH, json={**WISH, **lists}, headers=ADMIN)
+        assert response.status_code == 400
+        assert [error["field"] for error in (await response.get_json())["complaints"]] == ["domains", "issuers"]
+        created = await api.client.post(PATH, json={**WISH, "domains": [" bücher.example.com"]}, headers=ADMIN)
+        record = await created.get_json()
         assert record["domains"] == ["bücher.example.com"]
         headers = {"Authorization": f"Bearer {record['token']}"}
         wish = {"domain": "Bücher.example.com", "issuer": "test"}
@@ -139,24 +139,24 @@ async def test_a_pattern_that_can_never_match_is_refused_and_a_unicode_one_match
         assert other.status_code == 403
 
 
-async def test_a_limit_under_a_wrong_name_makes_no_token() -> None:
+async def test_misnamed_restriction_creates_no_token() -> None:
     async with open_api() as api:
-        for wrong in ("domain", "names", "sans"):
-            answer = await api.client.post(PATH, json={**WISH, wrong: ["www.example.com"]}, headers=ADMIN)
-            assert answer.status_code == 400
-            assert "did you mean 'domains'?" in (await answer.get_json())["detail"]
+        for field_name in ("domain", "names", "sans"):
+            response = await api.client.post(PATH, json={**WISH, field_name: ["www.example.com"]}, headers=ADMIN)
+            assert response.status_code == 400
+            assert "did you mean 'domains'?" in (await response.get_json())["detail"]
         assert api.services.tokens.list_tokens() == []
-        answer = await api.client.post(PATH, json={**WISH, "name": "the web server's"}, headers=ADMIN)
-        assert answer.status_code == 201
+        response = await api.client.post(PATH, json={**WISH, "name": "the web server's"}, headers=ADMIN)
+        assert response.status_code == 201
 
 
-async def test_a_replacement_or_a_revocation_can_require_the_token_that_was_read() -> None:
+async def test_replace_and_revoke_honor_if_match() -> None:
     async with open_api() as api:
         client = api.client
-        made = await client.post(PATH, json=WISH, headers=ADMIN)
-        id = (await made.get_json())["id"]
+        created = await client.post(PATH, json=WISH, headers=ADMIN)
+        id = (await created.get_json())["id"]
         read = (await client.get(f"{PATH}/{id}", headers=ADMIN)).headers["ETag"]
-        assert read == made.headers["ETag"]
+        assert read == created.headers["ETag"]
         wish = {**WISH, "id": id}
         limited = await client.put(PATH, json={**wish, "domains": ["a.test"]}, headers=ADMIN | {"If-Match": read})
         newer = limited.headers["ETag"]
@@ -168,11 +168,11 @@ async def test_a_replacement_or_a_revocation_can_require_the_token_that_was_read
         ):
             assert (late.status_code, late.headers["ETag"]) == (412, newer)
         assert api.services.tokens.get_token(id).domains == ("a.test",)
-        packed = f"W/{newer}"  # by a proxy
-        assert (await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": packed})).status_code == 204
+        weak_etag = f"W/{newer}"  # weakened by a proxy
+        assert (await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": weak_etag})).status_code == 204
 
 
-async def test_nobody_undoes_a_change_that_has_kept_the_secret_of_a_token() -> None:
+async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
     async with open_api() as api:
         wish, tags = {**WISH, "id": (await make(api))["id"], "keep_secret": True}, list[str]()
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
@@ -184,26 +184,26 @@ async def test_nobody_undoes_a_change_that_has_kept_the_secret_of_a_token() -> N
 
 
 async def make(api: Api, **wish: Any) -> dict[str, Any]:
-    answer = await api.client.post(PATH, json={**WISH, **wish}, headers=ADMIN)
-    assert answer.status_code == 201
-    return dict(await answer.get_json())
+    response = await api.client.post(PATH, json={**WISH, **wish}, headers=ADMIN)
+    assert response.status_code == 201
+    return dict(await response.get_json())
 
 
-async def test_a_holder_is_told_when_to_renew_its_token_and_gets_the_next_secret() -> None:
+async def test_holder_gets_renewal_time_and_next_secret() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api, audited(api):
-        made = await make(api, duration="90d", renewable_for="1y")
-        assert made["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"
-        first = {"Authorization": f"Bearer {made['token']}"}
+        created = await make(api, duration="90d", renewable_for="1y")
+        assert created["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"
+        first = {"Authorization": f"Bearer {created['token']}"}
         listed = await api.client.get("/api/v1/certificate/metadata", headers=first)
         assert "Token-Renewal" not in listed.headers
         early = await api.client.post(f"{PATH}/self/renew", headers=first)
-        assert (await early.get_json())["token"] == made["token"]
+        assert (await early.get_json())["token"] == created["token"]
         clock.at += timedelta(days=50)
         listed = await api.client.get("/api/v1/certificate/metadata", headers=first)
         assert listed.headers["Token-Renewal"] == "due"
         answers = [await api.client.post(f"{PATH}/self/renew", headers=first) for _ in range(2)]
-        renewed, again = [await answer.get_json() for answer in answers]
+        renewed, again = [await response.get_json() for response in answers]
         assert renewed == again, "whose first answer was lost"
         assert renewed["expires"] == "2027-04-13 12:00:00 +0000 UTC"
         second = {"Authorization": f"Bearer {renewed['token']}"}
@@ -211,24 +211,26 @@ async def test_a_holder_is_told_when_to_renew_its_token_and_gets_the_next_secret
         assert "Token-Renewal" not in own.headers
         (token,) = api.services.tokens.list_tokens()
         assert token.renewal is not None
-        for answer in (own, *answers, await api.client.get(PATH, headers=ADMIN)):
-            text = await answer.get_data(as_text=True)
-            assert not [one for one in (token.renewal.key, token.renewal.hash) if one in text]
+        for response in (own, *answers, await api.client.get(PATH, headers=ADMIN)):
+            text = await response.get_data(as_text=True)
+            assert not [
+                secret_value for secret_value in (token.renewal.key, token.renewal.hash) if secret_value in text
+            ]
         entries = await (await api.client.get("/api/v1/audit?action=token.renew", headers=ADMIN)).get_json()
-        assert [(one["object"], one["detail"]) for one in entries["entries"]] == [
+        assert [(entry["object"], entry["detail"]) for entry in entries["entries"]] == [
             (token.id, "valid until 2027-04-13 12:00:00 +0000 UTC")
         ] * 2
 
 
-async def test_an_administrator_says_for_how_long_a_token_is_renewed() -> None:
+async def test_admin_sets_token_renewal_period() -> None:
     async with open_api() as api:
-        made = await make(api, duration="90d")
-        address = f"{PATH}/{made['id']}/renewal"
-        told = await api.client.put(address, json={"renewable_for": "1y"}, headers=ADMIN)
-        assert (await told.get_json())["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"
+        created = await make(api, duration="90d")
+        address = f"{PATH}/{created['id']}/renewal"
+        updated = await api.client.put(address, json={"renewable_for": "1y"}, headers=ADMIN)
+        assert (await updated.get_json())["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"
         misspelt = await api.client.put(address, json={"renewable": "1y"}, headers=ADMIN)
         assert misspelt.status_code == 400, "which would end the renewals"
-        bearer = {"Authorization": f"Bearer {made['token']}"}
+        bearer = {"Authorization": f"Bearer {created['token']}"}
         assert (await api.client.put(address, json={"renewable_for": "9y"}, headers=bearer)).status_code == 401
-        told = await api.client.put(address, json={}, headers=ADMIN)
-        assert "renewable_until" not in await told.get_json()
+        updated = await api.client.put(address, json={}, headers=ADMIN)
+        assert "renewable_until" not in await updated.get_json()
