@@ -54,7 +54,7 @@ ON_DISK = InstalledFilesState(
 )
 ENTRY = CertificateStateEntry(issuer="ca", domain="example.com", ours=True, fingerprint="f")
 STAYS = ConfiguredCertificate(issuer="ca", domain="stays.org")
-FLAGS = ("new_key", "blocked", "held", "final", "spared")
+FLAGS = {flag: flag for flag in ("new_key", "blocked", "held", "final")} | {"spared": "revocation_skip_reason"}
 Changes = Mapping[str, Any]
 SAME: Changes = {}
 
@@ -82,7 +82,7 @@ def situation(
         "server": server if present is None else {NAME: replace(PRESENT, **present), **server},
         "disk": dict.fromkeys(stays, ON_DISK) | ({} if disk is None else {NAME: replace(ON_DISK, **disk)}),
         "record": {} if entry is None else {NAME: attrs.evolve(ENTRY, **entry)},
-        "listed": frozenset({NAME, *stays}),
+        "previously_configured": frozenset({NAME, *stays}),
         "now": NOW,
     }
     return PlanInput(**facts | more)
@@ -96,7 +96,9 @@ def step_for(identity: str, situation: PlanInput) -> PlannedStep | None:
 
 
 def in_short(step: PlannedStep | None) -> str:
-    return " ".join([step.action, *(flag for flag in FLAGS if getattr(step, flag))]) if step else "nothing"
+    return (
+        " ".join([step.action, *(flag for flag, field in FLAGS.items() if getattr(step, field))]) if step else "nothing"
+    )
 
 
 # Changes that several situations have.
@@ -116,13 +118,13 @@ GONE = {"wanted": None}
 NOT_THERE = {"present": None}
 LOST = {"disk": {"key": MISSING}}
 OLD = {"entry": GIVEN_UP, "disk": {"fingerprint": "e"}}
-UNSAVED = {"backed_up": True, "entry": {"unsaved": True}}
-UNCLEAR = {"unclear": "a typo"}
+UNSAVED = {"backup_enabled": True, "entry": {"unsaved": True}}
+UNCLEAR = {"config_doubt": "a typo"}
 IN_USE = {"in_use": {NAME: "/nginx.conf has its files: take them out there"}}
-SHARED = {"elsewhere": {NAME: {"b": "f"}}}
+SHARED = {"other_hosts": {NAME: {"b": "f"}}}
 AS_BEFORE = {"entry": {"asked": digest_configured_settings(CommonSection(certificate_deploy=True), WANTED)}}
-UNSURE = {"elsewhere": {NAME: FailedServerQuery("timed out")}}
-PULLED = {"pull": True}
+UNSURE = {"other_hosts": {NAME: FailedServerQuery("timed out")}}
+PULLED = {"pull_only": True}
 CLEANED = {**GONE, **NOT_THERE, **PULLED, "cleanup": True}
 SILENT = {"server": FailedServerQuery("timed out")}
 BY_HAND = f"if no service on any host uses the certificate any more, run: acme-manager-client delete {NAME}$"
@@ -130,7 +132,7 @@ BY_HAND = f"if no service on any host uses the certificate any more, run: acme-m
 
 def beside(state: OtherConfigStatus) -> Changes:
     """Return a state in which another configuration also lists the certificate."""
-    return {"neighbours": [OtherAgentConfig(path="/other.yml", state=state, identities=frozenset({NAME}))]}
+    return {"other_configs": [OtherAgentConfig(path="/other.yml", state=state, identities=frozenset({NAME}))]}
 
 
 ORPHAN = beside(OtherConfigStatus.GONE)
@@ -154,12 +156,12 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("keep", "^imported from /a.pem, valid until 2001-09-10; .* on 2001-09-09$", {**NOT_THERE, "entry": IMPORTED}),
         ("keep", "^imported", {**NOT_THERE, "entry": IMPORTED, "disk": OTHER_KEY}),
         ("keep", "^up to date$", {"entry": IMPORTED}),
-        ("repair", "^0644$", {**NOT_THERE, "entry": IMPORTED, "disk": {"untidy": "0644"}}),
-        ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"key_fits": False}}),
+        ("repair", "^0644$", {**NOT_THERE, "entry": IMPORTED, "disk": {"permission_problem": "0644"}}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"key_matches": False}}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "disk": {"fingerprint": "e"}}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "wanted": ONE_MORE}),
         ("create new_key", "", {**NOT_THERE, "entry": IMPORTED, "wanted": OTHER_KEY}),
-        ("create", "", {**NOT_THERE, "entry": IMPORTED, "due": NAME}),
+        ("create", "", {**NOT_THERE, "entry": IMPORTED, "order_now": NAME}),
         ("create", "", {**NOT_THERE, "entry": IMPORTED, "now": NOW + 1}),
         # The certificate exists, but differs from the configuration.
         ("remake", "^san changed$", {"wanted": ONE_MORE}),
@@ -179,7 +181,11 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         # Its key is elsewhere.
         ("keep blocked", "its private key would be lost", {"common": NO_FILES}),
         ("keep", "certificate_deploy is false", {"common": {**NO_FILES, **BACKUP}}),
-        ("fetch", "key has not been backed up", {"common": {**NO_FILES, **BACKUP}, "disk": {"awaited": True}}),
+        (
+            "fetch",
+            "key has not been backed up",
+            {"common": {**NO_FILES, **BACKUP}, "disk": {"pending_key_matches": True}},
+        ),
         ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None}),
         ("keep", "private key is on the device", {"wanted": DEVICE, "disk": None, "common": NO_FILES}),
         (
@@ -193,15 +199,15 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("keep", "", {"wanted": DEVICE, "present": {"issued_at": 1}, "entry": None}),
         ("keep", "", {"present": {"issued_at": 1}, "entry": {"issued_at": 2}}),
         # Its files are not as they should be.
-        ("keep blocked", "can't be read: denied$", {"disk": {"chain": UNREADABLE, "trouble": "denied"}}),
+        ("keep blocked", "can't be read: denied$", {"disk": {"chain": UNREADABLE, "read_error": "denied"}}),
         ("fetch", "the certificate file is missing", {"disk": {"certificate": MISSING}}),
-        ("fetch", "different version", {"disk": {"fingerprint": "e", "key_fits": False}}),
+        ("fetch", "different version", {"disk": {"fingerprint": "e", "key_matches": False}}),
         ("remake new_key", "^the key is missing, and there is no backup$", LOST),
         ("restore", "^the key is missing$", {**LOST, "common": BACKUP}),
         ("restore", "^the key is missing$", {**LOST, "present": {"quoted_csr": encode_quoted_text("")}}),
-        ("remake", "^the key does not match the certificate, and", {"disk": {"key_fits": False}}),
-        ("remake", "^the key does not match", {"disk": {"key_fits": False, "certificate": MISSING}}),
-        ("remake new_key", "^the key does not match", {"disk": {"key_fits": False, **OTHER_KEY}}),
+        ("remake", "^the key does not match the certificate, and", {"disk": {"key_matches": False}}),
+        ("remake", "^the key does not match", {"disk": {"key_matches": False, "certificate": MISSING}}),
+        ("remake new_key", "^the key does not match", {"disk": {"key_matches": False, **OTHER_KEY}}),
         ("fetch", "^the chain file is missing$", {"disk": {"chain": MISSING}}),
         ("keep", "", {"disk": {"chain": MISSING}, "wanted": {"bundle": True}, "present": {"bundle": True}}),
         (
@@ -213,22 +219,22 @@ ORPHAN = beside(OtherConfigStatus.GONE)
             "repair",
             "^0644$",
             {
-                "disk": {"untidy": "0644", "formats": {CertificateFileFormat.JKS}},
+                "disk": {"permission_problem": "0644", "formats": {CertificateFileFormat.JKS}},
                 "wanted": {"formats": (CertificateFileFormat.JKS,)},
             },
         ),
         # A backup has failed.
         ("fetch", "certificate has not been backed up yet", UNSAVED),
         ("keep", "", {"entry": {"unsaved": True}}),
-        ("keep", "", {"backed_up": True}),
-        ("keep", "", {"backed_up": True, "entry": None}),
+        ("keep", "", {"backup_enabled": True}),
+        ("keep", "", {"backup_enabled": True, "entry": None}),
         ("change", "", {**UNSAVED, "wanted": {"labels": "a=b"}}),
         ("keep blocked", "", {**UNSAVED, "disk": {"key": UNREADABLE}}),
         ("keep", "", {**UNSAVED, **GONE, **PULLED}),
         # The server's version was rolled back on this host.
         ("keep blocked", "rolled back because post_cmd_run", OLD),
         ("keep blocked", "rolled back", {"entry": GIVEN_UP, **LOST, "common": BACKUP}),
-        ("fetch", "^the installed version ends$", {**OLD, "unfit": {NAME: "ends"}}),
+        ("fetch", "^the installed version ends$", {**OLD, "rollback_unusable_reasons": {NAME: "ends"}}),
         ("fetch", "", {**OLD, "forced": True}),
         ("fetch", "", {"entry": None, "disk": {"fingerprint": "e"}}),
         ("fetch", "", {**OLD, "now": NOW + DAY}),
@@ -261,21 +267,21 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ),
         ("remake final", "", {"present": ONE_MORE, **ORPHAN}),
         # Other hosts list the certificate.
-        ("remake", "^san changed$", {"wanted": ONE_MORE, "elsewhere": {NAME: {}}}),
+        ("remake", "^san changed$", {"wanted": ONE_MORE, "other_hosts": {NAME: {}}}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **UNSURE}),
         ("remake", "^san changed$", {"wanted": ONE_MORE, **SHARED}),
         ("remake final", "", {"present": ONE_MORE, **SHARED}),
         ("keep blocked", "^the host b lists .*, and san on the server", {"present": ONE_MORE, **AS_BEFORE, **SHARED}),
         ("fetch", "different", {"present": {**ONE_MORE, "fingerprint": "g"}, **AS_BEFORE, **SHARED}),
         ("keep", "^the host b lists .*, and labels on the", {"present": {"labels": "a=b"}, **AS_BEFORE, **SHARED}),
-        ("change", "^labels changed$", {"present": {"labels": "a=b"}, **AS_BEFORE, "elsewhere": {NAME: {}}}),
+        ("change", "^labels changed$", {"present": {"labels": "a=b"}, **AS_BEFORE, "other_hosts": {NAME: {}}}),
         (
             "remake new_key final",
             "; the host b uses the old certificate, .* certificate_backup is set on both hosts$",
             {"present": {**ONE_MORE, "new_key_wanted": True}, **SHARED},
         ),
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "common": BACKUP, **SHARED}),
-        ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "elsewhere": {NAME: {"b": "e"}}}),
+        ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "other_hosts": {NAME: {"b": "e"}}}),
         ("keep", "^up to date$", {**SHARED, **IN_USE}),
         # The configuration does not list the certificate.
         ("delete final", "^the certificate is no longer in the configuration$", GONE),
@@ -294,7 +300,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
             "",
             {
                 **GONE,
-                "neighbours": [
+                "other_configs": [
                     OtherAgentConfig(path="/other.yml", state=OtherConfigStatus.PRESENT, identities=frozenset())
                 ],
             },
@@ -317,9 +323,9 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         (
             "keep blocked held",
             "is not in .* because a typo",
-            {**GONE, **UNCLEAR, "elsewhere": {NAME: FailedServerQuery("")}},
+            {**GONE, **UNCLEAR, "other_hosts": {NAME: FailedServerQuery("")}},
         ),
-        ("delete final", "", {**GONE, "elsewhere": {NAME: {}}}),
+        ("delete final", "", {**GONE, "other_hosts": {NAME: {}}}),
         (
             "keep",
             "configuration, but 1 deletions are due at once, more than -client.max-deletions=0 allows",
@@ -349,7 +355,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         (
             "keep blocked",
             ": denied$",
-            {**PULLED, "wanted": ONE_MORE, "disk": {"key": UNREADABLE, "trouble": "denied"}},
+            {**PULLED, "wanted": ONE_MORE, "disk": {"key": UNREADABLE, "read_error": "denied"}},
         ),
         ("restore", "", {**PULLED, **LOST}),
         ("nothing", "", {**PULLED, "present": {"acme_account": "caddy"}}),
