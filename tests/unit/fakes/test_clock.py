@@ -1,4 +1,4 @@
-"""Virtual time stands still while something is done."""
+"""Virtual time stands still while a thread is working."""
 
 from __future__ import annotations
 

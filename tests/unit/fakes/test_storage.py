@@ -14,7 +14,7 @@ class FixedClock:
         return datetime(2026, 1, 2, tzinfo=UTC)
 
 
-async def test_planted_errors_come_in_order_and_change_nothing() -> None:
+async def test_injected_errors_are_raised_in_order_and_change_nothing() -> None:
     storage = MemoryStorage(FixedClock())
     storage.fail_next += [StorageUnavailable("first"), StorageUnavailable("second")]
     with pytest.raises(StorageUnavailable, match="first"):
@@ -37,4 +37,4 @@ async def test_while_down_every_call_fails() -> None:
 async def test_versions_are_stamped_by_the_clock() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("a", {}, expected=0)
-    assert [one.created for one in await storage.list_versions("a")] == [datetime(2026, 1, 2, tzinfo=UTC)]
+    assert [version.created for version in await storage.list_versions("a")] == [datetime(2026, 1, 2, tzinfo=UTC)]

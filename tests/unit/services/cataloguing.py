@@ -1,4 +1,4 @@
-"""A catalogue in memory, with everything that it follows."""
+"""An in-memory certificate catalogue, with the state that it watches."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ OTHER = IssuerConfig(name="other", ca_dir_url="https://b.test/dir", http_challen
 
 
 def certificate(domain: str = "a.example", owner: str = "alice", *, age: float = 10, **changes: Any) -> Certificate:
-    """Ninety days of life, of which `age` are over; it is renewed when between 20 and 30 are left."""
+    """Return a 90-day certificate that is `age` days old and is renewed 20 to 30 days before expiry."""
     issued = NOW - age * DAY
-    facts = {
+    fields = {
         "domain": domain,
         "owner": owner,
         "issuer": "le",
@@ -41,7 +41,7 @@ def certificate(domain: str = "a.example", owner: str = "alice", *, age: float =
         "issued_at": to_unix_milliseconds(issued),
         "expires": format_go_time(issued + 90 * DAY),
     }
-    return certificate_from_json({**facts, **changes})
+    return certificate_from_json({**fields, **changes})
 
 
 @attrs.frozen(kw_only=True)
@@ -54,15 +54,15 @@ class Shelf:
     catalogue: CertificateCatalogue
 
     def keep(self, *certificates: Certificate) -> None:
-        for one in certificates:
-            self.state.publish_certificate(one)
+        for published in certificates:
+            self.state.publish_certificate(published)
 
     def fail(self, one: Certificate, error: str = "no such name") -> None:
         self.know(one, failures=1, error=error, cause="dns", cure="time", retry_at=self.clock.at + DAY)
 
     def know(self, one: Certificate, **state: Any) -> None:
-        known = RenewalState(leaf=one.fingerprint, **state) if state else EMPTY_RENEWAL_STATE
-        self.state.publish_renewal_state(one.id.key, known)
+        renewal_state = RenewalState(leaf=one.fingerprint, **state) if state else EMPTY_RENEWAL_STATE
+        self.state.publish_renewal_state(one.id.key, renewal_state)
 
     def attempt(self, key: str, outcome: str, *, began: datetime | None = None, **facts: Any) -> None:
         record = {"outcome": outcome, "began": format_rfc3339(began or self.clock.at), "reason": "requested", **facts}
@@ -72,7 +72,7 @@ class Shelf:
         self.reports.accept_report(owner, AgentHostReport(host=host, certificates=installed))
 
     def another(self) -> CertificateCatalogue:
-        """One that is made anew of the same facts; `following` is yet to be entered."""
+        """Return a new catalogue on the same state. The caller must enter `watch_state`."""
         return _catalogue(self.shared, self.state, self.settings, self.clock, self.reports)
 
 
@@ -85,7 +85,7 @@ def _catalogue(
 
 @contextmanager
 def open_shelf(*certificates: Certificate) -> Iterator[Shelf]:
-    """A node that knows these certificates, from the beginning."""
+    """Set up a node whose initial state has these certificates."""
     shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
     state, reports = ClusterState(shared), HostReportRegistry(shared, clock)
     catalogue = _catalogue(shared, state, settings, clock, reports)

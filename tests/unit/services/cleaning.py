@@ -1,4 +1,4 @@
-"""A world with clean-up in it, and secrets of every age."""
+"""An in-memory node with storage cleanup, and secrets of any age."""
 
 from __future__ import annotations
 
@@ -44,24 +44,26 @@ class Cleaning:
         return [parse_leaf_certificate(cert).serial for cert, _ in self.world.ca.revoked]
 
     async def preview(self) -> list[tuple[str, int, CleanupAction]]:
-        """What a round would do."""
+        """Return the actions that a cleanup run would take."""
         seen: list[tuple[str, int, CleanupAction]] = []
 
-        async def found(secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
+        async def collect(secret: ScannedSecret, decisions: list[CleanupDecision]) -> None:
             await trio.lowlevel.checkpoint()
             seen.extend(
-                (secret.key, one.version, one.action) for one in decisions if one.action is not CleanupAction.KEEP
+                (secret.key, decision.version, decision.action)
+                for decision in decisions
+                if decision.action is not CleanupAction.KEEP
             )
 
-        await self.cleanup.scanner.scan_secrets(found)
+        await self.cleanup.scanner.scan_secrets(collect)
         return sorted(seen)
 
     async def destroyed(self, key: str = WEB) -> list[int]:
         """The versions that are destroyed."""
-        return [one.version for one in await self.storage.list_versions(key) if one.destroyed]
+        return [version.version for version in await self.storage.list_versions(key) if version.destroyed]
 
     def counted(self, action: str) -> float:
-        """The metric."""
+        """Return the value of the action's counter."""
         return self.world.registry.get_sample_value("acme_manager_cleanup_actions_total", {"action": action}) or 0
 
 

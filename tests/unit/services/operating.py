@@ -1,4 +1,4 @@
-"""Operations on many certificates, on a node in memory that leads."""
+"""Bulk operations on an in-memory leader."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Operating:
 
     @property
     def certificates(self) -> Sequence[Certificate]:
-        return [one for _, one in self.renewing.world.state.certificates.items()]
+        return [certificate for _, certificate in self.renewing.world.state.certificates.items()]
 
     @property
     def revoked(self) -> list[int | None]:
@@ -38,7 +38,7 @@ class Operating:
         return self.renewing.counted("acme_manager_operation_items", operation=id, state=state)
 
     async def make(self, count: int, **changes: Any) -> list[Certificate]:
-        """Certificates that were there before any operation."""
+        """Issue certificates that predate any operation."""
         certificates = self.renewing.world.certificates
         made = [
             (await certificates.request(ALICE, wish(domain=f"{number}.example", **changes))).certificate
@@ -67,7 +67,7 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
         if hosts_known:
             with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
                 pass
-        rounds = BulkOperationRunner(
+        runner = BulkOperationRunner(
             deps=world.base,
             lifecycle=world.services,
             operations=world.operations,
@@ -78,8 +78,8 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
             progress_gauge=BulkOperationRunner.register_progress_gauge(renewing.registry),
         )
         leading = WorkerGroup(renewing.metrics, leader_only=True)
-        work = leading.make_periodic_loop(60.0, "operations", rounds.check_open_operations, rounds.wakeup)
-        carry_out = wrap_loop_in_context(rounds.run_during_leader_term, work)
+        work = leading.make_periodic_loop(60.0, "operations", runner.check_open_operations, runner.wakeup)
+        carry_out = wrap_loop_in_context(runner.run_during_leader_term, work)
         revoke_later = world.issuing.open_orders.revocations.unrevoked.run_once
         later = leading.make_periodic_loop(60.0, "revocations", revoke_later)
         async with run_in_background(*((renewing.run, carry_out, later) if run else ())):

@@ -1,4 +1,4 @@
-"""Renewals on a node in memory, in a time that moves with Trio's clock."""
+"""Renewals on an in-memory node whose wall clock follows Trio's clock."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ DAY = 24 * HOUR
 
 
 class MovingClock:
-    """NOW when it is made; from then on as fast as Trio's clock, unless a test puts it `ahead`."""
+    """A clock that starts at NOW and follows Trio's clock, plus the offset `ahead`."""
 
     def __init__(self) -> None:
         self._began = trio.current_time()
@@ -42,7 +42,7 @@ class MovingClock:
 
 
 class Room:
-    """A budget with room, until `full` says for how many seconds there is none, and by which limit."""
+    """A rate limit budget. `full` is the delay in seconds and the name of the limit that causes it."""
 
     def __init__(self) -> None:
         self.full: tuple[float, str] = (0.0, "")
@@ -81,7 +81,7 @@ async def open_renewing(
     limits: str = "",
     **world: Any,
 ) -> AsyncIterator[Renewing]:
-    """A node that leads; `run` is yet to be started. With `limits`, a preset, there is as much room as that leaves."""
+    """Set up a leader; the caller starts `run`. `limits` names a rate limit preset that replaces the fake budget."""
     clock = MovingClock()
     async with open_world(storage or MemoryStorage(clock), common=common, clock=clock, **world) as opened:
         ca = opened.ca
@@ -93,8 +93,8 @@ async def open_renewing(
         if limits:
             with_limits(settings, limits)
         plans = RenewalPlanner(state, settings, clock)
-        told = RenewalMetrics(registry)
-        moved = partial(record_moved_window, opened.base.ring, clock, told.windows_moved)
+        renewal_metrics = RenewalMetrics(registry)
+        moved = partial(record_moved_window, opened.base.ring, clock, renewal_metrics.windows_moved)
         renewals = RenewalScheduler(
             state=state,
             plans=plans,
@@ -103,7 +103,7 @@ async def open_renewing(
             budgets=opened.budgets if limits else room,
             settings=settings,
             clock=clock,
-            metrics=told,
+            metrics=renewal_metrics,
             interval=6 * HOUR,
         )
         renew = WorkerGroup(metrics, leader_only=True).make_periodic_loop(

@@ -1,4 +1,4 @@
-"""What people are told about: each cause once, and nothing that ends without them."""
+"""Alerts: one for each cause, and none for conditions that resolve automatically."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_worl
 async def failing(world: World, domain: str, **state: object) -> None:
     """A certificate whose renewal fails."""
     stored = await world.certificates.request(ALICE, wish(domain=domain))
-    known = {"error": "no such zone", "cause": "unknown_zone", "cure": "person", "failures": 1, **state}
+    renewal_state = {"error": "no such zone", "cause": "unknown_zone", "cure": "person", "failures": 1, **state}
     world.state.publish_renewal_state(
         stored.certificate.id.key,
-        RenewalState(leaf=stored.certificate.fingerprint, retry_at=NOW, **known),
+        RenewalState(leaf=stored.certificate.fingerprint, retry_at=NOW, **renewal_state),
     )
 
 
 async def told(world: World, owner: str = "") -> Mapping[str, str]:
     seen = await world.services.alerts.take_snapshot()
     assert seen.is_complete
-    found = world.services.alerts.compute_alerts(seen, (lambda one: one == owner) if owner else None)
-    return {key: one.title for key, one in found.items()}
+    alerts = world.services.alerts.compute_alerts(
+        seen, (lambda candidate_owner: candidate_owner == owner) if owner else None
+    )
+    return {key: alert.title for key, alert in alerts.items()}
 
 
-async def test_renewals_that_fail_are_one_problem_for_each_zone_or_issuer() -> None:
+async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             assert await told(world) == {}
@@ -51,7 +53,7 @@ async def test_renewals_that_fail_are_one_problem_for_each_zone_or_issuer() -> N
             assert await told(world, "bob") == {}
 
 
-async def test_only_what_has_expired_is_said_to_have_expired() -> None:
+async def test_only_expired_certificates_are_reported_as_expired() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             for name in ("a.shop.test", "b.shop.test", "c.shop.test"):
@@ -76,15 +78,15 @@ async def test_notification_about_expired_certificates_begins_with_a_noun() -> N
                 assert alert.detail.startswith(f"{beginning} expired.")
 
 
-async def test_a_message_has_the_causes_that_the_home_page_has() -> None:
+async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             await failing(world, "a.shop.test", error="no host a.shop.test", cause="challenge")
             await failing(world, "b.shop.test", error="no host b.shop.test", cause="challenge")
             await failing(world, "c.other.test", error="no host c.other.test", cause="challenge")
             await failing(world, "d.shop.test", error="it is forbidden", cause="rejected")
-            found = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
-            shop, other = (found[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
+            alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            shop, other = (alerts[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
             assert "Certificates from test: a.shop.test, b.shop.test" in shop.detail
             assert "Certificates from test: d.shop.test" in shop.detail
             assert (shop.cause, other.cause) == ("", "challenge test no host …")
@@ -100,7 +102,7 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
             assert alert.runbook_key == "CA stalled"
 
 
-async def test_a_ca_that_is_down_is_one_problem_whatever_fails_because_of_it() -> None:
+async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             await failing(world, "a.test", error="down", cause="ca_unavailable", cure="another_ca", failures=9)
@@ -111,23 +113,23 @@ async def test_a_ca_that_is_down_is_one_problem_whatever_fails_because_of_it() -
             assert await told(world) == {"issuer test": "Issuer test is unavailable"}
             world.state.publish_certificate(
                 world.state.certificates.records()[1].with_renewal_issuer("bare")
-            )  # as somebody leaves that CA
+            )  # as during a migration away from that CA
             assert (await told(world))["certificates account bare"] == "b.test: the renewal is failing"
 
 
-async def test_a_token_that_runs_out_needs_nobody_once_there_is_another() -> None:
+async def test_expiring_token_raises_no_alert_once_replaced() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await told(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
-            found = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
-            assert "requests with token old (Kim's laptop) are rejected" in found["token old"].detail
+            alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
             assert await told(world) == {}
 
 
-async def test_a_token_that_somebody_goes_on_using_was_not_replaced_by_that_of_another_host() -> None:
+async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         services, ends = world.services, [format_go_time(NOW + timedelta(days=days)) for days in (5, 50)]
@@ -135,16 +137,19 @@ async def test_a_token_that_somebody_goes_on_using_was_not_replaced_by_that_of_a
             for name, end, made in zip("ab", ends, (90, 40), strict=True):
                 at = to_unix_milliseconds(NOW - timedelta(days=made))
                 world.state.tokens.put(name, attrs.evolve(ALICE, id=name, expires=end, updated_at=at))
-            for days, names, found in ((40, "a", []), (0, "ab", ["token a"])):  # maybe both come through the same proxy
+            for days, names, expected in (
+                (40, "a", []),
+                (0, "ab", ["token a"]),
+            ):  # maybe both come through the same proxy
                 clock.at = NOW - timedelta(days=days)
                 for name in names:
                     services.fetches.record_token_use(name)
                 await services.fetches.flush()
                 clock.at = NOW
-                assert list(await told(world)) == found
+                assert list(await told(world)) == expected
 
 
-async def test_a_bulk_action_that_somebody_has_paused_and_forgotten_is_told() -> None:
+async def test_forgotten_paused_bulk_operation_raises_an_alert() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():

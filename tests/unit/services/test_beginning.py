@@ -1,4 +1,4 @@
-"""The verbs that return as soon as the work is under way."""
+"""Actions that return as soon as their job has started."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def settle(world: World) -> None:
 
 
 def outcomes(world: World) -> list[tuple[str, str]]:
-    return [(one["outcome"], one["reason"]) for one in world.certificates.get_attempts(EXAMPLE)]
+    return [(attempt["outcome"], attempt["reason"]) for attempt in world.certificates.get_attempts(EXAMPLE)]
 
 
 async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None:
@@ -61,10 +61,10 @@ async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None
         await settle(world)
         assert outcomes(world) == [("issued", "requested")]
         assert len(world.ca.placed) == 1
-        assert [one.id for one in world.certificates.list(ALL_CERTIFICATES)] == [EXAMPLE]
+        assert [certificate.id for certificate in world.certificates.list(ALL_CERTIFICATES)] == [EXAMPLE]
 
 
-async def test_what_is_wrong_with_a_wish_is_said_at_once_and_begins_nothing() -> None:
+async def test_invalid_request_fails_immediately_and_starts_no_job() -> None:
     async with open_world() as world:
         certificates = world.certificates
         await certificates.request(ALICE, wish())
@@ -88,11 +88,11 @@ async def test_what_is_wrong_with_a_wish_is_said_at_once_and_begins_nothing() ->
         assert outcomes(world) == [("issued", "requested")]
 
 
-async def test_a_limit_that_is_reached_is_said_at_once_and_a_job_that_is_joined_has_its_place_already() -> None:
+async def test_rate_limit_fails_immediately_and_joining_a_job_needs_no_slot() -> None:
     go = trio.Event()
     async with open_world(common=LIMITED, before=held("order", go)) as world:
         await world.certificates.begin_request(ALICE, wish())
-        await trio.testing.wait_all_tasks_blocked()  # it has taken the only place
+        await trio.testing.wait_all_tasks_blocked()  # it has taken the only slot
         await world.certificates.begin_request(ALICE, wish())
         go.set()
         await settle(world)
@@ -103,7 +103,7 @@ async def test_a_limit_that_is_reached_is_said_at_once_and_a_job_that_is_joined_
         assert outcomes(world) == [("issued", "requested by an administrator"), ("issued", "requested")]
 
 
-async def test_facts_are_changed_on_return_and_other_ingredients_are_ordered() -> None:
+async def test_metadata_changes_apply_immediately_and_other_changes_place_an_order() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.begin_update(ALICE, wish(labels="team=web"))
@@ -114,7 +114,7 @@ async def test_facts_are_changed_on_return_and_other_ingredients_are_ordered() -
         assert world.certificates.get_metadata(EXAMPLE).san == "www.example.com"
 
 
-async def test_an_error_that_nobody_waits_for_is_in_the_attempts() -> None:
+async def test_error_of_an_unawaited_job_is_recorded_in_the_attempts() -> None:
     async def fail(_step: str) -> None:
         raise IssuanceFailed("the CA says no")
 
@@ -149,11 +149,11 @@ async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() 
         await world.removal.delete(EXAMPLE, revoke=True, wait=False)
         await settle(world)
         assert outcomes(world)[0] == ("deleted", "revocation and deletion")
-        assert [one["step"] for one in world.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked", "revoked"]
+        assert [step["step"] for step in world.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked", "revoked"]
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
-async def test_nothing_begins_on_a_node_that_does_not_lead(autojump_clock: trio.testing.MockClock) -> None:
+async def test_follower_starts_no_job(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world(lead=False) as world:
         with pytest.raises(NotLeader):
             await world.certificates.begin_request(ALICE, wish())

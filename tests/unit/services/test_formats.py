@@ -38,7 +38,7 @@ WANTED = Certificate(owner="alice", issuer="test", domain="example.com", san="ww
 
 
 class Limited(MemoryStorage):
-    """Refuses what OpenBao refuses."""
+    """Storage that enforces OpenBao's limits."""
 
     async def put(self, key: str, value: Any, *, expected: int) -> int:
         if count_json_strings(value) > 1000:
@@ -53,7 +53,7 @@ async def holding(records: Mapping[str, Any]) -> MemoryStorage:
     return storage
 
 
-async def test_what_the_first_release_has_stored_is_read_whole() -> None:
+async def test_records_of_the_first_release_are_read_completely() -> None:
     assert all(unpack_record(record) == record for record in FIRST_RELEASE.values())
     storage = await holding(FIRST_RELEASE)
     made, own = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
@@ -80,7 +80,7 @@ async def test_what_the_first_release_has_stored_is_read_whole() -> None:
         assert token.reads_beyond_write_access, "as it always has"
 
 
-async def test_what_a_release_with_format_6_has_stored_is_read_whole_and_written_as_it_was() -> None:
+async def test_records_of_format_6_are_read_completely_and_written_unchanged() -> None:
     storage = await holding(FORMAT_6)
     identity = identity_from_json(FORMAT_6["certificates/.acme-manager/identity"])
     assert identity.format == formats.LEADER_HEARTBEATS
@@ -90,17 +90,19 @@ async def test_what_a_release_with_format_6_has_stored_is_read_whole_and_written
     async with open_world(storage, lead=False, load=False) as world:
         await world.operations.sync_with_storage()
         await world.reconciler.resync()
-        assert [(one.kind, one.selector.all) for _, one in world.state.operations.items()] == [("renew", True)]
+        assert [(operation.kind, operation.selector.all) for _, operation in world.state.operations.items()] == [
+            ("renew", True)
+        ]
         verdict = await world.audit.verify_hash_chain()
         assert (verdict.entries, verdict.breaks) == (8, ())
-        certificates = {f"certificates/{key}": one for key, one in world.state.certificates.items()}
-        tokens = {f"tokens/{one.username}/{id}": one for id, one in world.state.tokens.items()}
+        certificates = {f"certificates/{key}": certificate for key, certificate in world.state.certificates.items()}
+        tokens = {f"tokens/{token.username}/{id}": token for id, token in world.state.tokens.items()}
         assert (len(certificates), len(tokens)) == (4, 2)
         for key in certificates:
             assert stored_certificate_to_json(stored_certificate_from_json(FORMAT_6[key])) == FORMAT_6[key]
         for key, token in tokens.items():
             assert token_to_storage_record(token) == FORMAT_6[key]
-        (client,) = [one for one in certificates.values() if one.acme_account]
+        (client,) = [certificate for certificate in certificates.values() if certificate.acme_account]
         account = await AcmeClientAccountStore(
             storage, world.cluster, world.state, FixedClock(), "certificates"
         ).find_by_id(client.acme_account)
@@ -135,20 +137,20 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
 
 @pytest.mark.parametrize("format", [formats.FIRST, formats.NEWEST])
 @pytest.mark.parametrize("own_key", [True, False])
-async def test_an_order_comes_back_as_it_was_in_every_version(format: int, own_key: bool) -> None:
-    wanted = replace(
+async def test_order_record_round_trips_in_every_format(format: int, own_key: bool) -> None:
+    certificate = replace(
         WANTED,
         quoted_csr=encode_quoted_text(csr_for("example.com", "www.example.com") if own_key else ""),
         dns_challenge="x",
     )
     traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(3))
     record = OrderRecord(
-        certificate=wanted,
-        csr=parse_csr(csr_for("example.com", "www.example.com")).der if not own_key else parse_csr(wanted.csr).der,
+        certificate=certificate,
+        csr=parse_csr(csr_for("example.com", "www.example.com")).der if not own_key else parse_csr(certificate.csr).der,
         private_key="" if own_key else "a key",
         expected=3,
         revoke=RevocationReason.keyCompromise,
-        fallback_request=replace(wanted, issuer="other", dns_challenge="", days=3),
+        fallback_request=replace(certificate, issuer="other", dns_challenge="", days=3),
         order=PlacedOrder("https://ca/1", traces),
     )
     order_records = OrderRecordStore(MemoryStorage(FixedClock()), "certificates", lambda: format)
@@ -156,7 +158,7 @@ async def test_an_order_comes_back_as_it_was_in_every_version(format: int, own_k
     assert await order_records.read_all() == [record]
 
 
-async def test_while_a_node_reads_only_version_1_a_large_order_has_its_traces_apart() -> None:
+async def test_large_order_stores_challenge_records_separately_in_format_1() -> None:
     traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(200))
     record = OrderRecord(certificate=WANTED, csr=b"csr", expected=0, order=PlacedOrder("https://ca/1", traces))
     storage = Limited(FixedClock())

@@ -43,8 +43,8 @@ def certificate(domain: str, owner: str = "alice", **facts: Any) -> Certificate:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_limited_token_finds_what_a_look_at_everything_finds(seed: int) -> None:
-    """Whatever came, changed or went before and after the first search."""
+def test_index_search_for_a_limited_token_matches_a_full_scan(seed: int) -> None:
+    """Covers additions, changes and removals before and after the first search."""
     chance, state = random.Random(seed), ClusterState(SingleNode())
     for _ in range(60):
         one = certificate(chance.choice(NAMES), chance.choice(("alice", "bob")), san=chance.choice(("", "b.example")))
@@ -60,7 +60,7 @@ def test_a_limited_token_finds_what_a_look_at_everything_finds(seed: int) -> Non
             ]
 
 
-async def test_an_index_that_is_made_in_small_steps_has_what_changes_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incrementally_built_index_includes_concurrent_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
     state, access = ClusterState(SingleNode()), CertificateAccessFilter("alice", ("*.example",))
     for number in range(100):
@@ -86,7 +86,7 @@ async def test_an_index_that_is_made_in_small_steps_has_what_changes_meanwhile(m
         CertificateAccessFilter("alice", (), ("l*",)),
     ],
 )
-async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_to_date(
+async def test_broad_pattern_is_searched_incrementally_and_stays_current(
     access: CertificateAccessFilter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
@@ -114,9 +114,11 @@ async def test_what_a_broad_pattern_covers_is_found_in_small_steps_and_kept_up_t
     for _ in range(100):
         change()
         with monkeypatch.context() as during:
-            during.setattr(CertificateAccessFilter, "covers", lambda _, one: compared.append(one))
-            found = state.access_index.find_accessible(access)
-        assert found == [one for one in state.certificates.records_of_owner("alice") if access.covers(one)]
+            during.setattr(CertificateAccessFilter, "covers", lambda _, certificate: compared.append(certificate))
+            matches = state.access_index.find_accessible(access)
+        assert matches == [
+            certificate for certificate in state.certificates.records_of_owner("alice") if access.covers(certificate)
+        ]
     assert not compared
 
 

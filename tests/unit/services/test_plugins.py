@@ -1,4 +1,4 @@
-"""Providers that can't be used are known before a renewal needs them."""
+"""Unusable DNS providers are detected before a renewal needs them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.unit.services.world import settings_with
 def watch(
     dns_challenge: str = "", *plugins: Plugin, lego: bool = True, **credentials: DnsCredentials
 ) -> DnsProviderMonitor:
-    """For a node whose only issuer uses that, and which has lego or not."""
+    """Set up the check for a node whose only issuer uses this provider, with or without lego."""
     issuer = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", dns_challenge=dns_challenge)
     settings = settings_with(CommonConfig(plugins=plugins), issuer)
     settings.apply_config(attrs.evolve(settings.config, dns_credentials=credentials))
@@ -56,9 +56,9 @@ def watch(
     ],
 )
 async def test_a_provider_that_can_not_be_set_up_is_named_with_the_remedy(name: str, words: str) -> None:
-    found = await watch(name, lego=False).check_providers()
-    assert list(found) == [f"dns {name}"]
-    assert words in str(found[f"dns {name}"])
+    results = await watch(name, lego=False).check_providers()
+    assert list(results) == [f"dns {name}"]
+    assert words in str(results[f"dns {name}"])
 
 
 @pytest.mark.parametrize("name", ["", "auto", "dns-persist-01"])
@@ -81,11 +81,11 @@ async def test_a_plugin_that_has_changed_would_not_start(tmp_path: Path) -> None
     writer, hook = plugin(tmp_path, "", "mine", type="dns"), plugin(tmp_path, "", "hook", type="hook")
     looking = watch("mine", writer, hook)
     assert await looking.check_providers() == {"dns mine": None, "plugin hook": None}
-    for one in (writer, hook):
-        with one.path.open("a") as file:
+    for script in (writer, hook):
+        with script.path.open("a") as file:
             file.write("tampered\n")
-    found = await looking.check_providers()
-    assert all("does not match its checksum" in str(found[part]) for part in ("dns mine", "plugin hook"))
+    results = await looking.check_providers()
+    assert all("does not match its checksum" in str(results[part]) for part in ("dns mine", "plugin hook"))
     writer.path.unlink()
     assert "No such file" in str((await looking.check_providers())["dns mine"])
     assert looking.deps.context.plugins.last_runs == {}

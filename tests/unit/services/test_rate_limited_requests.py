@@ -23,7 +23,7 @@ def _counts(world: World) -> list[int]:
     return [usage.request_count for usage in world.rate_limits.list()]
 
 
-async def test_creating_and_recreating_share_the_places_of_a_window_and_all_else_is_free() -> None:
+async def test_create_and_recreate_share_a_window_and_other_actions_are_not_counted() -> None:
     async with open_world(common=LIMITED) as world:
         first = await world.certificates.request(ALICE, wish())
         with pytest.raises(CertificateExists):
@@ -45,7 +45,7 @@ async def test_creating_and_recreating_share_the_places_of_a_window_and_all_else
             assert blocked == times
 
 
-async def test_of_requests_at_once_those_for_the_same_share_one_place_and_others_get_none(
+async def test_identical_concurrent_requests_share_one_slot_and_others_are_refused(
     autojump_clock: MockClock,
 ) -> None:
     async def slowly(_step: str) -> None:
@@ -82,7 +82,7 @@ async def test_a_request_that_reaches_no_ca_costs_nothing() -> None:
         assert _counts(world) == []
 
 
-async def test_storage_that_is_away_costs_nothing_either() -> None:
+async def test_request_during_a_storage_outage_is_not_counted() -> None:
     async with open_world(common=attrs.evolve(LIMITED, rate_limit_max_requests=2)) as world:
         await world.certificates.request(ALICE, wish(name="n"))
         world.storage.down = StorageUnavailable("sealed")
@@ -92,7 +92,7 @@ async def test_storage_that_is_away_costs_nothing_either() -> None:
         assert _counts(world) == [1]
 
 
-async def test_who_is_told_to_ask_again_for_an_order_that_is_under_way_may_do_so() -> None:
+async def test_retry_for_a_running_order_is_not_rate_limited() -> None:
     failing = True
 
     async def before(step: str) -> None:

@@ -16,7 +16,7 @@ OLD, NEW = (Config(common=CommonConfig(cert_timeout=limit), issuers={}, vault=VA
 
 @attrs.frozen
 class Recorder:
-    """Says what happens to a part."""
+    """A component that records its reconfiguration steps."""
 
     name: str
     told: list[str]
@@ -35,14 +35,14 @@ class Recorder:
             self.told.append(f"{self.name} left")
 
 
-async def test_all_are_ready_before_the_first_goes() -> None:
-    told: list[str] = []
-    await reconfigure([Recorder("a", told), Recorder("b", told)], OLD, NEW)
-    assert told == ["a ready", "b ready", "a goes", "b goes", "b left", "a left"]
+async def test_all_components_prepare_before_any_switches() -> None:
+    events: list[str] = []
+    await reconfigure([Recorder("a", events), Recorder("b", events)], OLD, NEW)
+    assert events == ["a ready", "b ready", "a goes", "b goes", "b left", "a left"]
 
 
-async def test_none_goes_when_one_is_not_ready() -> None:
-    told: list[str] = []
+async def test_no_component_switches_if_one_fails_to_prepare() -> None:
+    events: list[str] = []
     with pytest.raises(ValueError, match="b"):
-        await reconfigure([Recorder("a", told), Recorder("b", told, fails=True), Recorder("c", told)], OLD, NEW)
-    assert told == ["a ready", "a left"]
+        await reconfigure([Recorder("a", events), Recorder("b", events, fails=True), Recorder("c", events)], OLD, NEW)
+    assert events == ["a ready", "a left"]

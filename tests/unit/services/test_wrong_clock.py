@@ -1,4 +1,4 @@
-"""Whatever a clock says that is a year ahead for a minute, nothing is destroyed, and no limit holds on to it."""
+"""A clock that is a year ahead for a minute destroys nothing and leaves no lasting limits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, open_w
 YEAR = timedelta(days=365)
 
 
-async def test_a_token_is_refused_meanwhile_and_works_again() -> None:
+async def test_token_is_refused_during_clock_error_and_works_afterwards() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         registry = CollectorRegistry()
@@ -46,7 +46,7 @@ async def test_a_token_is_refused_meanwhile_and_works_again() -> None:
         assert world.tokens.authenticate(bearer) == token
 
 
-async def test_the_audit_log_stays(autojump_clock: MockClock) -> None:
+async def test_audit_log_is_not_pruned(autojump_clock: MockClock) -> None:
     clock = MovableClock()
     audit = audit_on(clock=clock)
     with audit.subscribed():
@@ -63,36 +63,36 @@ async def test_the_audit_log_stays(autojump_clock: MockClock) -> None:
 
 
 async def test_acme_clients_can_finish_their_orders_and_still_wait_for_approval() -> None:
-    async with open_audited(clock := MovableClock(), approval=True) as house:
-        client = await house.registered()
+    async with open_audited(clock := MovableClock(), approval=True) as site:
+        client = await site.registered()
         answer, _ = await client.order("www.example.com")
-        await house.client().post("new-account", {}, kid="")
+        await site.client().post("new-account", {}, kid="")
         clock.ahead = YEAR
-        await house.acme.clean_up_expired_records()
+        await site.acme.clean_up_expired_records()
         clock.ahead = timedelta()
         _, order = await client.post(answer.headers["Location"])
-        assert (order["status"], len(house.acme.accounts.pending.list_awaiting_approval())) == ("ready", 1)
+        assert (order["status"], len(site.acme.accounts.pending.list_awaiting_approval())) == ("ready", 1)
 
 
-async def test_clean_up_leaves_alone_what_only_that_clock_takes_for_expired() -> None:
+async def test_cleanup_keeps_versions_that_only_the_wrong_clock_considers_expired() -> None:
     storage = await stored(secret(40), secret(60))
-    async with open_cleaning(storage, last_version=True) as it:
-        it.clock.ahead = YEAR
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed()) == ([], [])
-        it.clock.at, it.clock.ahead = NOW + 41 * DAY, timedelta()
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed()) == ([], [1])
+    async with open_cleaning(storage, last_version=True) as cleaning:
+        cleaning.clock.ahead = YEAR
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed()) == ([], [])
+        cleaning.clock.at, cleaning.clock.ahead = NOW + 41 * DAY, timedelta()
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed()) == ([], [1])
 
 
 async def test_clean_up_asks_no_ca_to_revoke_what_has_expired_since() -> None:
-    async with open_cleaning(await stored(secret(5), secret(60))) as it:
-        it.clock.ahead = 6 * DAY
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed(), it.counted("failed")) == ([], [], 0)
+    async with open_cleaning(await stored(secret(5), secret(60))) as cleaning:
+        cleaning.clock.ahead = 6 * DAY
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed(), cleaning.counted("failed")) == ([], [], 0)
 
 
-async def test_a_txt_record_that_is_left_is_not_given_up(autojump_clock: MockClock) -> None:
+async def test_leftover_txt_record_is_not_abandoned(autojump_clock: MockClock) -> None:
     site = left.Site()
     await left.leave(leader := site.leader(), site.provider, "a")
     site.clock.ahead = YEAR
@@ -135,7 +135,7 @@ def test_orders_that_were_counted_in_the_future_leave_the_whole_window(ahead: ti
     assert count_order(used, EXAMPLE, limit, NOW).request_count == 1
 
 
-async def test_people_hear_of_problems_afterwards_as_if_it_had_been_right() -> None:
+async def test_alerts_are_notified_normally_after_clock_correction() -> None:
     async with scene() as now:
         node = teller(now.world)
         now.clock.ahead = YEAR
@@ -146,7 +146,7 @@ async def test_people_hear_of_problems_afterwards_as_if_it_had_been_right() -> N
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
 
 
-async def test_a_message_that_could_not_be_sent_meanwhile_is_sent_again_soon() -> None:
+async def test_notification_that_failed_during_clock_error_is_retried_soon() -> None:
     async with scene() as now:
         node = teller(now.world)
         now.world.findings.record_check("test", NoQuorum("connection refused"))
@@ -159,7 +159,7 @@ async def test_a_message_that_could_not_be_sent_meanwhile_is_sent_again_soon() -
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
 
 
-async def test_an_invitation_that_was_made_meanwhile_ends_with_the_wrong_time() -> None:
+async def test_invitation_created_during_clock_error_expires_after_correction() -> None:
     clock, id = MovableClock(ahead=YEAR), "0" * 32
     invitations = InvitationStore(storage=MemoryStorage(clock), clock=clock, prefix="certificates")
     await invitations.create_invitation(id, "sealed")
@@ -168,7 +168,7 @@ async def test_an_invitation_that_was_made_meanwhile_ends_with_the_wrong_time() 
         await invitations.get_invitation(id)
 
 
-async def test_a_storage_that_went_back_meanwhile_is_not_shown_for_a_year() -> None:
+async def test_storage_rollback_during_clock_error_is_not_shown_for_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
     rollbacks = StorageRollbackTracker(SingleNode(), clock)
     await rollbacks.report_rollback({"certificate": [], "token": []}, StorageResyncResult())
@@ -178,25 +178,25 @@ async def test_a_storage_that_went_back_meanwhile_is_not_shown_for_a_year() -> N
 
 
 @pytest.mark.parametrize("ahead", [YEAR, -YEAR])
-async def test_an_operation_replaces_all_that_is_there_whenever_that_or_itself_began(
+async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
     ahead: timedelta, autojump_clock: MockClock
 ) -> None:
-    async with open_operating() as it:
-        clock = it.renewing.world.services.clock
-        it.renewing.ca.now = clock.now  # its clock is as wrong
+    async with open_operating() as operating:
+        clock = operating.renewing.world.services.clock
+        operating.renewing.ca.now = clock.now  # its clock is as wrong
         if ahead > timedelta():
             clock.ahead = ahead
-        await it.make(3)
+        await operating.make(3)
         clock.ahead = min(ahead, timedelta())
-        await it.start(all=True)
+        await operating.start(all=True)
         await trio.sleep(60)
         clock.ahead = timedelta()
         await trio.sleep(600)
-        assert [one.renewal_count for one in it.certificates] == [1, 1, 1]
-        assert (await it.look())[0] == "done"
+        assert [certificate.renewal_count for certificate in operating.certificates] == [1, 1, 1]
+        assert (await operating.look())[0] == "done"
 
 
-async def test_who_logs_in_meanwhile_is_not_logged_in_for_a_year() -> None:
+async def test_login_during_clock_error_does_not_last_a_year() -> None:
     clock = MovableClock(ahead=YEAR)
     async with open_world(clock=clock) as world:
         sessions = world.services.sessions

@@ -1,4 +1,4 @@
-"""A whole node in memory: the real services on a dict and a CA that signs at once."""
+"""A complete in-memory node: the real services, with in-memory storage and a CA that signs immediately."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def settings_with(common: CommonConfig, *issuers: IssuerConfig) -> Settings:
         certificate_prefix="certificates",
         token_prefix="tokens",
     )
-    return Settings(Config(common=common, issuers={one.name: one for one in issuers}, vault=vault))
+    return Settings(Config(common=common, issuers={issuer.name: issuer for issuer in issuers}, vault=vault))
 
 
 def with_limits(settings: Settings, preset: str, issuer: str = "test") -> Settings:
@@ -87,7 +87,7 @@ class FixedClock:
 
 @attrs.define
 class MovableClock:
-    """A clock that a test sets. It counts as right, unless it is more than `ahead`."""
+    """A clock that a test sets. `at` is the true time, and `ahead` is the clock's error."""
 
     at: datetime = NOW
     ahead: timedelta = timedelta()
@@ -105,23 +105,23 @@ def nowhere(**options: Any) -> DnsSolverFactory:
 
 
 async def unasked(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
-    """What is at the addresses of a name. None of them are ours to ask."""
+    """Simulate the HTTP-01 probe without contacting any address."""
     return (
         (False, "it leads to another one") if "elsewhere" in name else (True, f"{addresses[-1]} leads to this server")
     )
 
 
 async def well() -> None:
-    """The health of what is always there."""
+    """Pass the storage health check."""
 
 
 def base_of(
     storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: ClusterState | None = None
 ) -> NodeDeps:
-    """As much of a node as the parts need that let people and programs in."""
+    """Return the subset of NodeDeps that the authentication services need."""
     context = SimpleNamespace(settings=settings)
-    known = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
-    base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **known)
+    fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
+    base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
 
@@ -192,7 +192,7 @@ async def open_world(
     cluster: SingleNode | None = None,
     flags: Flags | None = None,
 ) -> AsyncIterator[World]:
-    """`fallback` are the CAs that stand in for the issuer `test`; `lookup` knows the CAA records."""
+    """Run a node. `fallback` has the fallback CAs of the issuer `test`; `lookup` provides the CAA records."""
     fallback = fallback or {}
     storage = storage or MemoryStorage(FixedClock())
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
@@ -209,7 +209,7 @@ async def open_world(
     common = attrs.evolve(common or CommonConfig(), api_key_hash=hash_secret("admin"), rootpath_certificate=spool)
     settings = settings_with(common, config, bare, *others)
     issuers = IssuerRegistry(
-        {one.name: ConfiguredIssuer(one, fallback.get(one.name, ca)) for one in (config, bare, *others)},
+        {issuer.name: ConfiguredIssuer(issuer, fallback.get(issuer.name, ca)) for issuer in (config, bare, *others)},
         http_solver=HttpSolverFactory(
             builtin_solvers={"kvring": challenges}, settings=settings, clock=clock
         ).get_solver,
@@ -279,7 +279,7 @@ async def open_world(
 
 
 def preflight(world: World, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:
-    """A look ahead on a node with `changes`; unless told otherwise, of a host that reaches no resolver."""
+    """Return a preflight checker for a node with `changes`. By default, it reaches no resolver."""
     return attrs.evolve(world.services.preflight, deps=attrs.evolve(world.base, **changes), dns=dns or nowhere())
 
 

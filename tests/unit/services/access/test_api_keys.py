@@ -27,14 +27,14 @@ class Away(MemoryStorage):
 
 
 async def valid_after_change(storage: MemoryStorage) -> set[str]:
-    """The keys that open the API once a node has switched to a file with the new one."""
+    """Return the API keys that are valid after a node has applied a file with the new key."""
     settings = Settings(BEFORE)
-    known = ApiKeyRotationLoader(ApiKeyRotationStore(storage, "c"), settings)
-    await reconfigure([known, ConfigSubscriber(settings.apply_config)], BEFORE, AFTER)
+    loader = ApiKeyRotationLoader(ApiKeyRotationStore(storage, "c"), settings)
+    await reconfigure([loader, ConfigSubscriber(settings.apply_config)], BEFORE, AFTER)
     return {key.hash for key in settings.valid_api_keys(SystemClock().now())}
 
 
-async def test_an_old_key_goes_on_from_the_moment_at_which_the_file_with_the_new_one_applies() -> None:
+async def test_old_key_grace_period_starts_when_new_file_is_applied() -> None:
     storage, until = MemoryStorage(SystemClock()), SystemClock().now() + timedelta(hours=1)
     await ApiKeyRotationStore(storage, "c").update_rotations(
         partial(add_key_replacement, old=OLD, new=NEW, until=until)
@@ -43,7 +43,7 @@ async def test_an_old_key_goes_on_from_the_moment_at_which_the_file_with_the_new
 
 
 @pytest.mark.parametrize("damaged", [False, True])
-async def test_a_file_with_a_new_key_applies_also_without_a_readable_record(damaged: bool) -> None:
+async def test_new_key_applies_without_a_readable_record(damaged: bool) -> None:
     storage = MemoryStorage(SystemClock()) if damaged else Away(SystemClock())
     if damaged:
         await storage.put(keys.REPLACED_API_KEYS.build_path("c"), {"keys": "gone"}, expected=0)

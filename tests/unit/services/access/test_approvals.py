@@ -141,7 +141,7 @@ async def test_approvers_own_restrictions_apply():
         await approvals.approve(request_id, member_of("pay", domains=("*.pay.example",), issuers=("test",)))
 
 
-async def test_whoever_repeats_a_request_cannot_approve_it():
+async def test_repeating_requester_cannot_approve_the_request():
     async with open_world() as world:
         await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)

@@ -1,4 +1,4 @@
-"""Who may hold which names from which issuer, on each path that creates or revives a certificate."""
+"""Authorization of names and issuers on each path that creates or restores a certificate."""
 
 from __future__ import annotations
 
@@ -118,13 +118,13 @@ async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
-    async with open_house() as house:
-        restrict(house.world)
-        assert "test" not in (await house.eab(await house.token()))["directories"]
-        response, problem = await (await house.registered()).order("www.example.com")
+    async with open_house() as site:
+        restrict(site.world)
+        assert "test" not in (await site.eab(await site.token()))["directories"]
+        response, problem = await (await site.registered()).order("www.example.com")
         assert (response.status_code, problem["type"].rpartition(":")[2]) == (403, "unauthorized")
         assert "add 'test' to the allowed issuers of the token" in problem["detail"]
-        await (await house.registered(issuers=("test",))).certificate("www.example.com")
+        await (await site.registered(issuers=("test",))).certificate("www.example.com")
 
 
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():

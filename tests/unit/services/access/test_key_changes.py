@@ -11,18 +11,18 @@ from tests.unit.services.world import open_world
 ANNA, BOB = ApiKey(hash="1" * 64, purpose="Anna, laptop"), ApiKey(hash="2" * 64, purpose="Bob, phone")
 
 
-async def test_the_log_says_whose_key_came_or_went_also_while_no_server_was_running() -> None:
+async def test_audit_log_records_added_and_removed_keys_even_across_downtime() -> None:
     async with open_world(common=CommonConfig(api_keys=(ANNA,))) as world, run_in_background(lambda: world.audit(1)):
         settings = world.services.settings
 
         async def noted(*keys: ApiKey, nameless: str = "") -> set[tuple[str, str]]:
-            """Another configuration, and what a leader then notes that has just started."""
+            """Apply another configuration, and return the audit entries of a newly started leader."""
             common = attrs.evolve(settings.common, api_keys=keys, api_key_hash=nameless)
             settings.apply_config(attrs.evolve(settings.config, common=common))
             before = len((await world.audit.search(AuditSearchCriteria(), limit=100)).entries)
             await ApiKeyChangeAuditor(world.base, world.audit).audit_key_changes()
-            found = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
-            return {(one.action, one.object) for one in found[: len(found) - before]}
+            entries = (await world.audit.search(AuditSearchCriteria(), limit=100)).entries
+            return {(entry.action, entry.object) for entry in entries[: len(entries) - before]}
 
         assert await noted(ANNA) == set(), "an upgrade changes no keys"
         assert await noted(ANNA) == set()

@@ -1,4 +1,4 @@
-"""Sealed sessions: which cookies open, what the key is, and what becomes of it when storage is away or it is gone."""
+"""Sealed sessions: cookie validation, the session key, and behavior when storage or the key is unavailable."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ GROUND_OF_LAST_RELEASE = "e3d24ee5ae7ee2d16d8ae1331bbe534e"  # of logins by the 
 
 
 class Slow(MemoryStorage):
-    """One that answers after a minute, while `slow`."""
+    """Storage that responds after a minute while `slow` is set."""
 
     slow = True
 
@@ -64,201 +64,207 @@ def configure(one: Node, **ui: object) -> None:
     one.settings.apply_config(attrs.evolve(one.settings.config, ui=UiConfig(**ui)))  # type: ignore[arg-type]
 
 
-async def test_what_one_node_seals_another_opens_though_both_make_the_key_at_once() -> None:
+async def test_nodes_creating_the_key_concurrently_accept_each_others_cookies() -> None:
     storage = MemoryStorage(MovableClock())
     nodes, cookies = [node(storage) for _ in range(4)], list[str]()
 
-    async def seal(one: Node) -> None:
-        cookies.append(await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin")))
+    async def seal(instance: Node) -> None:
+        cookies.append(await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin")))
 
     async with trio.open_nursery() as nursery:
-        for one in nodes:
-            nursery.start_soon(seal, one)
+        for instance in nodes:
+            nursery.start_soon(seal, instance)
     assert len(storage._histories[KEY]) == 1
     for one in nodes:
         for cookie in cookies:
             assert (await one.sessions.load_session(cookie) or pytest.fail("not opened")).admin
 
 
-async def test_each_log_in_is_a_session_of_its_own() -> None:
-    one = node()
-    first, second = (one.sessions.log_in_with_api_key("admin") for _ in range(2))
+async def test_each_login_creates_a_separate_session() -> None:
+    instance = node()
+    first, second = (instance.sessions.log_in_with_api_key("admin") for _ in range(2))
     assert first.id != second.id
-    assert await one.sessions.compute_csrf_token(first.id) != await one.sessions.compute_csrf_token(second.id)
-    assert await one.sessions.encrypt_session(first) != await one.sessions.encrypt_session(first)
+    assert await instance.sessions.compute_csrf_token(first.id) != await instance.sessions.compute_csrf_token(second.id)
+    assert await instance.sessions.encrypt_session(first) != await instance.sessions.encrypt_session(first)
 
 
-async def test_only_a_cookie_as_it_was_sealed_opens() -> None:
-    one, other = node(), node()
-    session = one.sessions.log_in_with_api_key("admin")
-    cookie = await one.sessions.encrypt_session(session)
-    assert await one.sessions.load_session(cookie) == session
+async def test_modified_cookie_is_rejected() -> None:
+    server, other = node(), node()
+    session = server.sessions.log_in_with_api_key("admin")
+    cookie = await server.sessions.encrypt_session(session)
+    assert await server.sessions.load_session(cookie) == session
     last = "A" if cookie[-5] != "A" else "B"
-    for wrong in (
+    for invalid in (
         "", "x", cookie[:-1], cookie[1:], cookie[:-5] + last + cookie[-4:], "A" * 10**6,
         "\udcff", "ä\0", cookie * 20,
         await other.sessions.encrypt_session(session),
         Fernet(Fernet.generate_key()).encrypt(b"{}").decode(),
-        await one.sessions.encrypt_cookie({}),
-        await one.sessions.encrypt_cookie({"id": "x", "proof": "faith", "ground": "x", "name": "x", "ends": 1}),
-        await one.sessions.encrypt_cookie({"state": "x", "nonce": "x", "verifier": "x", "next": "", "until": 9**15}),
+        await server.sessions.encrypt_cookie({}),
+        await server.sessions.encrypt_cookie({"id": "x", "proof": "faith", "ground": "x", "name": "x", "ends": 1}),
+        await server.sessions.encrypt_cookie({"state": "x", "nonce": "x", "verifier": "x", "next": "", "until": 9**15}),
     ):  # fmt: skip
-        assert await one.sessions.load_session(wrong) is None, wrong[:60]
+        assert await server.sessions.load_session(invalid) is None, invalid[:60]
 
 
-async def test_only_sessions_that_no_cookie_would_hold_are_compressed() -> None:
-    one = node()
+async def test_only_oversized_sessions_are_compressed() -> None:
+    instance = node()
     short, long = ({"groups": ["certificates of a team"] * count} for count in (117, 120))
-    plain, packed = await one.sessions.encrypt_cookie(short), await one.sessions.encrypt_cookie(long)
-    opener = Fernet(str(((await one.storage.get(KEY)).value or {})["key"]))
+    plain, packed = await instance.sessions.encrypt_cookie(short), await instance.sessions.encrypt_cookie(long)
+    opener = Fernet(str(((await instance.storage.get(KEY)).value or {})["key"]))
     assert json.loads(opener.decrypt(plain)) == short, "which is what nodes of earlier releases do"
     assert len(packed) < len(plain) / 2
     assert len(plain) > 4000, "close to the longest that browsers keep"
-    assert await one.sessions.decrypt_cookie(packed) == long
+    assert await instance.sessions.decrypt_cookie(packed) == long
 
 
-async def test_a_key_that_was_destroyed_ends_all_sessions_within_ten_minutes(autojump_clock: MockClock) -> None:
-    one = node()
-    async with run_in_background(one.sessions.run_key_refresh_loop):
-        cookie = await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin"))
-        await one.storage.purge(KEY)
+async def test_destroying_the_key_ends_all_sessions_within_ten_minutes(autojump_clock: MockClock) -> None:
+    instance = node()
+    async with run_in_background(instance.sessions.run_key_refresh_loop):
+        cookie = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+        await instance.storage.purge(KEY)
         await trio.sleep(599)
-        assert await one.sessions.load_session(cookie) is not None
+        assert await instance.sessions.load_session(cookie) is not None
         await trio.sleep(2)
-        assert await one.sessions.load_session(cookie) is None
-        again = await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin"))
-    assert await node(one.storage).sessions.load_session(again) is not None
+        assert await instance.sessions.load_session(cookie) is None
+        again = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+    assert await node(instance.storage).sessions.load_session(again) is not None
 
 
-async def test_who_never_was_here_gets_in_while_storage_is_away(autojump_clock: MockClock) -> None:
-    one = node()
-    one.storage.down = StorageUnavailable("sealed")
-    async with run_in_background(one.sessions.run_key_refresh_loop):
+async def test_first_login_works_during_a_storage_outage(autojump_clock: MockClock) -> None:
+    instance = node()
+    instance.storage.down = StorageUnavailable("sealed")
+    async with run_in_background(instance.sessions.run_key_refresh_loop):
         await trio.sleep(60)
-        one.storage.down = None
+        instance.storage.down = None
         await trio.sleep(6)
-        one.storage.down = StorageUnavailable("sealed")
+        instance.storage.down = StorageUnavailable("sealed")
         await trio.sleep(700)
         assert (
-            await one.sessions.load_session(
-                await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin"))
+            await instance.sessions.load_session(
+                await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
             )
             is not None
         )
 
 
-async def test_what_is_no_key_is_replaced() -> None:
-    one = node()
-    await one.storage.put(KEY, {"key": "no key"}, expected=0)
+async def test_invalid_session_key_is_replaced() -> None:
+    instance = node()
+    await instance.storage.put(KEY, {"key": "no key"}, expected=0)
     assert (
-        await one.sessions.load_session(await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin")))
+        await instance.sessions.load_session(
+            await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+        )
         is not None
     )
-    assert len(one.storage._histories[KEY]) == 2
+    assert len(instance.storage._histories[KEY]) == 2
 
 
 @pytest.mark.parametrize("error", [StorageUnavailable("sealed"), StorageDenied("no policy")])
-async def test_a_node_without_a_key_lets_nobody_in_until_storage_is_back(error: Exception) -> None:
-    one = node()
-    one.storage.down = error
+async def test_node_without_a_key_rejects_logins_until_storage_recovers(error: Exception) -> None:
+    instance = node()
+    instance.storage.down = error
     with pytest.raises(type(error)):
-        await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin"))
-    one.storage.down = None
+        await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+    instance.storage.down = None
     assert (
-        await one.sessions.load_session(await one.sessions.encrypt_session(one.sessions.log_in_with_api_key("admin")))
+        await instance.sessions.load_session(
+            await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+        )
         is not None
     )
 
 
-async def test_storage_that_does_not_answer_is_not_waited_for_long(autojump_clock: MockClock) -> None:
+async def test_unresponsive_storage_times_out_quickly(autojump_clock: MockClock) -> None:
     storage = Slow(MovableClock())
-    one, began = node(storage), trio.current_time()
+    instance, began = node(storage), trio.current_time()
     with pytest.raises(StorageUnavailable, match="5 s"):
-        await one.sessions.compute_csrf_token("x")
+        await instance.sessions.compute_csrf_token("x")
     assert trio.current_time() - began == 5
     storage.slow = False
-    known = await one.sessions.compute_csrf_token("x")
+    csrf_token = await instance.sessions.compute_csrf_token("x")
     storage.slow = True
-    async with run_in_background(one.sessions.run_key_refresh_loop):
+    async with run_in_background(instance.sessions.run_key_refresh_loop):
         await trio.sleep(700)
-        assert await one.sessions.compute_csrf_token("x") == known  # it goes on with the key that it has
+        assert await instance.sessions.compute_csrf_token("x") == csrf_token  # the node keeps using its cached key
 
 
-async def test_who_logs_in_without_end_has_to_wait_and_others_do_not(autojump_clock: MockClock) -> None:
-    one = node()
+async def test_excessive_logins_are_throttled_per_user(autojump_clock: MockClock) -> None:
+    instance = node()
     keys = (ApiKey(hash=hash_secret("second"), purpose="second"),)
     common = CommonConfig(api_key_hash=hash_secret("admin"), api_keys=keys)
-    one.settings.apply_config(attrs.evolve(one.settings.config, common=common))
+    instance.settings.apply_config(attrs.evolve(instance.settings.config, common=common))
     for _ in range(500):
-        one.sessions.log_in_with_api_key("admin")
+        instance.sessions.log_in_with_api_key("admin")
     with pytest.raises(RateLimited, match="too often"):
-        one.sessions.log_in_with_api_key("admin")
-    assert one.sessions.log_in_with_api_key("second").admin
+        instance.sessions.log_in_with_api_key("admin")
+    assert instance.sessions.log_in_with_api_key("second").admin
     await trio.sleep(30)
-    assert one.sessions.log_in_with_api_key("admin").admin
+    assert instance.sessions.log_in_with_api_key("admin").admin
 
 
-async def test_people_of_a_provider_are_let_in_as_long_as_it_is_configured_as_it_was() -> None:
-    one = node()
+async def test_sso_sessions_stay_valid_while_provider_configuration_is_unchanged() -> None:
+    instance = node()
     with pytest.raises(NotAuthenticated):
-        one.sessions.log_in_with_oidc("alice", LoginPermissions(owner="web", scope=(Scope.READ,)))
+        instance.sessions.log_in_with_oidc("alice", LoginPermissions(owner="web", scope=(Scope.READ,)))
     oidc = OidcConfig(issuer_url="https://login.example", client_id="x", client_secret="one")
-    configure(one, oidc=oidc)
-    session = one.sessions.log_in_with_oidc("alice", LoginPermissions(owner="web", scope=(Scope.READ,)))
-    cookie = await one.sessions.encrypt_session(session)
-    assert await one.sessions.load_session(cookie) == session
+    configure(instance, oidc=oidc)
+    session = instance.sessions.log_in_with_oidc("alice", LoginPermissions(owner="web", scope=(Scope.READ,)))
+    cookie = await instance.sessions.encrypt_session(session)
+    assert await instance.sessions.load_session(cookie) == session
     assert session.proof is LoginMethod.OIDC
-    configure(one, oidc=attrs.evolve(oidc, client_secret="another"))
-    assert await one.sessions.load_session(cookie) == session  # a new secret takes nobody's rights
-    configure(one, oidc=attrs.evolve(oidc, admin_groups=("root",)))
-    assert await one.sessions.load_session(cookie) is None
-    configure(one)
-    assert await one.sessions.load_session(cookie) is None
+    configure(instance, oidc=attrs.evolve(oidc, client_secret="another"))
+    assert await instance.sessions.load_session(cookie) == session  # a new client secret changes no permissions
+    configure(instance, oidc=attrs.evolve(oidc, admin_groups=("root",)))
+    assert await instance.sessions.load_session(cookie) is None
+    configure(instance)
+    assert await instance.sessions.load_session(cookie) is None
 
 
-async def test_a_user_who_is_locked_out_is_out_at_once_and_nobody_else() -> None:
-    one = node()
+async def test_lockout_immediately_affects_only_that_user() -> None:
+    instance = node()
     oidc = OidcConfig(issuer_url="https://login.example", client_id="x")
-    configure(one, oidc=oidc)
-    anna, ben = [one.sessions.log_in_with_oidc(name, LoginPermissions(admin=True)) for name in ("anna", "ben")]
-    cookies = [await one.sessions.encrypt_session(session) for session in (anna, ben)]
-    configure(one, oidc=attrs.evolve(oidc, locked_users=("Anna",)))
-    assert [await one.sessions.load_session(cookie) for cookie in cookies] == [None, ben]
+    configure(instance, oidc=oidc)
+    anna, ben = [instance.sessions.log_in_with_oidc(name, LoginPermissions(admin=True)) for name in ("anna", "ben")]
+    cookies = [await instance.sessions.encrypt_session(session) for session in (anna, ben)]
+    configure(instance, oidc=attrs.evolve(oidc, locked_users=("Anna",)))
+    assert [await instance.sessions.load_session(cookie) for cookie in cookies] == [None, ben]
     with pytest.raises(LoginDenied, match="locked_users"):
-        one.sessions.log_in_with_oidc("anna", LoginPermissions(admin=True))
+        instance.sessions.log_in_with_oidc("anna", LoginPermissions(admin=True))
 
 
 async def test_nodes_of_the_last_release_keep_logins_and_take_no_auditor_for_an_administrator() -> None:
-    one = node()
+    instance = node()
     keys = (ApiKey(hash=hash_secret("looks"), purpose="Auditor", read_only=True),)
-    one.settings.apply_config(attrs.evolve(one.settings.config, common=CommonConfig(api_keys=keys)))
-    auditor = one.sessions.log_in_with_api_key("looks")
+    instance.settings.apply_config(attrs.evolve(instance.settings.config, common=CommonConfig(api_keys=keys)))
+    auditor = instance.sessions.log_in_with_api_key("looks")
     assert auditor.auditor
     assert session_to_json(auditor).keys() & {"admin", "owner", "scope"} == set(), "that is what they read"
-    configure(one, oidc=OidcConfig(issuer_url="https://login.example", client_id="x", admin_groups=("root",)))
-    session = one.sessions.log_in_with_oidc("alice", LoginPermissions(admin=True))
+    configure(instance, oidc=OidcConfig(issuer_url="https://login.example", client_id="x", admin_groups=("root",)))
+    session = instance.sessions.log_in_with_oidc("alice", LoginPermissions(admin=True))
     assert session.ground == GROUND_OF_LAST_RELEASE
 
 
-async def test_a_node_that_has_not_read_the_tokens_yet_takes_none_for_revoked() -> None:
-    one = node()
-    one.state.loaded.set()
-    one.state.tokens.put(ALICE.id, ALICE)
-    cookie = await one.sessions.encrypt_session(one.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s")))
+async def test_session_is_not_treated_as_revoked_before_tokens_are_loaded() -> None:
+    instance = node()
+    instance.state.loaded.set()
+    instance.state.tokens.put(ALICE.id, ALICE)
+    cookie = await instance.sessions.encrypt_session(
+        instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
+    )
     with pytest.raises(StorageUnavailable):
-        await node(one.storage).sessions.load_session(cookie)
+        await node(instance.storage).sessions.load_session(cookie)
 
 
 async def test_a_session_lasts_as_configured_and_never_longer_than_its_token() -> None:
-    one = node()
-    configure(one, session_duration=600.0)
-    assert one.sessions.log_in_with_api_key("admin").ends == NOW + timedelta(seconds=600)
-    one.state.loaded.set()
-    one.state.tokens.put(ALICE.id, attrs.evolve(ALICE, expires=format_go_time(NOW + timedelta(minutes=5))))
-    session = one.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
+    instance = node()
+    configure(instance, session_duration=600.0)
+    assert instance.sessions.log_in_with_api_key("admin").ends == NOW + timedelta(seconds=600)
+    instance.state.loaded.set()
+    instance.state.tokens.put(ALICE.id, attrs.evolve(ALICE, expires=format_go_time(NOW + timedelta(minutes=5))))
+    session = instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
     assert session.ends == NOW + timedelta(minutes=5)
-    cookie = await one.sessions.encrypt_session(session)
-    one.clock.at = NOW + timedelta(minutes=5)
-    assert await one.sessions.load_session(cookie) is None
+    cookie = await instance.sessions.encrypt_session(session)
+    instance.clock.at = NOW + timedelta(minutes=5)
+    assert await instance.sessions.load_session(cookie) is None
     with pytest.raises(NotAuthenticated):
-        one.sessions.log_in_with_api_key("wrong")
+        instance.sessions.log_in_with_api_key("wrong")

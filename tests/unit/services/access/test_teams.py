@@ -1,4 +1,4 @@
-"""What an administrator has set for a team, at each door through which its owner gets certificates."""
+"""Team limits are enforced on every interface through which an owner gets certificates."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
 
 
 @pytest.mark.parametrize(
-    ("asked", "told"),
+    ("params", "message"),
     [
         (
             {"domain": "blog.example"},
@@ -39,15 +39,15 @@ SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, o
         ),
     ],
 )
-async def test_a_team_gets_only_what_it_may_have(asked: dict[str, Any], told: str) -> None:
+async def test_team_limits_restrict_requests(params: dict[str, Any], message: str) -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.teams.save_team("alice", SHOP)
-        with pytest.raises(NameNotAllowed, match=told.replace("*", r"\*")):
-            await world.certificates.request(ALICE, wish(**asked))
-        await world.certificates.request(BOB, wish(**asked))
+        with pytest.raises(NameNotAllowed, match=message.replace("*", r"\*")):
+            await world.certificates.request(ALICE, wish(**params))
+        await world.certificates.request(BOB, wish(**params))
 
 
-async def test_the_number_of_certificates_and_of_orders_a_week_is_limited_but_renewals_are_not() -> None:
+async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         await world.services.teams.save_team("alice", SHOP)
@@ -60,13 +60,13 @@ async def test_the_number_of_certificates_and_of_orders_a_week_is_limited_but_re
         with pytest.raises(RateLimited):
             await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
         await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
-        (one, _) = world.state.certificates.records_of_owner("alice")
-        await world.certificates.renew(one.id, "due")
+        (certificate, _) = world.state.certificates.records_of_owner("alice")
+        await world.certificates.renew(certificate.id, "due")
         clock.at += timedelta(days=8)
         await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
 
 
-async def test_what_is_set_while_a_new_leader_reads_the_teams_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_team_change_during_leader_load_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world, trio.open_nursery() as nursery:
         going_on, is_behind = trio.Event(), world.cluster.storage.is_rolled_back
 
@@ -84,7 +84,7 @@ async def test_what_is_set_while_a_new_leader_reads_the_teams_stays(monkeypatch:
         assert world.services.teams.list_teams() == {"alice": SHOP}
 
 
-async def test_what_a_certificate_has_already_stays() -> None:
+async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(domain="old.example"))
         await world.services.teams.save_team("alice", SHOP)
@@ -93,7 +93,7 @@ async def test_what_a_certificate_has_already_stays() -> None:
             await world.certificates.update(ALICE, wish(domain="old.example", san="new.shop.example,new.example"))
 
 
-async def test_bulk_actions_heed_teams() -> None:
+async def test_bulk_operations_respect_team_limits() -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.teams.save_team("alice", SHOP)
         await world.certificates.request(ALICE, wish(domain="a.shop.example"))
@@ -111,7 +111,7 @@ async def test_bulk_actions_heed_teams() -> None:
         assert "may not request b.example" in moved.why
 
 
-async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:
+async def test_token_chains_cannot_widen_team_limits() -> None:
     chance = random.Random(7)
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")
     patterns = (*names, "*", "*.example", "?.shop.example")
@@ -127,11 +127,11 @@ async def test_no_chain_of_tokens_widens_what_a_team_may_have() -> None:
             with suppress(NameNotAllowed, CertificateExists):
                 await world.certificates.request(token, wish(domain=name, issuer=issuer, dns_challenge="dns"))
         got = world.state.certificates.records_of_owner("alice")
-        assert {one.issuer for one in got} == {"test"}
-        assert {one.domain for one in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}
+        assert {certificate.issuer for certificate in got} == {"test"}
+        assert {certificate.domain for certificate in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}
 
 
-async def test_teams_outlive_the_cluster() -> None:
+async def test_teams_survive_a_full_cluster_restart() -> None:
     storage = MemoryStorage(FixedClock())
     async with open_world(storage) as world:
         await world.services.teams.save_team("alice", SHOP)
@@ -145,4 +145,4 @@ async def test_settings_that_can_never_apply_are_refused() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
             await world.services.teams.save_team("alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1))
-        assert {one.where for one in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}
+        assert {error.where for error in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}

@@ -69,28 +69,28 @@ async def test_a_follower_reports_and_removes_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    "found",
+    "stored",
     [
-        {"expires": "2030-01-01 00:00:00 +0000 UTC"},  # replaced by a program that does not ask us
+        {"expires": "2030-01-01 00:00:00 +0000 UTC"},  # replaced directly in storage by another program
         {"expires": "next week"},
         {"tokenHash": ""},
         {"scope": ["rule"]},
     ],
 )
-async def test_what_storage_says_decides_and_what_can_not_be_read_is_left_alone(found: dict[str, Any]) -> None:
+async def test_expiry_uses_the_stored_token_and_skips_unreadable_records(stored: dict[str, Any]) -> None:
     async with _setting() as at:
         token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
         key = f"tokens/bob/{token.id}"
         value = (await at.world.storage.get(key)).value
         assert value is not None
-        await at.world.storage.put(key, {**value, **found}, expected=1)
+        await at.world.storage.put(key, {**value, **stored}, expected=1)
         at.clock.at += timedelta(minutes=1)
         await at.worker.report_and_remove_expired()
         assert len(await at.world.storage.list_versions(key)) == 2
         assert at.metric("tokens_removed_total") == 0
 
 
-async def test_a_token_that_does_not_say_when_it_ends_opens_nothing_and_stays() -> None:
+async def test_token_without_valid_expiry_is_rejected_but_not_removed() -> None:
     async with _setting() as at:
         token = Token(id="odd", token_hash="0" * 64, username="bob", scope=(Scope.READ,), expires="soon")
         at.world.state.tokens.publish(token.id, token)
@@ -98,7 +98,7 @@ async def test_a_token_that_does_not_say_when_it_ends_opens_nothing_and_stays() 
         assert at.world.tokens.list_tokens() == [token]
 
 
-async def test_one_that_is_gone_from_storage_only_leaves_the_map() -> None:
+async def test_token_missing_from_storage_is_removed_from_the_map() -> None:
     async with _setting() as at:
         token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
         await at.world.storage.delete(f"tokens/bob/{token.id}")
@@ -108,7 +108,7 @@ async def test_one_that_is_gone_from_storage_only_leaves_the_map() -> None:
         assert len(await at.kept()) == 1, "an undelete must stay possible for what somebody else has deleted"
 
 
-async def test_one_that_can_not_be_removed_hinders_no_other_and_fails_the_round() -> None:
+async def test_removal_failure_fails_the_run_but_other_tokens_are_removed() -> None:
     class Guarded(MemoryStorage):
         async def purge(self, key: str) -> None:
             if key.startswith("tokens/eve/"):
@@ -128,7 +128,7 @@ async def test_one_that_can_not_be_removed_hinders_no_other_and_fails_the_round(
         assert registry.get_sample_value("acme_manager_tokens_expired") == 2
 
 
-async def test_whoever_replaces_a_token_that_is_being_removed_is_told_and_not_robbed() -> None:
+async def test_replacing_a_token_during_its_removal_reports_an_error() -> None:
     reached, go = trio.Event(), trio.Event()
 
     class Slow(MemoryStorage):
@@ -155,7 +155,7 @@ async def test_whoever_replaces_a_token_that_is_being_removed_is_told_and_not_ro
         go.set()
 
 
-async def test_while_storage_is_away_nothing_is_forgotten() -> None:
+async def test_no_token_is_dropped_during_a_storage_outage() -> None:
     async with _setting() as at:
         await at.world.tokens.create_token(token_wish(duration="1m"))
         at.clock.at += timedelta(minutes=1)
@@ -168,7 +168,7 @@ async def test_while_storage_is_away_nothing_is_forgotten() -> None:
         assert await at.kept() == []
 
 
-async def test_tokens_with_the_name_of_the_server_are_told_once() -> None:
+async def test_tokens_with_the_reserved_server_name_are_reported_once() -> None:
     async with _setting() as at:
         token = Token(id="old", token_hash="x", username="acme-server", scope=(Scope.READ,))
         at.world.state.tokens.put(token.id, token)

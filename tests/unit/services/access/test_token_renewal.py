@@ -1,4 +1,4 @@
-"""Tokens that their holders renew, in storage and on several leaders; and when tokens were made."""
+"""Token self-renewal across storage and leader changes, and token creation times."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ RENEWABLE = token_wish(duration="90d", renewable_for="1y")
 
 
 async def told(world: World) -> list[Alert]:
-    """The problems with tokens that administrators hear of."""
-    found = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
-    return [one for one in found.values() if one.key.startswith("token ")]
+    """Return the token alerts that administrators are notified of."""
+    alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+    return [alert for alert in alerts.values() if alert.key.startswith("token ")]
 
 
-async def test_a_renewed_token_survives_a_stop_of_all_nodes_and_an_answer_that_was_lost() -> None:
+async def test_renewed_token_survives_a_cluster_restart_and_a_lost_response() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
         token, first = await world.tokens.create_token(RENEWABLE)
@@ -43,7 +43,7 @@ async def test_a_renewed_token_survives_a_stop_of_all_nodes_and_an_answer_that_w
         again.tokens.authenticate(second)
 
 
-async def test_a_leader_that_could_not_tell_the_others_leaves_the_same_secret_to_the_next(
+async def test_next_leader_returns_the_same_secret_after_a_failed_publish(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = MovableClock()
@@ -65,21 +65,23 @@ def lost_leadership(_id: str, _token: Token) -> None:
     raise StorageUnavailable("this node no longer leads")
 
 
-async def test_whoever_revokes_or_replaces_a_token_ends_all_of_its_secrets() -> None:
+async def test_revoking_or_replacing_a_token_invalidates_all_its_secrets() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        (_, kept), (revoked, first), (replaced, other) = [await world.tokens.create_token(RENEWABLE) for _ in range(3)]
+        (_, unaffected), (revoked, first), (replaced, other) = [
+            await world.tokens.create_token(RENEWABLE) for _ in range(3)
+        ]
         clock.at += 50 * DAY
         secrets = [first, (await world.tokens.renew_token(first))[1], other, (await world.tokens.renew_token(other))[1]]
         await world.tokens.revoke_token(revoked.id)
         await world.tokens.replace_token(attrs.evolve(RENEWABLE, id=replaced.id))
-        for one in secrets:
+        for secret in secrets:
             with pytest.raises(NotAuthenticated):
-                world.tokens.authenticate(one)
-        await world.tokens.renew_token(kept)
+                world.tokens.authenticate(secret)
+        await world.tokens.renew_token(unaffected)
 
 
-async def test_what_somebody_has_revoked_in_storage_does_not_come_back() -> None:
+async def test_renewal_does_not_restore_a_token_revoked_in_storage() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
         token, first = await world.tokens.create_token(RENEWABLE)
@@ -93,7 +95,7 @@ async def test_what_somebody_has_revoked_in_storage_does_not_come_back() -> None
         assert await world.storage.list("tokens") == []
 
 
-async def test_an_administrator_lets_an_existing_token_be_renewed_ends_that_and_replaces_it_once_it_has_ended() -> None:
+async def test_administrator_enables_and_disables_renewal_and_replaces_an_expired_token() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
         token, first = await world.tokens.create_token(token_wish(duration="90d"))
@@ -123,7 +125,7 @@ async def test_an_unusable_time_is_refused(renewable_for: str, text: str) -> Non
         assert refused.value.where == "renewable_for"
 
 
-async def test_while_releases_mix_no_token_can_be_renewed_and_records_are_as_older_nodes_know_them(
+async def test_mixed_version_cluster_disables_renewal_and_writes_old_records(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: None
 ) -> None:
     async with open_world() as world:
@@ -135,25 +137,30 @@ async def test_while_releases_mix_no_token_can_be_renewed_and_records_are_as_old
                 await call
 
 
-async def test_a_short_token_raises_no_alarm_after_a_stop_of_all_nodes() -> None:
+async def test_short_lived_token_raises_no_alert_after_a_cluster_restart() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        made = [(await world.tokens.create_token(token_wish(duration=one)))[0] for one in ("1d", "40d")]
-        for one in ("2d", "41d"):  # as version 10 has written them
+        made = [(await world.tokens.create_token(token_wish(duration=duration)))[0] for duration in ("1d", "40d")]
+        for duration in ("2d", "41d"):  # as version 10 has written them
             old = Token(
-                id=one, token_hash=hash_secret("s"), username="eve", scope=(), duration=one, expires=ends_in(one)
+                id=duration,
+                token_hash=hash_secret("s"),
+                username="eve",
+                scope=(),
+                duration=duration,
+                expires=ends_in(duration),
             )
             await world.storage.put(
-                f"tokens/eve/{one}", token_to_storage_record(old, include_updated_at=False), expected=0
+                f"tokens/eve/{duration}", token_to_storage_record(old, include_updated_at=False), expected=0
             )
     async with open_world(world.storage, clock=clock) as again:
-        assert [again.tokens.get_token(one.id) for one in made] == made
+        assert [again.tokens.get_token(token.id) for token in made] == made
         assert again.tokens.authenticate(encode_bearer_token("41d", "s")).updated_at == 0
         assert await told(again) == []
         clock.at += 29 * DAY
         assert await told(again) == []
         clock.at += 3 * DAY
-        assert sorted(one.title for one in await told(again)) == [
+        assert sorted(alert.title for alert in await told(again)) == [
             "A token of bob expires on 3 Jan 2027",
             "A token of eve expires on 4 Jan 2027",
         ]
@@ -164,7 +171,7 @@ def ends_in(duration: str) -> str:
     return (NOW + int(duration.removesuffix("d")) * DAY).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
 
 
-async def test_a_host_that_does_not_renew_its_token_is_noticed_however_many_others_do() -> None:
+async def test_host_that_stops_renewing_is_detected_among_hosts_that_renew() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
         (_, first), (late, _) = [await world.tokens.create_token(RENEWABLE) for _ in range(2)]

@@ -1,4 +1,4 @@
-"""What becomes of secrets when storage fails while a token is written: one that was shown works, others don't stay."""
+"""Storage failures during token writes: a returned secret works, and unreturned secrets are rolled back."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BUSY = StorageUnavailable("busy")
 
 @asynccontextmanager
 async def lost_replies(world: World, then_down: bool) -> AsyncIterator[None]:
-    """Storage that writes, but does not say so; afterwards, it may not answer at all."""
+    """Make storage apply writes but lose the responses. Afterwards, storage may not respond at all."""
     put = world.storage.put
 
     async def silent(key: str, value: Mapping[str, Any], *, expected: int) -> int:
@@ -46,7 +46,7 @@ def works(world: World, bearer: str) -> bool:
     return True
 
 
-async def test_a_token_keeps_its_secret_if_nobody_has_seen_the_new_one() -> None:
+async def test_token_keeps_old_secret_if_new_secret_was_never_returned() -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_wish())
         async with lost_replies(world, then_down=False):
@@ -57,30 +57,30 @@ async def test_a_token_keeps_its_secret_if_nobody_has_seen_the_new_one() -> None
 
 
 @pytest.mark.parametrize("username", ["bob", "carol"])
-async def test_if_storage_says_nothing_a_repetition_settles_it(username: str) -> None:
+async def test_retry_resolves_an_unconfirmed_write(username: str) -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_wish())
-        wish = token_wish(id=token.id, username=username)
+        params = token_wish(id=token.id, username=username)
         async with lost_replies(world, then_down=True):
             with pytest.raises(
                 OutcomeUnknown, match=f"not known whether token '{token.id}' was replaced.*repeat the request"
             ):
-                await world.tokens.replace_token(wish)
-        _, new = await world.tokens.replace_token(wish)
+                await world.tokens.replace_token(params)
+        _, new = await world.tokens.replace_token(params)
         await world.tokens.roll_back_unconfirmed_writes()
         await world.reconciler.resync()
         assert (works(world, old), works(world, new)) == (False, True)
 
 
 @pytest.mark.parametrize("username", ["bob", "carol"])
-@pytest.mark.parametrize("found", [False, True])
-async def test_without_a_repetition_the_old_secret_is_restored(username: str, found: bool) -> None:
+@pytest.mark.parametrize("reconciled", [False, True])
+async def test_old_secret_is_restored_without_a_retry(username: str, reconciled: bool) -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_wish())
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown):
                 await world.tokens.replace_token(token_wish(id=token.id, username=username))
-        if found:  # by a comparison under way
+        if reconciled:  # by a running reconciliation
             await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
             assert not works(world, old)
             await world.tokens.roll_back_unconfirmed_writes()
@@ -91,13 +91,13 @@ async def test_without_a_repetition_the_old_secret_is_restored(username: str, fo
         assert works(world, old)
 
 
-@pytest.mark.parametrize("found", [False, True])
-async def test_no_token_stays_that_nobody_knows(found: bool) -> None:
+@pytest.mark.parametrize("reconciled", [False, True])
+async def test_token_whose_secret_was_never_returned_is_removed(reconciled: bool) -> None:
     async with open_world() as world:
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown, match=r"was created\. Its secret was never shown.*revoke it"):
                 await world.tokens.create_token(token_wish())
-        if found:
+        if reconciled:
             await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
             assert len(world.tokens.list_tokens()) == 1
         await world.tokens.roll_back_unconfirmed_writes()
@@ -107,7 +107,7 @@ async def test_no_token_stays_that_nobody_knows(found: bool) -> None:
         assert await world.storage.list("tokens") == []
 
 
-async def test_a_caller_who_hangs_up_leaves_no_token_and_ends_no_secret() -> None:
+async def test_client_disconnect_leaves_no_new_token_and_keeps_old_secret() -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_wish())
         put, answers = world.storage.put, trio.Event()
@@ -129,11 +129,11 @@ async def test_a_caller_who_hangs_up_leaves_no_token_and_ends_no_secret() -> Non
         assert len(await world.storage.list("tokens")) == 2
         await world.tokens.roll_back_unconfirmed_writes()
         await world.reconciler.resync()
-        assert [one.id for one in world.tokens.list_tokens()] == [token.id]
+        assert [token.id for token in world.tokens.list_tokens()] == [token.id]
         assert works(world, old)
 
 
-async def test_of_two_replacements_at_once_one_loses() -> None:
+async def test_one_of_two_concurrent_replacements_fails() -> None:
     async with open_world() as world:
         token, _ = await world.tokens.create_token(token_wish())
         won, lost = list[str](), list[str]()
@@ -152,7 +152,7 @@ async def test_of_two_replacements_at_once_one_loses() -> None:
         assert "was changed by another request" in lost[0]
 
 
-async def test_a_token_that_can_not_be_shared_is_not_stored() -> None:
+async def test_token_that_cannot_be_published_is_not_stored() -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_wish())
 
@@ -168,31 +168,33 @@ async def test_a_token_that_can_not_be_shared_is_not_stored() -> None:
                 with pytest.raises(InvalidRequest):
                     await request
         await world.reconciler.resync()
-        assert [one.id for one in world.tokens.list_tokens()] == [token.id]
+        assert [token.id for token in world.tokens.list_tokens()] == [token.id]
         assert works(world, old)
 
 
-async def test_a_leader_of_the_first_release_lifts_no_limit() -> None:
+async def test_leader_of_the_first_release_does_not_drop_token_restrictions() -> None:
     async with open_world() as world:
         token, _ = await world.tokens.create_token(token_wish(domains=("a.*",)))
         assert token.limits_reading
         key, as_before = f"tokens/bob/{token.id}", attrs.evolve(token, limits_reading=False)
-        # It shares what it has read, without the fields that it does not know.
+        # The old leader publishes the token without the fields that it does not know.
         world.state.tokens.publish(token.id, as_before)
         assert world.tokens.get_token(token.id).limits_reading
-        await world.storage.put(key, token_to_storage_record(as_before), expected=1)  # and so it replaces a token
+        await world.storage.put(
+            key, token_to_storage_record(as_before), expected=1
+        )  # the old leader replaces a token in the same way
         await world.reconciler.resync()
         assert world.tokens.get_token(token.id).limits_reading
     async with open_world(world.storage) as restarted:
         assert restarted.tokens.get_token(token.id).limits_reading
 
 
-async def test_tokens_keep_what_they_read_until_somebody_limits_it() -> None:
+async def test_tokens_keep_read_access_until_restricted() -> None:
     async with open_world() as world:
         first = Token(id="t1", token_hash="0" * 64, username="bob", scope=(), domains=("a.*",))
         unlimited = attrs.evolve(first, id="t2", domains=())
-        for one in (first, unlimited):
-            await world.storage.put(f"tokens/bob/{one.id}", token_to_storage_record(one), expected=0)
+        for token in (first, unlimited):
+            await world.storage.put(f"tokens/bob/{token.id}", token_to_storage_record(token), expected=0)
         await world.reconciler.resync()
         replaced, _ = await world.tokens.replace_token(token_wish(id="t1", domains=("b.*",)))
         assert not replaced.limits_reading

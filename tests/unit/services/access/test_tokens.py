@@ -16,7 +16,7 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, World, open_world, token_wish
 
 
-async def test_a_new_token_opens_what_it_says_and_is_kept_without_its_secret() -> None:
+async def test_new_token_grants_its_scopes_and_is_stored_without_its_secret() -> None:
     async with open_world() as world:
         token, bearer = await world.tokens.create_token(token_wish(duration="1d", domains=(" *.example.com.",)))
         assert world.tokens.authenticate(bearer) == token
@@ -24,11 +24,11 @@ async def test_a_new_token_opens_what_it_says_and_is_kept_without_its_secret() -
         assert token.scope == (Scope.READ,)
         assert token.expires == "2026-11-25 12:00:00 +0000 UTC"
         secret = decode_bearer_token(bearer)[1]
-        kept = (await world.storage.get(f"tokens/bob/{token.id}")).value
-        assert kept is not None
-        assert kept["tokenHash"] == hash_secret(secret)
-        assert secret not in str(kept)
-        assert bearer not in str(kept)
+        record = (await world.storage.get(f"tokens/bob/{token.id}")).value
+        assert record is not None
+        assert record["tokenHash"] == hash_secret(secret)
+        assert secret not in str(record)
+        assert bearer not in str(record)
 
 
 async def test_a_replaced_token_has_a_new_secret_and_no_old_path() -> None:
@@ -54,7 +54,7 @@ async def test_a_revoked_token_is_gone_with_its_history() -> None:
         assert await world.storage.list_versions(f"tokens/bob/{token.id}") == []
 
 
-async def test_a_purpose_waits_until_no_node_that_would_drop_it_can_lead(
+async def test_token_purpose_requires_all_nodes_to_be_upgraded(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
     async with open_world() as world:
@@ -139,7 +139,7 @@ async def test_an_expired_token_that_another_program_has_replaced_under_another_
         await world.storage.put(f"tokens/amy/{id}", {**value, "username": "amy"}, expected=0)
         assert not await world.tokens.remove_expired_token(id)
         await world.reconciler.resync()
-        assert [one.username for one in world.tokens.list_tokens()] == ["amy"]
+        assert [token.username for token in world.tokens.list_tokens()] == ["amy"]
 
 
 async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_replaced() -> None:
@@ -156,7 +156,7 @@ async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_repla
 
 
 @pytest.mark.parametrize("username", ["acme-server", "Acme-Server", " acme-server"])
-async def test_nobody_gets_a_token_with_the_name_of_the_server_or_one_like_it(username: str) -> None:
+async def test_reserved_server_name_and_lookalikes_are_refused(username: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
             await world.tokens.create_token(token_wish(username=username))
@@ -171,10 +171,10 @@ async def test_tokens_survive_a_restart() -> None:
         token, bearer = await world.tokens.create_token(token_wish(issuers=("test",)))
     async with open_world(world.storage) as again:
         assert again.tokens.authenticate(bearer).issuers == ("test",)
-        assert [one.id for one in again.tokens.list_tokens()] == [token.id]
+        assert [token.id for token in again.tokens.list_tokens()] == [token.id]
 
 
-async def test_nobody_is_called_unknown_before_the_tokens_are_read() -> None:
+async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> None:
     async with open_world() as world:
         _, bearer = await world.tokens.create_token(token_wish())
     async with open_world(world.storage, load=False) as early:
@@ -196,7 +196,7 @@ async def test_nobody_is_called_unknown_before_the_tokens_are_read() -> None:
         ({"duration": "999999999y"}, "duration", "invalid duration for 'expires' parameter"),
     ],
 )
-async def test_a_wrong_field_is_named(changes: dict[str, Any], where: str, text: str) -> None:
+async def test_validation_error_names_the_invalid_field(changes: dict[str, Any], where: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
             await world.tokens.create_token(token_wish(**changes))

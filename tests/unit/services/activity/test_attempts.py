@@ -30,7 +30,7 @@ def attempts(
     return IssuanceAttemptLog(cluster or SingleNode(), progress or IssuanceStepPublisher(), clock or MovableClock())
 
 
-async def test_an_issuance_is_noted_with_its_steps_and_its_end() -> None:
+async def test_attempt_records_steps_and_outcome() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         (noted,) = world.certificates.get_attempts(ID)
@@ -43,27 +43,33 @@ async def test_an_issuance_is_noted_with_its_steps_and_its_end() -> None:
 
 async def test_steps_go_to_the_attempt_of_their_certificate_only() -> None:
     progress = IssuanceStepPublisher()
-    kept, other = attempts(progress=progress), CertificateId("bob", "test", "example.org")
-    with kept.subscribed(), kept.record_attempt(ID, "a"), kept.record_attempt(other, "b"):
+    tracker, other = attempts(progress=progress), CertificateId("bob", "test", "example.org")
+    with tracker.subscribed(), tracker.record_attempt(ID, "a"), tracker.record_attempt(other, "b"):
         progress.publish_step(ID, IssuanceStep.ORDERED)
-    assert [one["step"] for one in kept.latest_attempts(ID)[0]["steps"]] == ["ordered"]
-    assert kept.latest_attempts(other)[0]["steps"] == []
+    assert [step["step"] for step in tracker.latest_attempts(ID)[0]["steps"]] == ["ordered"]
+    assert tracker.latest_attempts(other)[0]["steps"] == []
 
 
-async def test_others_see_the_steps_of_an_attempt_that_takes_longer_than_a_moment(autojump_clock: MockClock) -> None:
+async def test_steps_of_a_slow_attempt_are_published(autojump_clock: MockClock) -> None:
     cluster, progress = SingleNode(), IssuanceStepPublisher()
-    kept, reader = attempts(cluster, progress), attempts(cluster)
-    async with run_in_background(kept.publish_slow_steps_forever):
-        with kept.subscribed(), kept.record_attempt(ID, "requested"):
-            kept.observe_solver(ID, "test", MemoryProvider())
+    tracker, reader = attempts(cluster, progress), attempts(cluster)
+    async with run_in_background(tracker.publish_slow_steps_forever):
+        with tracker.subscribed(), tracker.record_attempt(ID, "requested"):
+            tracker.observe_solver(ID, "test", MemoryProvider())
             assert reader.latest_attempts(ID) == []
             await trio.sleep(0.3)  # the CA does not answer yet
             progress.publish_step(ID, IssuanceStep.ORDERED)
             progress.publish_step(ID, IssuanceStep.PRESENTED)
-            assert [one["steps"] for one in reader.latest_attempts(ID)] == [[]]
-            assert [one["step"] for one in kept.latest_attempts(ID)[0]["steps"]] == ["ordered", "challenge presented"]
+            assert [attempt["steps"] for attempt in reader.latest_attempts(ID)] == [[]]
+            assert [step["step"] for step in tracker.latest_attempts(ID)[0]["steps"]] == [
+                "ordered",
+                "challenge presented",
+            ]
             await trio.sleep(0.3)
-            assert [one["step"] for one in reader.latest_attempts(ID)[0]["steps"]] == ["ordered", "challenge presented"]
+            assert [step["step"] for step in reader.latest_attempts(ID)[0]["steps"]] == [
+                "ordered",
+                "challenge presented",
+            ]
             written = cluster.get_statistics()["writes"]
             progress.publish_step(ID, IssuanceStep.STORED)
         await trio.sleep(1)
@@ -71,27 +77,27 @@ async def test_others_see_the_steps_of_an_attempt_that_takes_longer_than_a_momen
     assert len(reader.latest_attempts(ID)[0]["steps"]) == 3
 
 
-async def test_a_failure_is_noted_with_what_the_ca_said_and_the_last_three_are_kept() -> None:
-    kept = attempts()
+async def test_failure_records_the_ca_error_and_last_three_attempts_are_retained() -> None:
+    tracker = attempts()
     for number in range(5):
-        with pytest.raises(IssuanceFailed), kept.record_attempt(ID, f"attempt {number}"):
+        with pytest.raises(IssuanceFailed), tracker.record_attempt(ID, f"attempt {number}"):
             raise IssuanceFailed(
                 "the order failed", AcmeProblemDocument("urn:ietf:params:acme:error:dns", "no such record")
             )
-    found = kept.latest_attempts(ID)
-    assert [one["reason"] for one in found] == ["attempt 4", "attempt 3", "attempt 2"]
-    assert found[0]["outcome"] == "failed"
-    assert found[0]["error"] == "the order failed"
-    assert found[0]["problem"] == "no such record (urn:ietf:params:acme:error:dns)"
+    latest = tracker.latest_attempts(ID)
+    assert [attempt["reason"] for attempt in latest] == ["attempt 4", "attempt 3", "attempt 2"]
+    assert latest[0]["outcome"] == "failed"
+    assert latest[0]["error"] == "the order failed"
+    assert latest[0]["problem"] == "no such record (urn:ietf:params:acme:error:dns)"
 
 
-async def test_what_goes_on_is_shown_to_others_every_two_seconds_at_most(autojump_clock: MockClock) -> None:
+async def test_progress_is_published_at_most_every_two_seconds(autojump_clock: MockClock) -> None:
     cluster = SingleNode()
-    kept, reader = attempts(cluster), attempts(cluster)
+    tracker, reader = attempts(cluster), attempts(cluster)
     dns = memory_dns(MemoryLookup({}), {"memory": lambda _name, _environ, _lookup: MemoryProvider()})
     solver = dns.create_solver("memory")
-    with kept.record_attempt(ID, "requested"):
-        kept.observe_solver(ID, "test", solver)
+    with tracker.record_attempt(ID, "requested"):
+        tracker.observe_solver(ID, "test", solver)
         solver.observer.on_record_written(
             TxtRecord("memory", "_acme-challenge.example.com", "value", credentials="corp")
         )
@@ -131,44 +137,47 @@ async def test_a_cancelled_attempt_is_interrupted_and_so_is_one_whose_leader_van
     cluster.put("attempt/" + ID.key, json.dumps([{"began": WHEN, "outcome": "running", "steps": steps}]).encode())
     with attempts(cluster).record_attempt(ID, "second"):
         pass
-    assert [one["outcome"] for one in attempts(cluster).latest_attempts(ID)] == ["issued", "interrupted"]
+    assert [attempt["outcome"] for attempt in attempts(cluster).latest_attempts(ID)] == ["issued", "interrupted"]
 
 
-async def test_a_new_leader_notes_that_what_nobody_goes_on_with_was_interrupted() -> None:
+async def test_new_leader_marks_abandoned_attempts_as_interrupted() -> None:
     cluster, other = SingleNode(), CertificateId("bob", name="web")
-    kept = attempts(cluster)
+    tracker = attempts(cluster)
     for id in (ID, other):
-        kept.announce_attempt(id, "begun by a leader that died")
+        tracker.announce_attempt(id, "begun by a leader that died")
     cluster.put("attempt/odd", b'["running"]')
-    await kept.mark_abandoned_as_interrupted(lambda key: key == other.key)
-    assert [kept.latest_attempts(id)[0]["outcome"] for id in (ID, other)] == ["interrupted", "running"]
+    await tracker.mark_abandoned_as_interrupted(lambda key: key == other.key)
+    assert [tracker.latest_attempts(id)[0]["outcome"] for id in (ID, other)] == ["interrupted", "running"]
     before = cluster.get_statistics()["writes"]
-    await kept.mark_abandoned_as_interrupted(lambda key: key == other.key)
+    await tracker.mark_abandoned_as_interrupted(lambda key: key == other.key)
     assert cluster.get_statistics()["writes"] == before
 
 
 async def test_an_announcement_is_shown_until_the_attempt_itself_takes_its_place() -> None:
-    kept = attempts()
+    tracker = attempts()
     for reason in ("first", "second"):
-        kept.announce_attempt(ID, reason)
-        assert (kept.latest_attempts(ID)[0]["outcome"], kept.latest_attempts(ID)[0]["reason"]) == ("running", reason)
-        with kept.record_attempt(ID, reason):
+        tracker.announce_attempt(ID, reason)
+        assert (tracker.latest_attempts(ID)[0]["outcome"], tracker.latest_attempts(ID)[0]["reason"]) == (
+            "running",
+            reason,
+        )
+        with tracker.record_attempt(ID, reason):
             pass
-    assert [(one["outcome"], one["reason"]) for one in kept.latest_attempts(ID)] == [
+    assert [(attempt["outcome"], attempt["reason"]) for attempt in tracker.latest_attempts(ID)] == [
         ("issued", "second"),
         ("issued", "first"),
     ]
 
 
-async def test_however_much_happens_an_entry_stays_small() -> None:
+async def test_attempt_entry_size_is_bounded() -> None:
     cluster = SingleNode()
-    kept = attempts(cluster)
+    tracker = attempts(cluster)
     solver = memory_dns(MemoryLookup({}), {"memory": lambda _name, _environ, _lookup: MemoryProvider()}).create_solver(
         "memory"
     )
     for _ in range(3):
-        with suppress(DnsFailed), kept.record_attempt(ID, "requested"):
-            kept.observe_solver(ID, "test", solver)
+        with suppress(DnsFailed), tracker.record_attempt(ID, "requested"):
+            tracker.observe_solver(ID, "test", solver)
             for number in range(100):
                 solver.observer.on_record_written(TxtRecord("memory", f"{number}.example.com", "v" * 43))
                 for server in range(20):
@@ -178,11 +187,11 @@ async def test_however_much_happens_an_entry_stays_small() -> None:
     value = cluster.get("attempt/" + ID.key)
     assert value is not None
     assert len(value) <= 16 * 1024
-    assert 0 < len(kept.latest_attempts(ID)[0]["records"]) <= 20
-    assert len(kept.latest_attempts(ID)[0]["error"]) == 500
+    assert 0 < len(tracker.latest_attempts(ID)[0]["records"]) <= 20
+    assert len(tracker.latest_attempts(ID)[0]["error"]) == 500
 
 
-async def test_what_another_version_wrote_hinders_nothing() -> None:
+async def test_entry_from_another_version_is_tolerated() -> None:
     cluster = SingleNode()
     cluster.put("attempt/" + ID.key, b"\xff")
     with attempts(cluster).record_attempt(ID, "requested"):
@@ -192,12 +201,12 @@ async def test_what_another_version_wrote_hinders_nothing() -> None:
 
 async def test_attempts_are_forgotten_after_two_weeks() -> None:
     clock = MovableClock()
-    kept = attempts(clock=clock)
-    with kept.record_attempt(ID, "requested"):
+    tracker = attempts(clock=clock)
+    with tracker.record_attempt(ID, "requested"):
         pass
     clock.at = clock.at.replace(day=30)
-    await kept.delete_expired_attempts()
-    assert len(kept.latest_attempts(ID)) == 1
+    await tracker.delete_expired_attempts()
+    assert len(tracker.latest_attempts(ID)) == 1
     clock.at = clock.at.replace(month=12, day=9)
-    await kept.delete_expired_attempts()
-    assert kept.latest_attempts(ID) == []
+    await tracker.delete_expired_attempts()
+    assert tracker.latest_attempts(ID) == []

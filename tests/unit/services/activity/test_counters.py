@@ -31,7 +31,9 @@ class _Node:
 
 
 def values(counters: CertificateEventCounter) -> dict[tuple[str, Labels], int]:
-    return {(event, one.labels): one[event] for one in counters.all_counts() for event in EVENTS if one[event]}
+    return {
+        (event, counts.labels): counts[event] for counts in counters.all_counts() for event in EVENTS if counts[event]
+    }
 
 
 @asynccontextmanager
@@ -44,7 +46,7 @@ async def _node(shared: SingleNode, clock: MovableClock | None = None) -> AsyncI
             yield _Node(counters, state, progress)
 
 
-async def test_what_becomes_of_certificates_is_counted_from_the_first_to_the_last() -> None:
+async def test_events_are_counted_over_the_certificate_lifecycle() -> None:
     async with open_world() as world, run_in_background(world.counters.flush_forever):
         await trio.testing.wait_all_tasks_blocked()
         await world.certificates.request(ALICE, wish())
@@ -59,7 +61,7 @@ async def test_what_becomes_of_certificates_is_counted_from_the_first_to_the_las
     }
 
 
-async def test_a_renewal_is_told_from_a_creation_by_its_number(autojump_clock: trio.testing.MockClock) -> None:
+async def test_renewal_count_distinguishes_renewal_from_creation(autojump_clock: trio.testing.MockClock) -> None:
     async with _node(SingleNode()) as node:
         certificate = Certificate(owner="alice", issuer="test", domain="example.com")
         for count in (0, 1, 2):
@@ -81,7 +83,7 @@ async def test_a_burst_costs_two_writes_for_each_certificate(autojump_clock: tri
         assert shared.get_statistics()["writes"] == 2
 
 
-async def test_the_next_leader_goes_on_where_the_last_one_was_and_every_node_knows_it() -> None:
+async def test_next_leader_continues_counters_on_all_nodes() -> None:
     shared = SingleNode()
     async with _node(shared) as first, _node(shared) as second:
         first.counters.count_event(CREATED, ID)
@@ -91,7 +93,7 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_and_every_node_kno
         assert values(first.counters) == values(second.counters) == {(CREATED, LABELS): 2}
 
 
-async def test_what_a_node_has_not_written_when_it_stops_leading_it_adds_when_it_leads_again(
+async def test_unwritten_counts_are_added_when_the_node_leads_again(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     shared = SingleNode()
@@ -105,7 +107,7 @@ async def test_what_a_node_has_not_written_when_it_stops_leading_it_adds_when_it
         assert values(node.counters) == {(CREATED, LABELS): 1}
 
 
-async def test_what_was_added_last_is_written_at_the_stop() -> None:
+async def test_pending_counts_are_written_at_shutdown() -> None:
     shared = SingleNode()
     async with _node(shared) as node:
         for _ in range(2):
@@ -115,7 +117,7 @@ async def test_what_was_added_last_is_written_at_the_stop() -> None:
         assert values(again.counters) == {(CREATED, LABELS): 2}
 
 
-async def test_no_count_falls_when_a_leader_begins_below_its_predecessor() -> None:
+async def test_counters_never_decrease_after_a_leader_change() -> None:
     shared = SingleNode()
     async with _node(shared) as node:
         for text in ('"created":5', '"created":4,"revoked":1'):
@@ -124,7 +126,7 @@ async def test_no_count_falls_when_a_leader_begins_below_its_predecessor() -> No
 
 
 @pytest.mark.parametrize("value", [b"{", b"[]", b'{"of":["a"],"at":1}', b'{"of":["a","b","c","d"],"at":"soon"}'])
-async def test_a_count_that_can_not_be_read_is_left_out(value: bytes) -> None:
+async def test_unreadable_counter_is_skipped(value: bytes) -> None:
     shared = SingleNode()
     async with _node(shared) as node:
         shared.put("counter/x", value)

@@ -15,7 +15,7 @@ WEB = CertificateId("alice", name="web")
 
 
 class Site:
-    """A node that leads and one that does not, on one map."""
+    """A leader and a follower that share one map."""
 
     def __init__(self, *keys: CertificateId) -> None:
         self.cluster, self.clock, self.state = SingleNode("a"), MovableClock(), ClusterState(SingleNode())
@@ -32,7 +32,7 @@ class Site:
 
     def seen(self) -> list[tuple[str, str, str]]:
         assert self.leader.latest_fetches(WEB) == self.other.latest_fetches(WEB)
-        return [one.caller for one in self.other.latest_fetches(WEB)]
+        return [fetch.caller for fetch in self.other.latest_fetches(WEB)]
 
 
 def fetch(
@@ -41,7 +41,7 @@ def fetch(
     node.record_fetch(WEB, by=by, address=address, user_agent=program)
 
 
-async def test_a_fetch_at_any_node_is_known_at_all(autojump_clock: MockClock) -> None:
+async def test_fetch_on_any_node_is_visible_on_all_nodes(autojump_clock: MockClock) -> None:
     site = Site()
     with site.leader.subscribed(), site.other.subscribed():
         fetch(site.leader)
@@ -55,7 +55,9 @@ async def test_a_fetch_at_any_node_is_known_at_all(autojump_clock: MockClock) ->
         assert [by for by, _, _ in site.seen()] == ["token t-2", "token t-1"]
 
 
-async def test_the_same_caller_is_written_once_in_five_minutes_and_another_at_once(autojump_clock: MockClock) -> None:
+async def test_repeat_caller_is_written_every_five_minutes_and_new_caller_immediately(
+    autojump_clock: MockClock,
+) -> None:
     site = Site()
     for _ in range(10):
         fetch(site.leader)
@@ -72,7 +74,7 @@ async def test_the_same_caller_is_written_once_in_five_minutes_and_another_at_on
     assert [program for _, _, program in site.seen()] == ["curl/8.5.0", "wget/1"]
 
 
-async def test_the_last_three_callers_are_kept_and_an_old_note_that_comes_again_changes_nothing(
+async def test_last_three_callers_are_retained_and_replayed_records_are_ignored(
     autojump_clock: MockClock,
 ) -> None:
     site = Site()
@@ -85,12 +87,12 @@ async def test_the_last_three_callers_are_kept_and_an_old_note_that_comes_again_
         await site.leader.flush()
         assert [by for by, _, _ in site.seen()] == ["token 4", "token 3", "token 2"]
     before = site.writes
-    with site.leader.subscribed():  # a new leader finds what was handed in, as this one does once more
+    with site.leader.subscribed():  # simulates a new leader that processes the submitted batch again
         await site.leader.flush()
     assert site.writes == before
 
 
-async def test_notes_are_handed_in_every_ten_seconds_in_batches_that_fit(autojump_clock: MockClock) -> None:
+async def test_fetch_records_are_submitted_every_ten_seconds_in_bounded_batches(autojump_clock: MockClock) -> None:
     many = [CertificateId("alice", name=f"certificate-{number:05}.example.com") for number in range(2000)]
     site = Site(*many)
     sizes = []
@@ -108,7 +110,7 @@ async def test_notes_are_handed_in_every_ten_seconds_in_batches_that_fit(autojum
     assert all(site.leader.latest_fetches(id) for id in many)
 
 
-async def test_what_can_not_be_read_is_left_out_and_what_is_no_certificate_is_not_noted(
+async def test_unreadable_records_and_unknown_certificates_are_skipped(
     autojump_clock: MockClock,
 ) -> None:
     site = Site()
@@ -124,7 +126,7 @@ async def test_what_can_not_be_read_is_left_out_and_what_is_no_certificate_is_no
     assert site.seen() == [("token t-1", "x" * 90, "")]
 
 
-async def test_notes_go_with_their_certificate_and_after_90_days() -> None:
+async def test_fetch_records_are_removed_with_the_certificate_or_after_90_days() -> None:
     site = Site()
     fetch(site.leader)
     await site.leader.flush()

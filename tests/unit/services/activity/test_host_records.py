@@ -44,7 +44,7 @@ def nodes() -> Iterator[Nodes]:
         yield Nodes(clock, MemoryStorage(clock), stack)
 
 
-async def test_a_host_outlives_a_restart_of_all_nodes_until_somebody_dismisses_it(nodes: Nodes) -> None:
+async def test_host_survives_a_cluster_restart_until_dismissed(nodes: Nodes) -> None:
     first = nodes.start()
     first.reports.accept_report("alice", REPORT)
     assert await first.sync_to_storage() == {"hosts": 1, "changed": 1}
@@ -65,7 +65,7 @@ async def test_a_host_outlives_a_restart_of_all_nodes_until_somebody_dismisses_i
     assert await third.sync_to_storage() == {"hosts": 0, "changed": 0}
 
 
-async def test_only_news_is_written_and_once_a_day_that_there_is_none(nodes: Nodes) -> None:
+async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> None:
     records = nodes.start()
 
     async def written() -> int:
@@ -80,11 +80,11 @@ async def test_only_news_is_written_and_once_a_day_that_there_is_none(nodes: Nod
         assert await written() == version
     records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
     assert await written() == 3
-    records.begin_term()  # a new term: everything is read again, and is as it should be
+    records.begin_term()  # a new term rereads all records and finds no difference
     assert await written() == 3
 
 
-async def test_a_host_that_has_made_room_leaves_storage_too(nodes: Nodes) -> None:
+async def test_evicted_host_is_removed_from_storage(nodes: Nodes) -> None:
     records = nodes.start()
     records.reports.accept_report("alice", REPORT)
     await records.sync_to_storage()
@@ -93,7 +93,7 @@ async def test_a_host_that_has_made_room_leaves_storage_too(nodes: Nodes) -> Non
     assert await nodes.storage.list("certificates") == []
 
 
-async def test_what_storage_can_not_have_or_show_holds_up_no_other_host(nodes: Nodes) -> None:
+async def test_unwritable_or_unreadable_record_does_not_block_other_hosts(nodes: Nodes) -> None:
     await nodes.storage.put("certificates/.acme-manager/hosts/alice/odd", {"last": "{}"}, expected=0)
     records = nodes.start()
     records.reports.accept_report("alice", attrs.evolve(REPORT, host=".."))

@@ -37,7 +37,7 @@ class Shelf:
 
     @property
     def stamps(self) -> list[int]:
-        """When each host's report was noted."""
+        """Return the time at which each host's report was recorded."""
         return [host.at for host, _ in self.reports.hosts_with_certificate(ID)]
 
 
@@ -49,25 +49,27 @@ def shelf() -> Iterator[Shelf]:
         yield Shelf(cluster, clock, reports)
 
 
-def test_a_host_is_known_by_its_last_report_on_every_node(shelf: Shelf) -> None:
+def test_latest_host_report_is_visible_on_every_node(shelf: Shelf) -> None:
     shelf.reports.accept_report("alice", REPORT)
     shelf.reports.accept_report(
         "alice", attrs.evolve(REPORT, host="web2", certificates=(attrs.evolve(INSTALLED, serial="2"),))
     )
     other = HostReportRegistry(shelf.cluster, shelf.clock)
     with other.subscribed():
-        for one in (shelf.reports, other):
-            assert [(host.report.host, found.serial) for host, found in one.hosts_with_certificate(ID)] == [
+        for registry in (shelf.reports, other):
+            assert [
+                (host.report.host, installed.serial) for host, installed in registry.hosts_with_certificate(ID)
+            ] == [
                 ("web1", ""),
                 ("web2", "2"),
             ]
-            assert one.online_host_counts() == {"alice": 2}
+            assert registry.online_host_counts() == {"alice": 2}
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, certificates=()))
     assert [host.report.host for host, _ in shelf.reports.hosts_with_certificate(ID)] == ["web2"]
     assert shelf.reports.hosts_with_certificate(replace(ID, owner="bob")) == []
 
 
-def test_nothing_new_is_noted_once_an_hour(shelf: Shelf) -> None:
+def test_unchanged_report_is_recorded_once_an_hour(shelf: Shelf) -> None:
     shelf.reports.accept_report("alice", REPORT)
     (first,) = shelf.stamps
     shelf.clock.at += timedelta(minutes=59)
@@ -80,7 +82,7 @@ def test_nothing_new_is_noted_once_an_hour(shelf: Shelf) -> None:
     assert shelf.reports.hosts_with_certificate(ID)[0][0].report == changed
 
 
-def test_two_machines_that_report_under_one_name_in_turns_are_told_from_one_that_was_set_back(shelf: Shelf) -> None:
+def test_duplicate_host_name_is_distinguished_from_a_rolled_back_host(shelf: Shelf) -> None:
     original, clone = (
         attrs.evolve(REPORT, certificates=(attrs.evolve(INSTALLED, installed_at=f"2026-01-01T00:00:0{second}Z"),))
         for second in (1, 2)
@@ -97,17 +99,17 @@ def test_two_machines_that_report_under_one_name_in_turns_are_told_from_one_that
     assert shelf.reports.duplicated_hosts() == []
 
 
-def test_a_silent_host_counts_no_longer_but_is_kept_until_somebody_dismisses_it(shelf: Shelf) -> None:
-    told: list[str] = []
+def test_offline_host_is_not_counted_but_retained_until_dismissed(shelf: Shelf) -> None:
+    changed_keys: list[str] = []
     shelf.reports.accept_report("alice", REPORT)
     shelf.clock.at += timedelta(days=6)
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="web2"))
     shelf.clock.at += timedelta(days=1, seconds=1)
-    with shelf.reports.watch_changes(told.append):
+    with shelf.reports.watch_changes(changed_keys.append):
         shelf.reports.mark_offline_hosts()
-    assert set(told) == {ID.key}
+    assert set(changed_keys) == {ID.key}
     old, new = (host for host, _ in shelf.reports.hosts_with_certificate(ID))
-    assert [shelf.reports.is_offline(one) for one in (old, new)] == [True, False]
+    assert [shelf.reports.is_offline(host) for host in (old, new)] == [True, False]
     assert shelf.reports.online_host_counts() == {"alice": 1}
     assert shelf.reports.count_outdated_hosts(replace(NEW, fingerprint="newer")) == HostDeploymentCounts(
         outdated=1, not_served=0
@@ -131,22 +133,22 @@ async def test_an_entry_of_another_version_is_left_out_and_removed(shelf: Shelf)
     assert shelf.cluster.get("report/alice/web1") is None
 
 
-def test_the_standing_of_a_certificate_counts_its_hosts(shelf: Shelf) -> None:
+def test_deployment_status_counts_the_hosts_of_a_certificate(shelf: Shelf) -> None:
     assert shelf.reports.count_outdated_hosts(NEW) is None
-    wrong = attrs.evolve(INSTALLED, served=ServedCertificateProbe(ok=False))
+    failed_probe = attrs.evolve(INSTALLED, served=ServedCertificateProbe(ok=False))
     old = attrs.evolve(INSTALLED, fingerprint="old", served=ServedCertificateProbe(ok=True))
-    for host, installed in (("a", INSTALLED), ("b", wrong), ("c", old), ("d", old)):
+    for host, installed in (("a", INSTALLED), ("b", failed_probe), ("c", old), ("d", old)):
         shelf.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
     assert shelf.reports.count_outdated_hosts(NEW) == HostDeploymentCounts(outdated=2, not_served=1)
 
 
-def test_a_host_that_is_off_when_its_certificate_is_renewed_is_not_said_to_have_an_old_one(shelf: Shelf) -> None:
+def test_host_offline_during_renewal_is_not_reported_as_outdated(shelf: Shelf) -> None:
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, certificates=(attrs.evolve(INSTALLED, serial="a1"),)))
     issued, day = to_unix_milliseconds(shelf.clock.at) + 1000, 86_400_000
     shelf.clock.at += timedelta(hours=2)
 
     def uses(days: int) -> HostDeploymentStatus:
-        """How it uses the certificate, if its own is valid for so many days after the renewal."""
+        """Return the host's usage if its certificate is valid for this many days after the renewal."""
         others = f"a1:1:{issued + days * day}"
         (use,) = shelf.reports.hosts_by_deployment_state(
             replace(NEW, fingerprint="newer", issued_at=issued, others=others)
@@ -190,26 +192,28 @@ def test_a_certificate_is_found_by_its_name_where_it_has_one(shelf: Shelf) -> No
     assert len(shelf.reports.hosts_with_certificate(CertificateId("alice", name="web"))) == 1
 
 
-def test_too_much_is_refused_and_says_what_and_how_long(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_beyond_limits_is_refused_with_reason_and_retry_delay(
+    shelf: Shelf, monkeypatch: pytest.MonkeyPatch
+) -> None:
     many = (attrs.evolve(INSTALLED, serial="5" * 250, check="c" * 250),) * 1000
     with pytest.raises(InvalidRequest, match=r"has \d+ bytes; at most 524288 are allowed per host"):
         shelf.reports.accept_report("alice", AgentHostReport(host="a", certificates=many))
     with pytest.raises(InvalidRequest, match=r"together exceed (\d+) bytes: use a shorter host name") as caught:
         shelf.reports.accept_report("a" * 300, AgentHostReport(host="b" * 250))
-    most = int(re.findall(r"\d+", str(caught.value))[0])
-    shelf.reports.accept_report("a" * 300, AgentHostReport(host="b" * (most - 300)))
+    limit = int(re.findall(r"\d+", str(caught.value))[0])
+    shelf.reports.accept_report("a" * 300, AgentHostReport(host="b" * (limit - 300)))
     monkeypatch.setattr(module, "_MAX_HOSTS_PER_OWNER", 1)
     shelf.reports.accept_report("alice", REPORT)
     with pytest.raises(InvalidRequest, match=r"'alice' has reached the limit of 1 reporting hosts.*remove hosts"):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host="web2"))
-    shelf.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))  # one that is known has its place
+    shelf.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))  # an existing host is still accepted
     shelf.reports.accept_report("bob", REPORT)
     monkeypatch.setattr(module, "_MAX_TOTAL_BYTES", 300)
     with pytest.raises(InvalidRequest, match="the reports of all hosts have reached the total limit of 300 bytes"):
         shelf.reports.accept_report("bob", attrs.evolve(REPORT, version="3" * 200))
 
 
-def test_who_is_silent_for_longest_makes_room(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_longest_offline_host_is_evicted_first(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_HOSTS_PER_OWNER", 2)
     for host in ("web1", "web2"):
         shelf.reports.accept_report("alice", attrs.evolve(REPORT, host=host))
@@ -224,15 +228,15 @@ OTHER = attrs.evolve(INSTALLED, domain="b.example")
 
 
 def sees(*domains: str) -> Callable[[InstalledCertificate], bool]:
-    """A token that is limited to these names."""
-    return lambda one: one.domain in domains
+    """Simulate a token that is limited to these names."""
+    return lambda installed: installed.domain in domains
 
 
 def has(shelf: Shelf) -> list[str]:
-    return [one.domain for host in shelf.reports.all_reports().values() for one in host.report.certificates]
+    return [installed.domain for host in shelf.reports.all_reports().values() for installed in host.report.certificates]
 
 
-def test_a_report_replaces_only_what_its_sender_sees(shelf: Shelf) -> None:
+def test_report_replaces_only_certificates_visible_to_its_sender(shelf: Shelf) -> None:
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, certificates=(OTHER, INSTALLED)))
     for _ in range(2):
         shelf.reports.accept_report(
@@ -250,20 +254,20 @@ def test_a_report_replaces_only_what_its_sender_sees(shelf: Shelf) -> None:
     assert has(shelf) == []
 
 
-def test_two_agents_on_one_host_are_noted_once_an_hour_each(shelf: Shelf) -> None:
+def test_two_agents_on_one_host_are_each_recorded_once_an_hour(shelf: Shelf) -> None:
     writes: list[str] = []
     with shelf.cluster.watch("report/", lambda key, _: writes.append(key)):
         for _ in range(12):
-            for one in (INSTALLED, OTHER):
+            for installed in (INSTALLED, OTHER):
                 shelf.reports.accept_report(
-                    "alice", attrs.evolve(REPORT, certificates=(one,)), can_see=sees(one.domain)
+                    "alice", attrs.evolve(REPORT, certificates=(installed,)), can_see=sees(installed.domain)
                 )
             shelf.clock.at += timedelta(minutes=10)
     assert len(writes) == 4
     assert has(shelf) == ["a.example", "b.example"]
 
 
-def test_nobody_hides_that_an_agent_has_stopped_by_reporting_in_its_place(shelf: Shelf) -> None:
+def test_another_sender_cannot_mask_a_stopped_agent(shelf: Shelf) -> None:
     shelf.reports.accept_report("alice", attrs.evolve(REPORT, certificates=(INSTALLED, OTHER)))
     for _ in range(8):
         shelf.clock.at += timedelta(days=1)
@@ -271,7 +275,9 @@ def test_nobody_hides_that_an_agent_has_stopped_by_reporting_in_its_place(shelf:
     shelf.reports.mark_offline_hosts()
     (host,) = shelf.reports.offline_hosts()
     assert shelf.reports.is_offline(host, (OTHER, INSTALLED))
-    assert not shelf.reports.is_offline(host, (INSTALLED,))  # as somebody sees it who does not know of the other
+    assert not shelf.reports.is_offline(
+        host, (INSTALLED,)
+    )  # as seen by a viewer without access to the other agent's certificate
     assert shelf.reports.online_host_counts() == {"alice": 1}
     newer = replace(NEW, fingerprint="newer")
     assert shelf.reports.count_outdated_hosts(newer) == HostDeploymentCounts(outdated=1, not_served=0)

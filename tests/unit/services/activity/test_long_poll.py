@@ -35,12 +35,12 @@ class Node:
     changes: CertificateLongPoll
 
     def keep(self, *certificates: Certificate) -> None:
-        for one in certificates:
-            self.state.certificates.put(one.id.key, one)
+        for certificate in certificates:
+            self.state.certificates.put(certificate.id.key, certificate)
 
     async def waits(self, answers: list[str], seconds: float = 60, *, caller: Token = ALICE) -> None:
-        known = self.changes.get_digest(caller.read_access)
-        answers.append(await self.changes.wait_for_digest_change(caller, known, seconds))
+        digest = self.changes.get_digest(caller.read_access)
+        answers.append(await self.changes.wait_for_digest_change(caller, digest, seconds))
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def node() -> Iterator[Node]:
         yield Node(state, changes)
 
 
-def test_the_digest_is_that_of_the_owners_certificates_whatever_happened_before(node: Node) -> None:
+def test_digest_depends_only_on_the_owners_current_certificates(node: Node) -> None:
     a, b, other = certificate(), certificate("b.example"), certificate(owner="alice2")
     node.keep(a, b, other)
     assert node.changes.get_digest(CertificateAccessFilter("alice")) == compute_certificates_digest([b, a])
@@ -66,7 +66,7 @@ def test_the_digest_is_that_of_the_owners_certificates_whatever_happened_before(
     assert node.changes.get_digest(CertificateAccessFilter("alice2")) == compute_certificates_digest([other])
 
 
-def test_what_was_there_before_counts() -> None:
+def test_digest_includes_preexisting_certificates() -> None:
     state = ClusterState(SingleNode())
     state.certificates.put("alice/le/a.example", certificate())
     changes = CertificateLongPoll(state, FixedClock())
@@ -74,7 +74,7 @@ def test_what_was_there_before_counts() -> None:
         assert changes.get_digest(CertificateAccessFilter("alice")) == compute_certificates_digest([certificate()])
 
 
-async def test_who_knows_something_else_is_answered_at_once(node: Node, autojump_clock: MockClock) -> None:
+async def test_stale_digest_returns_immediately(node: Node, autojump_clock: MockClock) -> None:
     began = trio.current_time()
     assert (
         await node.changes.wait_for_digest_change(ALICE, "", 60)
@@ -84,13 +84,13 @@ async def test_who_knows_something_else_is_answered_at_once(node: Node, autojump
     assert trio.current_time() == began
 
 
-async def test_nothing_happens_for_as_long_as_was_asked(node: Node, autojump_clock: MockClock) -> None:
+async def test_wait_lasts_until_timeout_without_changes(node: Node, autojump_clock: MockClock) -> None:
     began = trio.current_time()
     assert await node.changes.wait_for_digest_change(ALICE, NOTHING, 60) == NOTHING
     assert trio.current_time() == began + 60
 
 
-async def test_a_change_wakes_all_who_wait_for_its_owner_and_nobody_else(node: Node, autojump_clock: MockClock) -> None:
+async def test_change_wakes_only_waiters_of_its_owner(node: Node, autojump_clock: MockClock) -> None:
     alices: list[str] = []
     bobs: list[str] = []
     bob = attrs.evolve(ALICE, id="t2", username="bob")
@@ -108,9 +108,7 @@ async def test_a_change_wakes_all_who_wait_for_its_owner_and_nobody_else(node: N
 
 
 @pytest.mark.parametrize("change", ["revoked", "replaced"])
-async def test_a_token_that_is_not_what_it_was_ends_the_wait(
-    node: Node, change: str, autojump_clock: MockClock
-) -> None:
+async def test_token_change_ends_the_wait(node: Node, change: str, autojump_clock: MockClock) -> None:
     answers: list[str] = []
     began = trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -131,7 +129,7 @@ async def test_a_token_that_expires_ends_the_wait(node: Node, autojump_clock: Mo
     assert trio.current_time() == began + 7
 
 
-async def test_a_stop_ends_all_waits_and_lets_no_more_begin(node: Node, autojump_clock: MockClock) -> None:
+async def test_shutdown_ends_all_waits_and_prevents_new_waits(node: Node, autojump_clock: MockClock) -> None:
     answers: list[str] = []
     stopping, began = trio.Event(), trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -145,13 +143,13 @@ async def test_a_stop_ends_all_waits_and_lets_no_more_begin(node: Node, autojump
     assert trio.current_time() == began
 
 
-async def test_who_gives_up_leaves_nothing_behind(node: Node, autojump_clock: MockClock) -> None:
+async def test_cancelled_wait_leaves_no_state(node: Node, autojump_clock: MockClock) -> None:
     with trio.move_on_after(1):
         await node.changes.wait_for_digest_change(ALICE, NOTHING, 60)
     assert not node.changes._waits._events
 
 
-async def test_a_limited_token_waits_for_what_it_covers(node: Node, autojump_clock: MockClock) -> None:
+async def test_limited_token_waits_only_for_covered_certificates(node: Node, autojump_clock: MockClock) -> None:
     limited = attrs.evolve(ALICE, id="t2", domains=("a.*",), limits_reading=True)
     answers: list[str] = []
     node.keep(a := certificate(), certificate("b.example"))
@@ -166,12 +164,12 @@ async def test_a_limited_token_waits_for_what_it_covers(node: Node, autojump_clo
         await wait_all_tasks_blocked()
         assert answers == [compute_certificates_digest([renewed])]
     assert node.changes.list_visible_certificates(limited.read_access) == (renewed,)
-    node.keep(certificate(fingerprint="h", san="b.example"))  # it no longer covers all of its names
+    node.keep(certificate(fingerprint="h", san="b.example"))  # the token no longer covers all names of the certificate
     assert node.changes.get_digest(limited.read_access) == NOTHING
     assert node.changes.list_visible_certificates(limited.read_access) == ()
 
 
-async def test_a_first_digest_that_is_made_in_small_steps_has_what_changes_meanwhile(
+async def test_incrementally_built_digest_includes_concurrent_changes(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
@@ -185,7 +183,9 @@ async def test_a_first_digest_that_is_made_in_small_steps_has_what_changes_meanw
             node.state.certificates.remove(certificate(f"a{number}.example").key)
             node.keep(certificate(f"a{number + 1}.example", fingerprint="g"), certificate(f"a.new{number}.example"))
             node.keep(certificate(f"b{number}.example"), certificate(f"a{number}.example", "bob"))
-    expected = [one for one in node.state.certificates.records_of_owner("alice") if access.covers(one)]
+    expected = [
+        certificate for certificate in node.state.certificates.records_of_owner("alice") if access.covers(certificate)
+    ]
     assert len(expected) == 100
     assert node.changes.get_digest(access) == compute_certificates_digest(expected)
     node.keep(certificate("a99.example", fingerprint="h"))
@@ -196,36 +196,38 @@ async def test_a_first_digest_that_is_made_in_small_steps_has_what_changes_meanw
     )
 
 
-def test_a_change_is_compared_with_the_tokens_for_such_names_alone(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_is_compared_only_with_tokens_for_matching_names(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     digests = [CertificateAccessFilter("alice", (f"*.h{number}.example",)) for number in range(100)]
     for access in digests:
         assert node.changes.get_digest(access) == NOTHING
     compared: list[CertificateAccessFilter] = []
     covers = CertificateAccessFilter.covers
-    monkeypatch.setattr(CertificateAccessFilter, "covers", lambda self, one: compared.append(self) or covers(self, one))
+    monkeypatch.setattr(
+        CertificateAccessFilter, "covers", lambda self, certificate: compared.append(self) or covers(self, certificate)
+    )
     node.keep(one := certificate("www.h7.example"))
     assert compared == [digests[7]]
     assert [access for access in digests if node.changes.get_digest(access) != NOTHING] == [digests[7]]
     assert node.changes.list_visible_certificates(digests[7]) == (one,)
 
 
-async def test_who_waits_for_some_certificates_hears_of_no_others(node: Node, autojump_clock: MockClock) -> None:
+async def test_filtered_wait_ignores_other_certificates(node: Node, autojump_clock: MockClock) -> None:
     a, b = certificate(), certificate("b.example")
     node.keep(a, b)
-    among, heard = (a.key, "alice/le/not-yet.example"), list[str]()
+    among, notified = (a.key, "alice/le/not-yet.example"), list[str]()
     assert node.changes.get_digest(ALICE.read_access, among) == compute_certificates_digest([a])
 
     async def wait() -> None:
-        heard.append(await node.changes.wait_for_digest_change(ALICE, compute_certificates_digest([a]), 60, among))
+        notified.append(await node.changes.wait_for_digest_change(ALICE, compute_certificates_digest([a]), 60, among))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(wait)
         await wait_all_tasks_blocked()
         node.keep(replace(b, fingerprint="g"))
         await wait_all_tasks_blocked()
-        assert heard == []
+        assert notified == []
         node.keep(new := certificate("not-yet.example"))
-    assert heard == [compute_certificates_digest([a, new])]
+    assert notified == [compute_certificates_digest([a, new])]
     assert node.changes.list_visible_certificates(ALICE.read_access, among) == (a, new)
     assert node.changes.list_visible_certificates(CertificateAccessFilter("alice", ("not-yet.*",)), among) == (new,)
     assert not node.changes._waits._events

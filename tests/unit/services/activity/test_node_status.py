@@ -23,7 +23,7 @@ class Busy(SingleNode):
         return {"traffic": {"packets_in": round(30 * trio.current_time())}}
 
 
-async def test_rates_are_those_of_the_last_minute_and_configurations_are_told(autojump_clock: MockClock) -> None:
+async def test_status_reports_last_minute_rates_and_configuration(autojump_clock: MockClock) -> None:
     async with open_world() as world:
         settings = Settings(attrs.evolve(world.base.context.settings.config, digest="c" * 64))
     watch = NodeStatusExchange(ring := Busy("node-1"), settings)

@@ -1,4 +1,4 @@
-"""Who still comes without TLS, as every node knows it."""
+"""Cluster-wide tracking of callers that still use plain HTTP."""
 
 from __future__ import annotations
 
@@ -13,12 +13,14 @@ from tests.unit.services.world import MovableClock
 
 
 def on(cluster: SingleNode, clock: MovableClock) -> PlainHttpMonitor:
-    found = PlainHttpMonitor(cluster, clock, CollectorRegistry())
-    found.set_serves_plain_with_tls(True)
-    return found
+    monitor = PlainHttpMonitor(cluster, clock, CollectorRegistry())
+    monitor.set_serves_plain_with_tls(True)
+    return monitor
 
 
-async def test_every_node_knows_who_came_to_any_of_them_within_a_day(autojump_clock: trio.testing.MockClock) -> None:
+async def test_plain_http_callers_of_the_last_day_are_visible_on_every_node(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     clock, one, two = MovableClock(), SingleNode("one"), SingleNode("two")
     first, second = on(one, clock), on(two, clock)
     first.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
@@ -28,9 +30,9 @@ async def test_every_node_knows_who_came_to_any_of_them_within_a_day(autojump_cl
         nursery.start_soon(first.publish_callers_forever)
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
-    told = one.get("member/one/plain")
-    assert told is not None
-    two._set("member/one/plain", told)
+    published = one.get("member/one/plain")
+    assert published is not None
+    two._set("member/one/plain", published)
     two.describe_members = lambda: [{"name": "one"}, {"name": "two"}]  # type: ignore[method-assign]
     clock.at += timedelta(minutes=1)
     second.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
@@ -44,32 +46,32 @@ async def test_every_node_knows_who_came_to_any_of_them_within_a_day(autojump_cl
     assert second.recent_callers() == []
 
 
-async def test_without_tls_or_with_nothing_else_nobody_has_to_be_moved() -> None:
+async def test_callers_are_not_tracked_when_tls_is_off_or_mandatory() -> None:
     clock, node = MovableClock(), SingleNode("one")
     plain = on(node, clock)
     plain.record_caller("10.0.0.7", "alice", "")
-    assert [str(one) for one in plain.recent_callers()] == ["10.0.0.7 (alice)"]
+    assert [str(caller) for caller in plain.recent_callers()] == ["10.0.0.7 (alice)"]
     plain.set_serves_plain_with_tls(False)
     plain.record_caller("10.0.0.8", "alice", "")
     assert plain.recent_callers() == []
 
 
-async def test_strangers_can_not_fill_the_memory_of_a_node() -> None:
+async def test_number_of_tracked_callers_is_bounded() -> None:
     plain = on(SingleNode("one"), MovableClock())
     for number in range(1000):
         plain.record_caller(f"10.0.{number}", "x" * 1000, "y" * 1000)
     assert len(plain.recent_callers()) == 300
-    assert max(len(str(one)) for one in plain.recent_callers()) < 200
+    assert max(len(str(caller)) for caller in plain.recent_callers()) < 200
 
 
-async def test_what_nobody_needs_any_more_is_told_after_a_day() -> None:
+async def test_unused_plain_http_is_reported_after_a_day() -> None:
     clock = MovableClock()
     plain = on(SingleNode("one"), clock)
-    told = []
+    results = []
     for hours, comes in ((0, True), (23, False), (2, False), (1, True), (25, False)):
         clock.at += timedelta(hours=hours)
         plain.set_serves_plain_with_tls(True)
         if comes:
             plain.record_caller("10.0.0.7", "alice", "")
-        told.append(plain.is_plain_http_unused)
-    assert told == [False, False, True, False, True]
+        results.append(plain.is_plain_http_unused)
+    assert results == [False, False, True, False, True]

@@ -1,4 +1,4 @@
-"""What pages are told has changed: which topic, whose, and since when."""
+"""Change signals for web pages, by topic, owner and sequence number."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def open_bench() -> Iterator[Bench]:
         yield Bench(cluster, state, findings, signals)
 
 
-async def test_changes_are_told_by_topic_to_administrators_and_to_their_owner_alone() -> None:
+async def test_changes_are_signalled_by_topic_to_administrators_and_the_owner() -> None:
     with open_bench() as bench:
         changes: tuple[tuple[Callable[[], object], str], ...] = (
             (partial(bench.state.publish_certificate, certificate("a.example", "alice")), "certificates"),
@@ -61,24 +61,24 @@ async def test_changes_are_told_by_topic_to_administrators_and_to_their_owner_al
             (partial(bench.cluster.remove, "attempt/alice/le/a.example"), "attempts"),
         )
         for change, topic in changes:
-            known = bench.signals.next_sequence_number()
+            since = bench.signals.next_sequence_number()
             change()
-            assert topic in await bench.told(known, None)
-            assert topic in await bench.told(known, "alice")
-            assert await bench.told(known, "bob") == await bench.told(known, "alic") == set()
+            assert topic in await bench.told(since, None)
+            assert topic in await bench.told(since, "alice")
+            assert await bench.told(since, "bob") == await bench.told(since, "alic") == set()
 
 
-async def test_what_belongs_to_nobody_is_told_to_everybody() -> None:
+async def test_change_without_an_owner_is_signalled_to_all_viewers() -> None:
     with open_bench() as bench:
-        known = bench.signals.next_sequence_number()
+        since = bench.signals.next_sequence_number()
         bench.state.tokens.put(ALICE.id, ALICE)
         bench.cluster.put("audit/1", b"{}")
-        assert await bench.told(known, None) == await bench.told(known, "bob") == {"tokens", "audit"}
+        assert await bench.told(since, None) == await bench.told(since, "bob") == {"tokens", "audit"}
         assert await bench.told(bench.signals.next_sequence_number(), None) == set()
         assert await bench.told(bench.signals.next_sequence_number() + 5, None) == set()
 
 
-async def test_whoever_waits_is_woken_by_what_concerns_them_and_at_the_latest_in_time(
+async def test_waiter_wakes_on_a_relevant_change_or_at_timeout(
     autojump_clock: MockClock,
 ) -> None:
     with open_bench() as bench:
@@ -110,35 +110,35 @@ async def test_an_orderly_stop_ends_every_wait() -> None:
             stopping.set()
         assert bench.signals.closed
         assert await bench.signals.wait_for_changed_topics(
-            known := bench.signals.next_sequence_number(), None, 1000
-        ) == (known, set())
+            since := bench.signals.next_sequence_number(), None, 1000
+        ) == (since, set())
 
 
-async def test_members_and_issuers_are_looked_at_every_second(autojump_clock: MockClock) -> None:
+async def test_members_and_issuers_are_polled_every_second(autojump_clock: MockClock) -> None:
     with open_bench() as bench:
         async with run_in_background(bench.signals.poll_cluster_and_issuers_forever):
             await trio.sleep(3)
-            known = bench.signals.next_sequence_number()
+            since = bench.signals.next_sequence_number()
             assert await bench.told(0, None) == set()
             bench.cluster.more.append({"name": "node-9", "state": "ACTIVE", "voter": True})
             await trio.sleep(1.5)
-            assert await bench.told(known, "bob") == {CLUSTER}
-            known = bench.signals.next_sequence_number()
+            assert await bench.told(since, "bob") == {CLUSTER}
+            since = bench.signals.next_sequence_number()
             bench.findings.record_check("le", IssuerUnavailable("away"))
             await trio.sleep(1.5)
-            assert await bench.told(known, None) == {ISSUERS}
+            assert await bench.told(since, None) == {ISSUERS}
 
 
-async def test_what_a_member_tells_of_itself_is_never_missed_between_two_looks() -> None:
+async def test_member_update_between_two_polls_is_not_missed() -> None:
     with open_bench() as bench:
-        known = bench.signals.next_sequence_number()
+        since = bench.signals.next_sequence_number()
         bench.cluster.put("member/node-2/fetches", b"[]")
-        assert await bench.told(known, None) == set()
+        assert await bench.told(since, None) == set()
         bench.cluster.put("member/node-2/node", b"joining")
-        assert await bench.told(known, "bob") == {CLUSTER}
+        assert await bench.told(since, "bob") == {CLUSTER}
 
 
 async def test_marks_of_another_process_differ() -> None:
-    with open_bench() as one, open_bench() as other:
-        assert one.signals.cursor != one.signals.cursor
-        assert one.signals.epoch != other.signals.epoch
+    with open_bench() as first, open_bench() as other:
+        assert first.signals.cursor != first.signals.cursor
+        assert first.signals.epoch != other.signals.epoch

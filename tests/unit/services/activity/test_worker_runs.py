@@ -17,7 +17,7 @@ HOUR = 3600.0
 
 
 def node(name: str, cluster: SingleNode, clock: MovableClock) -> WorkerRunTracker:
-    """A node that shares the map of a cluster, and leads while that does."""
+    """Run a node that shares the cluster's map and follows its leadership."""
     seat = Seat(name, cluster)
     seat.is_leader = cluster.is_leader  # type: ignore[method-assign]
     return WorkerRunTracker(seat, clock, CollectorRegistry())
@@ -33,7 +33,7 @@ def bad(worker_runs: WorkerRunTracker, error: Exception, worker: str = "renewal"
         raise error
 
 
-def test_a_round_of_the_leader_is_known_on_every_node_and_others_only_where_they_are_made() -> None:
+def test_leader_runs_are_visible_cluster_wide_and_other_runs_only_locally() -> None:
     cluster, clock = SingleNode(), MovableClock()
     leader, other = node("a", cluster, clock), node("b", cluster, clock)
     with leader.record_run("renewal", HOUR, leader_only=True) as figures:
@@ -51,14 +51,14 @@ def test_a_round_of_the_leader_is_known_on_every_node_and_others_only_where_they
         figures={"checked": 7},
     )
     assert other.latest_runs() == [expected]
-    assert [(one.worker, one.leader_only) for one in leader.latest_runs()] == [
+    assert [(run.worker, run.leader_only) for run in leader.latest_runs()] == [
         ("renewal", True),
         ("token expiry", False),
     ]
     assert expected.next == NOW + timedelta(seconds=HOUR)
 
 
-def test_failures_in_a_row_are_counted_with_their_reason_and_a_success_ends_them() -> None:
+def test_consecutive_failures_are_counted_until_a_success() -> None:
     cluster, clock = SingleNode(), MovableClock()
     worker_runs = node("a", cluster, clock)
     good(worker_runs)
@@ -73,7 +73,7 @@ def test_failures_in_a_row_are_counted_with_their_reason_and_a_success_ends_them
     assert (worker_runs.latest_runs()[0].failures, worker_runs.latest_runs()[0].error) == (0, "")
 
 
-async def test_rounds_that_end_alike_are_told_now_and_then_and_a_change_at_once(autojump_clock: MockClock) -> None:
+async def test_unchanged_outcome_is_published_periodically_and_a_change_immediately(autojump_clock: MockClock) -> None:
     cluster, clock = SingleNode(), MovableClock()
     leader, other = node("a", cluster, clock), node("b", cluster, clock)
 
@@ -96,7 +96,7 @@ async def test_rounds_that_end_alike_are_told_now_and_then_and_a_change_at_once(
         assert writes() == before + 2
 
 
-async def test_a_run_that_takes_long_is_said_to_be_under_way_on_every_node_and_never_late(
+async def test_long_run_is_shown_as_running_and_never_as_late(
     autojump_clock: MockClock,
 ) -> None:
     cluster, clock, done = SingleNode(), MovableClock(), 0
@@ -115,7 +115,7 @@ async def test_a_run_that_takes_long_is_said_to_be_under_way_on_every_node_and_n
         assert not other.latest_runs()[0].under_way
 
 
-def test_a_node_that_leads_no_more_shows_its_successors_rounds_and_notes_none() -> None:
+def test_former_leader_shows_successor_runs_and_records_none() -> None:
     cluster, clock = SingleNode(), MovableClock()
     first, second = node("a", cluster, clock), node("b", cluster, clock)
     good(first)
@@ -124,10 +124,10 @@ def test_a_node_that_leads_no_more_shows_its_successors_rounds_and_notes_none() 
     cluster.leading = False
     clock.at += timedelta(minutes=1)
     good(first)
-    assert [one.node for one in first.latest_runs()] == ["b"]
+    assert [run.node for run in first.latest_runs()] == ["b"]
 
 
-def test_a_round_is_late_after_twice_its_interval_and_not_before_one_could_have_heard_of_it() -> None:
+def test_run_is_late_after_twice_its_interval_plus_publish_delay() -> None:
     cluster, clock = SingleNode(), MovableClock()
     worker_runs = node("a", cluster, clock)
     with worker_runs.record_run("operations", 2.0, leader_only=True):
@@ -138,16 +138,16 @@ def test_a_round_is_late_after_twice_its_interval_and_not_before_one_could_have_
     assert [slow.is_overdue(NOW + timedelta(hours=at)) for at in (2, 3)] == [False, True]
 
 
-async def test_what_is_not_heard_of_for_a_week_or_can_not_be_read_is_forgotten() -> None:
+async def test_week_old_or_unreadable_entries_are_removed() -> None:
     cluster, clock = SingleNode(), MovableClock()
     leader, other = node("a", cluster, clock), node("b", cluster, clock)
     good(leader)
     for number, value in enumerate((b"no JSON", b"[]", b"{}", b'{"began": "x", "ended": 1}')):
         cluster.put(f"pass/other {number}", value)
-    assert [one.worker for one in other.latest_runs()] == ["renewal"]
+    assert [run.worker for run in other.latest_runs()] == ["renewal"]
     clock.at += timedelta(days=7, hours=1)
     await leader.remove_expired_runs()
-    assert [one.worker for one in other.latest_runs()] == ["renewal"]
+    assert [run.worker for run in other.latest_runs()] == ["renewal"]
     clock.at += timedelta(seconds=1)
     await leader.remove_expired_runs()
     assert other.latest_runs() == []

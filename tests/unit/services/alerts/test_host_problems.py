@@ -43,62 +43,74 @@ def has(name: str, fingerprint: str = "", served: ServedCertificateProbe | None 
     return InstalledCertificate(issuer="le", domain=name, fingerprint=fingerprint or f"of {name}", served=served)
 
 
-async def test_a_host_with_three_old_certificates_is_one_problem_and_so_are_hosts_with_the_same(shelf: Shelf) -> None:
+async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Shelf) -> None:
     old, other = ServedCertificateProbe(serial="1"), ServedCertificateProbe(why="connection refused")
     shelf.report("alice", "lb-1", *(has(f"{name}.example", served=old) for name in "abc"))
     for host in ("web-1", "web-2"):
         shelf.report("alice", host, has("a.example", "before"), has("b.example"))
     shelf.report("alice", "db-1", has("c.example", served=other))
     shelf.report("alice", "ok-1", has("c.example", served=ServedCertificateProbe(ok=True)), has("gone.example"))
-    found = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
-    assert [one.name for one in found] == ["lb-1", "db-1", "web-1", "web-2", "ok-1"]
-    assert [one.use for one in found[-1].certificates] == [HostDeploymentStatus.GONE, HostDeploymentStatus.CURRENT]
-    lb, db, web = compute_host_alerts(found)
+    host_list = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    assert [host.name for host in host_list] == ["lb-1", "db-1", "web-1", "web-2", "ok-1"]
+    assert [installed.use for installed in host_list[-1].certificates] == [
+        HostDeploymentStatus.GONE,
+        HostDeploymentStatus.CURRENT,
+    ]
+    lb, db, web = compute_host_alerts(host_list)
     assert (lb.title, lb.key, lb.page) == ("lb-1 serves 3 old certificates", "host alice/lb-1", "hosts?q=lb-1")
     assert lb.detail.startswith(
         "Affected: a.example, b.example, c.example. Reload the service that uses the certificate"
     )
     assert db.title == "db-1 does not serve a certificate"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
-    assert {one.tone for one in (lb, db, web)} == {Severity.WARN}
-    assert compute_host_alerts(found[2:3])[0].cause == compute_host_alerts(found[3:4])[0].cause == web.cause != lb.cause
+    assert {alert.tone for alert in (lb, db, web)} == {Severity.WARN}
+    assert (
+        compute_host_alerts(host_list[2:3])[0].cause
+        == compute_host_alerts(host_list[3:4])[0].cause
+        == web.cause
+        != lb.cause
+    )
 
 
-async def test_what_an_agent_leaves_to_people_is_told_by_the_server_until_it_is_done(shelf: Shelf) -> None:
+async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Shelf) -> None:
     for undone in (("a.example: the configuration lists no certificates",), ()):
         shelf.reports.accept_report(
             "alice", AgentHostReport(host="web-1", certificates=(has("a.example"),), undone=undone)
         )
-        found = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
-        assert [one.title for one in found] == ["The agent on web-1 needs manual action"] * len(undone)
-        assert all(one.detail.startswith("a.example: the configuration lists no") for one in found)
+        alerts = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
+        assert [alert.title for alert in alerts] == ["The agent on web-1 needs manual action"] * len(undone)
+        assert all(alert.detail.startswith("a.example: the configuration lists no") for alert in alerts)
 
 
-async def test_two_machines_with_one_name_are_a_problem_whatever_else_is_wrong(shelf: Shelf) -> None:
+async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: Shelf) -> None:
     for second in (1, 2, 1, 2, 1):
         since = f"2026-01-01T00:00:0{second}Z"
         shelf.report("alice", "web-4", attrs.evolve(has("a.example", "before"), installed_at=since))
     [host] = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
-    titles = {one.title: one.key for one in compute_host_alerts([host])}
+    titles = {alert.title: alert.key for alert in compute_host_alerts([host])}
     assert titles == {
         "web-4 serves an old certificate": host.trouble,
         get_runbook_entry("twice").format_title("web-4"): f"{host.trouble} twice",
     }
 
 
-async def test_a_new_certificate_may_take_a_while_and_an_old_one_that_must_have_expired_is_worse(shelf: Shelf) -> None:
+async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(shelf: Shelf) -> None:
     shelf.keep(certificate("a.example", age=0))
     shelf.report("alice", "web-1", has("a.example", "before"))
     (host,) = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
     assert (host.certificates[0].use, compute_host_alerts([host])) == (HostDeploymentStatus.ARRIVING, [])
     shelf.clock.at += timedelta(hours=2)
-    assert [one.tone for one in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [Severity.WARN]
+    assert [alert.tone for alert in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [
+        Severity.WARN
+    ]
     shelf.clock.at += 31 * DAY
     shelf.report("alice", "web-1", has("a.example", "before"))
-    assert [one.tone for one in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [Severity.BAD]
+    assert [alert.tone for alert in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [
+        Severity.BAD
+    ]
 
 
-async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobody_has_seen_never_fine(
+async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_never_healthy(
     shelf: Shelf,
 ) -> None:
     shelf.keep(certificate("a.example", age=0), certificate("b.example", age=0))
@@ -106,15 +118,18 @@ async def test_a_delivery_that_has_failed_is_a_problem_at_once_and_one_that_nobo
     shelf.report("alice", "fw", refused, attrs.evolve(has("b.example"), unseen="nobody has looked"))
     with shelf.catalogue.watch_state():
         (fw,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
-        said = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert [one.use for one in fw.certificates] == [HostDeploymentStatus.REFUSED, HostDeploymentStatus.UNSEEN]
+        condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
+    assert [installed.use for installed in fw.certificates] == [
+        HostDeploymentStatus.REFUSED,
+        HostDeploymentStatus.UNSEEN,
+    ]
     failed, blind = compute_host_alerts([fw])
     assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
-    assert (said.tone, said.advice in failed.detail) == (Severity.WARN, True)
+    assert (condition.tone, condition.advice in failed.detail) == (Severity.WARN, True)
     assert blind.title == get_runbook_entry("unseen").format_title("fw")
     behind = {
-        one.domain: shelf.reports.has_unconfirmed_deployment(one) for one in CERTIFICATES
-    }  # bulk actions wait a day for these
+        certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES
+    }  # bulk operations wait a day for these
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
@@ -150,9 +165,9 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> N
     shelf.keep(replace(certificate("a.example"), acme_account="certbot", others=f"a1:1:{until}"))
     shelf.report("alice", "web-1", has("a.example"))
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
-    found = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
-    assert [one.certificates[0].use for one in found] == [HostDeploymentStatus.INSTALLED] * 2
-    assert compute_host_alerts(found) == await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
+    host_list = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    assert [installed.certificates[0].use for installed in host_list] == [HostDeploymentStatus.INSTALLED] * 2
+    assert compute_host_alerts(host_list) == await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
     shelf.clock.at += 2 * DAY  # it has expired, and the host still has it
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
     (late,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
@@ -179,17 +194,17 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     shelf: Shelf, installed: str, served: ServedCertificateProbe, advice: str
 ) -> None:
     shelf.report("alice", "lb-1", has("a.example", installed, served))
-    (trouble,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    (alert,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
     with shelf.catalogue.watch_state():
-        said = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert said.advice.startswith(advice)
+        condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
+    assert condition.advice.startswith(advice)
     assert (
-        trouble.detail
-        == f"Affected: a.example. {f'The agent reports: {served.why}. ' if served.why else ''}{said.advice}"
+        alert.detail
+        == f"Affected: a.example. {f'The agent reports: {served.why}. ' if served.why else ''}{condition.advice}"
     )
 
 
-async def test_all_silent_hosts_are_one_problem(shelf: Shelf) -> None:
+async def test_all_offline_hosts_share_one_alert(shelf: Shelf) -> None:
     for host in ("web-1", "web-2"):
         shelf.report("alice", host, has("a.example", "before"))
     shelf.report("alice", "retired", has("deleted.example"))
@@ -199,7 +214,7 @@ async def test_all_silent_hosts_are_one_problem(shelf: Shelf) -> None:
     assert silent.title == get_runbook_entry("silent").format_title("web-1, web-2")
 
 
-async def test_a_host_that_got_the_token_of_another_owner_has_not_kept_what_was_deleted(shelf: Shelf) -> None:
+async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(shelf: Shelf) -> None:
     shelf.report("alice", "web-1", has("d.example", served=ServedCertificateProbe(ok=True, serial="1")))
     (deleted,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
     assert deleted.title == get_runbook_entry("deleted").format_title("web-1", "d.example")
@@ -211,10 +226,10 @@ async def test_a_host_that_got_the_token_of_another_owner_has_not_kept_what_was_
     assert not list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))
 
 
-async def test_everybody_sees_the_hosts_of_certificates_that_they_see(shelf: Shelf) -> None:
+async def test_viewers_see_the_hosts_of_their_visible_certificates(shelf: Shelf) -> None:
     shelf.report("alice", "web-1", has("a.example"), has("b.example"))
     shelf.report("alice", "web-2", has("c.example"))
     shelf.report("bob", "mail", has("d.example"))
-    assert {one.name for one in await hosts(shelf).list_hosts(CertificateAccessFilter("alice"))} == {"web-1", "web-2"}
+    assert {host.name for host in await hosts(shelf).list_hosts(CertificateAccessFilter("alice"))} == {"web-1", "web-2"}
     (limited,) = await hosts(shelf).list_hosts(CertificateAccessFilter("alice", domains=("a.*",)))
-    assert [one.title for one in limited.certificates] == ["a.example"]
+    assert [installed.title for installed in limited.certificates] == ["a.example"]

@@ -30,7 +30,7 @@ FOLDER = "certificates/.acme-manager/audit"
 
 
 class _Storage(MemoryStorage):
-    """Counts what is read, can lose power before the head is written, and has OpenBao's limit of strings."""
+    """Storage that counts reads, can fail before the head is written, and enforces OpenBao's string limit."""
 
     reads = 0
     headless = False
@@ -51,7 +51,7 @@ class _Storage(MemoryStorage):
 
 @attrs.frozen(kw_only=True)
 class _Node:
-    """A node with a map, which may be that of another one, and the storage of all."""
+    """A node with its own or a shared map, on the cluster's storage."""
 
     cluster: SingleNode
     storage: _Storage
@@ -68,16 +68,16 @@ class _Node:
         return self.registry.get_sample_value(f"acme_manager_audit_{name}", labels)
 
     async def shown(self, query: AuditSearchCriteria | None = None, limit: int = 1000) -> list[str]:
-        found = await self.audit.search(query or AuditSearchCriteria(), limit=limit)
-        assert found.complete
-        return [one.object for one in found.entries]
+        page = await self.audit.search(query or AuditSearchCriteria(), limit=limit)
+        assert page.complete
+        return [entry.object for entry in page.entries]
 
     async def stored(self) -> list[str]:
         """The objects of all entries in storage, the oldest first."""
         records = [
             (await self.storage.get(key)).value for key in await self.storage.list(FOLDER) if key != f"{FOLDER}/head"
         ]
-        return [one.get("object", "") for record in records for one in (record or {})["entries"]]
+        return [entry.get("object", "") for record in records for entry in (record or {})["entries"]]
 
     async def whole(self) -> bool:
         return not (await self.audit.verify_hash_chain()).breaks
@@ -98,13 +98,13 @@ async def node(
 async def leader(
     cluster: SingleNode | None = None, storage: _Storage | None = None, folder: Path | None = None
 ) -> AsyncIterator[_Node]:
-    async with node(cluster, storage, folder) as one, run_in_background(lambda: one.audit(1)):
+    async with node(cluster, storage, folder) as node_under_test, run_in_background(lambda: node_under_test.audit(1)):
         await trio.testing.wait_all_tasks_blocked()
-        yield one
+        yield node_under_test
 
 
 def copy_of(cluster: SingleNode, *without: str) -> SingleNode:
-    """The map as another node has it, who has not heard of some of its keys."""
+    """Return another node's copy of the map, which lacks some keys."""
     copy = SingleNode("other")
     for key, value in cluster.items(""):
         if key not in without:
@@ -112,82 +112,84 @@ def copy_of(cluster: SingleNode, *without: str) -> SingleNode:
     return copy
 
 
-async def test_what_is_noted_is_seen_at_once_logged_and_stored_within_seconds(autojump_clock: MockClock) -> None:
-    async with leader() as it:
+async def test_entry_is_visible_and_logged_immediately_and_stored_within_seconds(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
         with structlog.testing.capture_logs() as logged:
-            it.does("one", request_id="r1", source="192.0.2.1")
-        assert await it.shown() == ["one"]
+            node_under_test.does("one", request_id="r1", source="192.0.2.1")
+        assert await node_under_test.shown() == ["one"]
         (line,) = [line for line in logged if line["event"] == "audit"]
         assert (line["action"], line["object"], line["request_id"]) == ("token.create", "one", "r1")
         await trio.testing.wait_all_tasks_blocked()
-        assert await it.stored() == ["one"], "the first of a burst does not wait"
-        it.does("two")
-        it.does("three")
-        assert (it.metric("entries_waiting"), await it.stored()) == (2, ["one"])
-        it.storage.reads = 0
+        assert await node_under_test.stored() == ["one"], "the first of a burst does not wait"
+        node_under_test.does("two")
+        node_under_test.does("three")
+        assert (node_under_test.metric("entries_waiting"), await node_under_test.stored()) == (2, ["one"])
+        node_under_test.storage.reads = 0
         await trio.sleep(5)
-        assert it.storage.reads == 1, "only the head"
-        assert await it.stored() == ["one", "two", "three"]
-        assert it.metric("entries_waiting") == it.metric("entries_lost_total") == 0
-        assert it.metric("entries_total", action="token.create") == 3
-        assert len(await it.storage.list(FOLDER)) == 3, "two that come together lie together"
-        assert await it.whole()
+        assert node_under_test.storage.reads == 1, "only the head"
+        assert await node_under_test.stored() == ["one", "two", "three"]
+        assert node_under_test.metric("entries_waiting") == node_under_test.metric("entries_lost_total") == 0
+        assert node_under_test.metric("entries_total", action="token.create") == 3
+        assert len(await node_under_test.storage.list(FOLDER)) == 3, "two that come together lie together"
+        assert await node_under_test.whole()
 
 
-async def test_while_storage_is_away_the_map_keeps_what_waits(autojump_clock: MockClock) -> None:
-    async with leader() as it:
-        it.does("before")
+async def test_pending_entries_stay_in_the_map_during_a_storage_outage(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
+        node_under_test.does("before")
         await trio.sleep(5)
-        it.storage.down = StorageUnavailable("sealed")
+        node_under_test.storage.down = StorageUnavailable("sealed")
         with structlog.testing.capture_logs() as logged:
-            it.does("meanwhile")
+            node_under_test.does("meanwhile")
             await trio.sleep(60)
         assert any("audit log not stored" in line["event"] and str(line["error"]) == "sealed" for line in logged)
-        assert (it.metric("store_failures_total") or 0) >= 2
-        assert it.metric("entries_waiting") == 1
-        assert await it.shown() == ["meanwhile", "before"]
-        it.storage.down = None
+        assert (node_under_test.metric("store_failures_total") or 0) >= 2
+        assert node_under_test.metric("entries_waiting") == 1
+        assert await node_under_test.shown() == ["meanwhile", "before"]
+        node_under_test.storage.down = None
         await trio.sleep(60)
-        assert await it.stored() == ["before", "meanwhile"]
+        assert await node_under_test.stored() == ["before", "meanwhile"]
 
 
-@pytest.mark.parametrize("known", [True, False])
-async def test_beyond_a_thousand_that_wait_the_oldest_makes_room_and_is_told_of(
-    known: bool, autojump_clock: MockClock
+@pytest.mark.parametrize("sequence_known", [True, False])
+async def test_oldest_of_over_a_thousand_pending_entries_is_dropped_and_reported(
+    sequence_known: bool, autojump_clock: MockClock
 ) -> None:
     storage = _Storage(MovableClock())
-    storage.down = None if known else StorageUnavailable("sealed")  # then nobody knows the number of the newest
-    async with leader(storage=storage) as it:
-        it.storage.down = StorageUnavailable("sealed")
+    storage.down = (
+        None if sequence_known else StorageUnavailable("sealed")
+    )  # the newest sequence number is then unknown
+    async with leader(storage=storage) as node_under_test:
+        node_under_test.storage.down = StorageUnavailable("sealed")
         with structlog.testing.capture_logs() as logged:
             for number in range(1002):
-                it.does(f"{number}")
-        assert it.metric("entries_lost_total") == 2
+                node_under_test.does(f"{number}")
+        assert node_under_test.metric("entries_lost_total") == 2
         assert [line["object"] for line in logged if "dropped before" in line["event"]] == ["0", "1"]
-        it.storage.down = None
+        node_under_test.storage.down = None
         await trio.sleep(60)
-        assert await it.stored() == [f"{number}" for number in range(2, 1002)]
+        assert await node_under_test.stored() == [f"{number}" for number in range(2, 1002)]
 
 
-async def test_what_storage_never_accepts_holds_up_nothing_behind_it(autojump_clock: MockClock) -> None:
-    async with leader() as it:
-        it.storage.down = StorageUnavailable("sealed")
+async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
+        node_under_test.storage.down = StorageUnavailable("sealed")
         for number in range(100):
-            it.does("banned" if number == 70 else f"{number}", source="192.0.2.1", request_id=f"{number}")
-        it.storage.down, it.storage.most_strings = None, 60
+            node_under_test.does("banned" if number == 70 else f"{number}", source="192.0.2.1", request_id=f"{number}")
+        node_under_test.storage.down, node_under_test.storage.most_strings = None, 60
         with structlog.testing.capture_logs() as logged:
             await trio.sleep(60)
-        assert await it.stored() == [f"{number}" for number in range(100) if number != 70]
-        assert (it.metric("entries_waiting"), it.metric("entries_lost_total")) == (0, 1)
+        assert await node_under_test.stored() == [f"{number}" for number in range(100) if number != 70]
+        assert (node_under_test.metric("entries_waiting"), node_under_test.metric("entries_lost_total")) == (0, 1)
         (line,) = [line for line in logged if "can't be stored" in line["event"]]
         assert (line["object"], "max_request_json_strings" in line["reason"]) == ("banned", True)
-        it.does("later")
+        node_under_test.does("later")
         await trio.sleep(60)
-        assert (await it.stored())[-1] == "later"
-        assert await it.whole()
+        assert (await node_under_test.stored())[-1] == "later"
+        assert await node_under_test.whole()
 
 
-async def test_the_next_leader_stores_what_the_last_one_has_not(autojump_clock: MockClock) -> None:
+async def test_next_leader_stores_pending_entries(autojump_clock: MockClock) -> None:
     storage = _Storage(MovableClock())
     async with leader(storage=storage) as first:
         first.does("stored")
@@ -203,7 +205,7 @@ async def test_the_next_leader_stores_what_the_last_one_has_not(autojump_clock: 
         assert await second.whole()
 
 
-async def test_what_the_last_leader_has_stored_without_saying_so_is_not_stored_twice(autojump_clock: MockClock) -> None:
+async def test_entries_stored_without_confirmation_are_not_stored_twice(autojump_clock: MockClock) -> None:
     async with leader() as first:
         first.does("one")
         await trio.sleep(5)
@@ -223,7 +225,7 @@ async def test_two_leaders_that_gave_the_same_number_lose_no_entry(autojump_cloc
             first.does(name)
             await trio.sleep(5)
         first.cluster.leading = False
-    # The other has not heard of the second entry, and can't ask storage when it notes its own.
+    # The other leader lacks the second entry, and can't reach storage when it records its own.
     other = copy_of(first.cluster, "audit/002", "audit/stored")
     async with node(other, first.storage) as second:
         second.does("three")
@@ -252,7 +254,7 @@ async def test_a_segment_that_was_written_without_the_head_counts(autojump_clock
         assert await second.whole()
 
 
-async def test_after_all_nodes_were_stopped_the_log_goes_on_where_it_was(autojump_clock: MockClock) -> None:
+async def test_log_continues_after_a_full_cluster_restart(autojump_clock: MockClock) -> None:
     async with leader() as first:
         for name in ("one", "two"):
             first.does(name)
@@ -265,34 +267,34 @@ async def test_after_all_nodes_were_stopped_the_log_goes_on_where_it_was(autojum
         assert await again.shown() == ["three", "two", "one"], "the map shows also what was there before"
 
 
-async def test_what_a_snapshot_of_storage_lacks_is_stored_again(autojump_clock: MockClock) -> None:
-    async with leader() as it:
-        it.does("one")
+async def test_entries_missing_from_a_restored_snapshot_are_stored_again(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
+        node_under_test.does("one")
         await trio.sleep(5)
-        snapshot = copy.deepcopy(it.storage._histories)
-        it.does("two")
+        snapshot = copy.deepcopy(node_under_test.storage._histories)
+        node_under_test.does("two")
         await trio.sleep(5)
-        it.storage._histories = snapshot
-        it.does("three")
+        node_under_test.storage._histories = snapshot
+        node_under_test.does("three")
         await trio.sleep(5)
-        assert await it.stored() == ["one", "two", "three"]
-        assert await it.whole()
+        assert await node_under_test.stored() == ["one", "two", "three"]
+        assert await node_under_test.whole()
 
 
-async def test_a_leader_that_stops_stores_what_waits(autojump_clock: MockClock) -> None:
-    async with leader() as it:
-        it.does("one")
+async def test_leader_stores_pending_entries_at_shutdown(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
+        node_under_test.does("one")
         await trio.testing.wait_all_tasks_blocked()
-        it.does("two")
-    assert await it.stored() == ["one", "two"]
+        node_under_test.does("two")
+    assert await node_under_test.stored() == ["one", "two"]
 
 
 @asynccontextmanager
 async def killed(storage: _Storage, folder: Path) -> AsyncIterator[_Node]:
-    """A leader that has no time to store anything when it ends, like one that is killed."""
-    async with leader(storage=storage, folder=folder) as it:
-        yield it
-        it.cluster.leading = False
+    """Run a leader that exits without storing anything, as if killed."""
+    async with leader(storage=storage, folder=folder) as node_under_test:
+        yield node_under_test
+        node_under_test.cluster.leading = False
 
 
 def files(folder: Path) -> list[Path]:
@@ -310,43 +312,41 @@ def full_disk(file: Path) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
-async def test_a_node_that_was_killed_while_storage_was_away_has_its_entries_on_disk(
+async def test_journal_keeps_entries_of_a_node_killed_during_a_storage_outage(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
     storage = _Storage(MovableClock())
-    async with killed(storage, tmp_path) as it:
-        it.does("stored")
+    async with killed(storage, tmp_path) as node_under_test:
+        node_under_test.does("stored")
         await trio.sleep(5)
         assert files(tmp_path) == []
         storage.down = StorageUnavailable("sealed")
         with structlog.testing.capture_logs() as logged:
-            it.does("one")
-            it.does("bücher")
+            node_under_test.does("one")
+            node_under_test.does("bücher")
             await trio.sleep(5)
         assert [(line["waiting"], line["on_disk"]) for line in logged if "not stored" in line["event"]] == [(2, 2)]
-    async with killed(storage, tmp_path) as it:  # while storage is still away
-        it.does("two")
+    async with killed(storage, tmp_path) as node_under_test:  # while storage is still unavailable
+        node_under_test.does("two")
         await trio.sleep(60)
-    async with killed(storage, tmp_path) as it:
+    async with killed(storage, tmp_path) as node_under_test:
         with structlog.testing.capture_logs(), full_disk(files(tmp_path)[0]):
-            it.does("without room")
-        it.does("with room")
+            node_under_test.does("without room")
+        node_under_test.does("with room")
     (file,) = files(tmp_path)
     assert file.stat().st_mode & 0o077 == 0
     file.write_bytes(file.read_bytes() + b'{"at": 1')  # the disk was full
     storage.down = None
-    async with leader(storage=storage, folder=tmp_path) as it:
-        it.does("three")
+    async with leader(storage=storage, folder=tmp_path) as node_under_test:
+        node_under_test.does("three")
         await trio.sleep(5)
-        assert await it.stored() == ["stored", "one", "bücher", "two", "with room", "three"]
-        assert await it.shown() == ["three", "with room", "two", "bücher", "one", "stored"]
-        assert await it.whole()
+        assert await node_under_test.stored() == ["stored", "one", "bücher", "two", "with room", "three"]
+        assert await node_under_test.shown() == ["three", "with room", "two", "bücher", "one", "stored"]
+        assert await node_under_test.whole()
     assert not file.exists()
 
 
-async def test_what_others_have_stored_since_is_not_taken_from_disk_again(
-    autojump_clock: MockClock, tmp_path: Path
-) -> None:
+async def test_journal_entries_already_stored_are_not_replayed(autojump_clock: MockClock, tmp_path: Path) -> None:
     storage = _Storage(MovableClock())
     async with killed(storage, tmp_path) as first:
         storage.down = StorageUnavailable("sealed")
@@ -370,199 +370,206 @@ async def test_what_others_have_stored_since_is_not_taken_from_disk_again(
         assert len(late.entries) == 200, "an old entry among new ones does not end a search"
 
 
-async def test_without_a_disk_the_log_says_how_much_can_be_lost(autojump_clock: MockClock, tmp_path: Path) -> None:
+async def test_log_reports_possible_loss_without_a_journal(autojump_clock: MockClock, tmp_path: Path) -> None:
     (tmp_path / ".acme-manager").write_text("no folder")
     for folder in (None, tmp_path):
-        async with leader(folder=folder) as it:
-            it.storage.down = StorageUnavailable("sealed")
+        async with leader(folder=folder) as node_under_test:
+            node_under_test.storage.down = StorageUnavailable("sealed")
             with structlog.testing.capture_logs() as logged:
-                it.does("one")
+                node_under_test.does("one")
                 await trio.sleep(5)
             assert (1, 0) in [(line["waiting"], line["on_disk"]) for line in logged if "not stored" in line["event"]]
-            it.storage.down = None
+            node_under_test.storage.down = None
             await trio.sleep(60)
-            assert await it.stored() == ["one"]
+            assert await node_under_test.stored() == ["one"]
 
 
 async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(autojump_clock: MockClock) -> None:
-    async with leader() as it:
+    async with leader() as node_under_test:
         for number in range(1000):
             for source in ("192.0.2.1", "192.0.2.2"):
-                it.does("", actor="", status=401, source=source, request_id=f"{number}")
-        it.does("done")
-        assert len(await it.shown()) == 3
-        it.clock.at += timedelta(minutes=1)
+                node_under_test.does("", actor="", status=401, source=source, request_id=f"{number}")
+        node_under_test.does("done")
+        assert len(await node_under_test.shown()) == 3
+        node_under_test.clock.at += timedelta(minutes=1)
         await trio.sleep(30)
-        found = await it.audit.search(AuditSearchCriteria(action="token.create"), limit=10)
-        assert sorted((one.source, one.count) for one in found.entries if one.status == 401) == [
+        page = await node_under_test.audit.search(AuditSearchCriteria(action="token.create"), limit=10)
+        assert sorted((entry.source, entry.count) for entry in page.entries if entry.status == 401) == [
             ("192.0.2.1", 1),
             ("192.0.2.1", 999),
             ("192.0.2.2", 1),
             ("192.0.2.2", 999),
         ]
-        assert it.metric("entries_total", action="token.create") == 2001
+        assert node_under_test.metric("entries_total", action="token.create") == 2001
         for number in range(5000):
-            it.does("", actor="", status=401, source=f"2001:db8::{number:x}")
-        assert len(await it.shown()) <= 5 + 501, "many sources are no way round that"
+            node_under_test.does("", actor="", status=401, source=f"2001:db8::{number:x}")
+        assert len(await node_under_test.shown()) <= 5 + 501, "many sources are no way round that"
 
 
-async def test_a_node_that_does_not_lead_logs_and_leaves_to_the_leader_what_it_has_done(
+async def test_follower_logs_its_entries_and_forwards_them_to_the_leader(
     autojump_clock: MockClock,
 ) -> None:
-    async with node() as it, run_in_background(it.audit.outbox.deliver_forever):
-        it.cluster.leading = False
+    async with node() as node_under_test, run_in_background(node_under_test.audit.outbox.deliver_forever):
+        node_under_test.cluster.leading = False
         with structlog.testing.capture_logs() as logged:
-            it.does("one")
-            it.does("refused", status=503)
-            it.audit.record_system_action("config.reload", "config.yml")
+            node_under_test.does("one")
+            node_under_test.does("refused", status=503)
+            node_under_test.audit.record_system_action("config.reload", "config.yml")
         assert [line["object"] for line in logged] == ["one", "refused"]
-        assert await it.shown() == []
-        async with leader(storage=it.storage) as other:
+        assert await node_under_test.shown() == []
+        async with leader(storage=node_under_test.storage) as other:
             await trio.sleep(30)
             assert await other.stored() == ["one"]
 
 
-async def test_a_leader_that_lost_its_lease_a_moment_ago_keeps_what_it_has_just_done(autojump_clock: MockClock) -> None:
-    async with node() as it:
-        async with run_in_background(lambda: it.audit(1)):
+async def test_entry_recorded_just_after_lease_loss_is_preserved(autojump_clock: MockClock) -> None:
+    async with node() as node_under_test:
+        async with run_in_background(lambda: node_under_test.audit(1)):
             await trio.testing.wait_all_tasks_blocked()
-            it.cluster.leading = False
-        it.does("late")
-        assert it.metric("entries_waiting") == 1
-        it.cluster.leading = True
-        async with run_in_background(lambda: it.audit(3)):
+            node_under_test.cluster.leading = False
+        node_under_test.does("late")
+        assert node_under_test.metric("entries_waiting") == 1
+        node_under_test.cluster.leading = True
+        async with run_in_background(lambda: node_under_test.audit(3)):
             await trio.sleep(5)
-        assert await it.stored() == ["late"]
+        assert await node_under_test.stored() == ["late"]
 
 
 @asynccontextmanager
 async def long_log() -> AsyncIterator[_Node]:
     """3000 entries, ten in a segment, the newest thousand of them in the map; those of `n % 7` have one owner."""
-    async with leader() as it:
+    async with leader() as node_under_test:
         for number in range(3000):
             if number % 10 == 0:
                 await trio.sleep(20)
-                it.clock.at += timedelta(minutes=10)
-            it.does(f"{number}", owner=f"o{number % 7}")
+                node_under_test.clock.at += timedelta(minutes=10)
+            node_under_test.does(f"{number}", owner=f"o{number % 7}")
         await trio.sleep(20)
-        yield it
+        yield node_under_test
 
 
 async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repetition(
     autojump_clock: MockClock,
 ) -> None:
-    async with long_log() as it:
+    async with long_log() as node_under_test:
         seen, cursor, pages = list[AuditRecord](), "", 0
         while True:
-            found = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=100, before=cursor)
-            seen += found.entries
-            cursor, pages = found.cursor, pages + 1
-            assert len(found.entries) <= 100
-            if found.complete:
+            page = await node_under_test.audit.search(AuditSearchCriteria(owner="o3"), limit=100, before=cursor)
+            seen += page.entries
+            cursor, pages = page.cursor, pages + 1
+            assert len(page.entries) <= 100
+            if page.complete:
                 break
-        wanted = [f"{number}" for number in range(3000) if number % 7 == 3]
-        assert [one.object for one in reversed(seen)] == wanted
+        expected = [f"{number}" for number in range(3000) if number % 7 == 3]
+        assert [entry.object for entry in reversed(seen)] == expected
         assert pages >= 5
 
-        it.storage.reads = 0
-        found = await it.audit.search(AuditSearchCriteria(object="nowhere"), limit=100)
-        assert (found.entries, found.complete) == ([], False)
-        assert it.storage.reads < 160, "one search reads a bounded part of storage"
-        assert found.back_to > 0
-        while not found.complete:
-            before = found.back_to
-            found = await it.audit.search(AuditSearchCriteria(object="nowhere"), limit=100, before=found.cursor)
-            assert found.back_to < before
+        node_under_test.storage.reads = 0
+        page = await node_under_test.audit.search(AuditSearchCriteria(object="nowhere"), limit=100)
+        assert (page.entries, page.complete) == ([], False)
+        assert node_under_test.storage.reads < 160, "one search reads a bounded part of storage"
+        assert page.back_to > 0
+        while not page.complete:
+            before = page.back_to
+            page = await node_under_test.audit.search(
+                AuditSearchCriteria(object="nowhere"), limit=100, before=page.cursor
+            )
+            assert page.back_to < before
 
-        at = to_unix_milliseconds(it.clock.at - timedelta(minutes=10 * 250))
-        it.storage.reads = 0
+        at = to_unix_milliseconds(node_under_test.clock.at - timedelta(minutes=10 * 250))
+        node_under_test.storage.reads = 0
         span = AuditSearchCriteria(since=at, until=at + 600_000)
-        found = await it.audit.search(span, limit=100)
-        assert 10 <= len(found.entries) <= 20
-        assert found.complete
-        assert it.storage.reads < 80, "a span of long ago is found without reading all that came after it"
+        page = await node_under_test.audit.search(span, limit=100)
+        assert 10 <= len(page.entries) <= 20
+        assert page.complete
+        assert node_under_test.storage.reads < 80, "a span of long ago is found without reading all that came after it"
 
-        it.storage.down = StorageUnavailable("sealed")
-        found = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=1000)
-        assert (len(found.entries), found.complete, found.trouble) == (143, False, "sealed")
-        it.storage.down = None
-        rest = await it.audit.search(AuditSearchCriteria(owner="o3"), limit=1000, before=found.cursor)
-        assert rest.entries[0].number < found.entries[-1].number
+        node_under_test.storage.down = StorageUnavailable("sealed")
+        page = await node_under_test.audit.search(AuditSearchCriteria(owner="o3"), limit=1000)
+        assert (len(page.entries), page.complete, page.trouble) == (143, False, "sealed")
+        node_under_test.storage.down = None
+        rest = await node_under_test.audit.search(AuditSearchCriteria(owner="o3"), limit=1000, before=page.cursor)
+        assert rest.entries[0].number < page.entries[-1].number
         for cursor in ("x", "1", "-1.5", "1.2.3"):
             with pytest.raises(InvalidRequest, match="cursor"):
-                await it.audit.search(AuditSearchCriteria(), limit=1, before=cursor)
+                await node_under_test.audit.search(AuditSearchCriteria(), limit=1, before=cursor)
 
 
-async def test_a_change_in_storage_shows(autojump_clock: MockClock) -> None:
-    async with leader() as it:
+async def test_tampering_in_storage_is_detected(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
         for name in ("one", "two", "three", "four"):
-            it.does(name)
+            node_under_test.does(name)
             await trio.sleep(5)
-        verdict = await it.audit.verify_hash_chain()
+        verdict = await node_under_test.audit.verify_hash_chain()
         assert (verdict.first, verdict.last, verdict.segments, verdict.entries, verdict.next) == (1, 4, 4, 4, 0)
-        part = await it.audit.verify_hash_chain(1, 2)
+        part = await node_under_test.audit.verify_hash_chain(1, 2)
         assert (part.segments, part.next, part.breaks) == (2, 3, ())
-        assert (await it.audit.verify_hash_chain(3)).breaks == ()
-        it.storage.behind = {f"{FOLDER}/000000/000000002"}
-        assert (await it.audit.verify_hash_chain()).breaks == (), (
+        assert (await node_under_test.audit.verify_hash_chain(3)).breaks == ()
+        node_under_test.storage.behind = {f"{FOLDER}/000000/000000002"}
+        assert (await node_under_test.audit.verify_hash_chain()).breaks == (), (
             "a standby of storage that is behind has not lost anything"
         )
 
         key = f"{FOLDER}/000000/000000002"
-        kept = (await it.storage.get(key)).value
-        assert kept is not None
-        await it.storage.put(key, {**kept, "entries": [{**kept["entries"][0], "object": "x"}]}, expected=1)
-        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [3]
-        assert [one.segment for one in (await it.audit.verify_hash_chain(3)).breaks] == [3], (
-            "also where a look begins in between"
+        original = (await node_under_test.storage.get(key)).value
+        assert original is not None
+        await node_under_test.storage.put(
+            key, {**original, "entries": [{**original["entries"][0], "object": "x"}]}, expected=1
         )
-        await it.storage.purge(key)
-        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [2]
-        await it.storage.purge(f"{FOLDER}/000000/000000004")
-        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [2, 4]
-        assert await it.stored() == ["one", "three"]
-        it.does("five")
+        assert [chain_break.segment for chain_break in (await node_under_test.audit.verify_hash_chain()).breaks] == [3]
+        assert [chain_break.segment for chain_break in (await node_under_test.audit.verify_hash_chain(3)).breaks] == [
+            3
+        ], "also where a look begins in between"
+        await node_under_test.storage.purge(key)
+        assert [chain_break.segment for chain_break in (await node_under_test.audit.verify_hash_chain()).breaks] == [2]
+        await node_under_test.storage.purge(f"{FOLDER}/000000/000000004")
+        assert [chain_break.segment for chain_break in (await node_under_test.audit.verify_hash_chain()).breaks] == [
+            2,
+            4,
+        ]
+        assert await node_under_test.stored() == ["one", "three"]
+        node_under_test.does("five")
         await trio.sleep(5)
-        assert (await it.stored())[-1] == "five", "a broken chain stops nobody"
+        assert (await node_under_test.stored())[-1] == "five", "a broken chain stops nobody"
 
 
-async def test_old_segments_are_removed_and_what_is_left_is_a_whole_chain(autojump_clock: MockClock) -> None:
-    async with leader() as it:
+async def test_pruning_old_segments_leaves_a_valid_chain(autojump_clock: MockClock) -> None:
+    async with leader() as node_under_test:
         for name in ("one", "two", "three", "four"):
-            it.does(name)
+            node_under_test.does(name)
             await trio.sleep(5)
-            it.clock.at += timedelta(days=150)
-        await it.audit.purge_expired_entries(400 * 86400.0)
-        assert await it.stored() == ["three", "four"]
-        assert await it.whole()
-        assert (await it.audit.verify_hash_chain()).first == 3
-        it.cluster.leading = False
-        it.clock.at += timedelta(days=4000)
-        await it.audit.purge_expired_entries(400 * 86400.0)
-        it.cluster.leading = True
-        assert await it.stored() == ["three", "four"], "the leader alone removes"
-        await it.audit.purge_expired_entries(400 * 86400.0)
-        assert await it.stored() == ["four"], "the last one stays: the next is written after it"
-        it.does("five")
+            node_under_test.clock.at += timedelta(days=150)
+        await node_under_test.audit.purge_expired_entries(400 * 86400.0)
+        assert await node_under_test.stored() == ["three", "four"]
+        assert await node_under_test.whole()
+        assert (await node_under_test.audit.verify_hash_chain()).first == 3
+        node_under_test.cluster.leading = False
+        node_under_test.clock.at += timedelta(days=4000)
+        await node_under_test.audit.purge_expired_entries(400 * 86400.0)
+        node_under_test.cluster.leading = True
+        assert await node_under_test.stored() == ["three", "four"], "the leader alone removes"
+        await node_under_test.audit.purge_expired_entries(400 * 86400.0)
+        assert await node_under_test.stored() == ["four"], "the last one stays: the next is written after it"
+        node_under_test.does("five")
         await trio.sleep(5)
-        assert await it.whole()
-        await it.storage.purge(f"{FOLDER}/000000/000000004")
-        assert [one.segment for one in (await it.audit.verify_hash_chain()).breaks] == [4], (
-            "who else removes one is noticed"
-        )
+        assert await node_under_test.whole()
+        await node_under_test.storage.purge(f"{FOLDER}/000000/000000004")
+        assert [chain_break.segment for chain_break in (await node_under_test.audit.verify_hash_chain()).breaks] == [
+            4
+        ], "who else removes one is noticed"
 
 
 @pytest.mark.parametrize("head", [None, {"first": "x"}])
 async def test_without_a_head_the_segments_are_listed(head: dict[str, Any] | None, autojump_clock: MockClock) -> None:
-    async with leader() as it:
+    async with leader() as node_under_test:
         for name in ("one", "two"):
-            it.does(name)
+            node_under_test.does(name)
             await trio.sleep(5)
         if head is None:
-            await it.storage.purge(f"{FOLDER}/head")
+            await node_under_test.storage.purge(f"{FOLDER}/head")
         else:
-            await it.storage.put(f"{FOLDER}/head", head, expected=2)
-        it.does("three")
+            await node_under_test.storage.put(f"{FOLDER}/head", head, expected=2)
+        node_under_test.does("three")
         await trio.sleep(5)
-        assert await it.stored() == ["one", "two", "three"]
-        assert await it.whole()
+        assert await node_under_test.stored() == ["one", "two", "three"]
+        assert await node_under_test.whole()

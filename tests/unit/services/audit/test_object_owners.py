@@ -1,4 +1,4 @@
-"""Whose an entry is if whoever caused it has no owner."""
+"""Resolves the owner of an audit entry whose actor has no owner."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ def _found(world: World) -> AuditObjectOwnerResolver:
     return world.audit.owners
 
 
-async def test_what_is_there_and_what_has_just_gone_has_its_owner() -> None:
+async def test_existing_and_recently_removed_objects_resolve_to_their_owner() -> None:
     async with open_world() as world:
-        one = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, wish())
         token, _ = await world.tokens.create_token(token_wish(username="bob"))
-        key, owner_of = one.certificate.id.key, _found(world).owner_of
+        key, owner_of = stored.certificate.id.key, _found(world).owner_of
         expected = [
             ("certificate.revoke", key, "alice"),
             ("key.removed", key, "alice"),
@@ -26,9 +26,9 @@ async def test_what_is_there_and_what_has_just_gone_has_its_owner() -> None:
             ("team.change", "bob", "bob"),
             ("team.answer", "bob/pay.example", "bob"),
         ]
-        for gone in (False, True):
-            if gone:
-                await world.removal.delete(one.certificate.id, revoke=False)
+        for removed in (False, True):
+            if removed:
+                await world.removal.delete(stored.certificate.id, revoke=False)
                 await world.tokens.revoke_token(token.id)
                 assert not world.state.certificates.keys()
                 assert not world.tokens.list_tokens()
@@ -46,7 +46,7 @@ async def test_what_is_there_and_what_has_just_gone_has_its_owner() -> None:
         ("login", ""),
     ],
 )
-async def test_what_belongs_to_nobody_has_no_owner(action: str, object: str) -> None:
+async def test_global_objects_have_no_owner(action: str, object: str) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         assert _found(world).owner_of(action, object) == ""
@@ -54,7 +54,7 @@ async def test_what_belongs_to_nobody_has_no_owner(action: str, object: str) -> 
 
 async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
     async with open_world() as world:
-        one = BulkOperation(
+        operation = BulkOperation(
             id="1",
             kind=BulkOperationKind.RENEW,
             selector=CertificateSelector(owners=("alice",)),
@@ -63,11 +63,11 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             since=1,
         )
         for selector, owner in (
-            (one.selector, "alice"),
+            (operation.selector, "alice"),
             (CertificateSelector(owners=("alice", "bob")), ""),
             (CertificateSelector(all=True), ""),
         ):
-            world.state.publish_bulk_operation(attrs.evolve(one, selector=selector))
+            world.state.publish_bulk_operation(attrs.evolve(operation, selector=selector))
             assert _found(world).owner_of("operation.pause", "1") == owner
 
 
@@ -77,5 +77,5 @@ async def test_only_the_last_thousand_removals_are_remembered() -> None:
         for token in tokens:
             world.state.tokens.publish(token.id, token)
             world.state.tokens.unpublish(token.id)
-        found = [_found(world).owner_of("token.revoke", token.id) for token in tokens]
-        assert found == ["", *["alice"] * 1000]
+        owners = [_found(world).owner_of("token.revoke", token.id) for token in tokens]
+        assert owners == ["", *["alice"] * 1000]

@@ -1,4 +1,4 @@
-"""What a backup has, from one storage to another, without encryption."""
+"""Backup and restore of the content from one storage to another, without encryption."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def storage() -> MemoryStorage:
 
 
 class Unreliable(MemoryStorage):
-    """Goes away after some writes."""
+    """Storage that fails after some writes."""
 
     writes = 0
 
@@ -53,17 +53,17 @@ class Unreliable(MemoryStorage):
 
 
 class Moving(MemoryStorage):
-    """While it is being listed, somebody moves a secret to a place that has been read already."""
+    """Storage in which a secret moves, during the listing, to a path that was already read."""
 
     moved = ("tokens/alice/1", "certificates/moved/le/a.example")
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
-        found = await super().list(prefix, skip=skip)
+        keys = await super().list(prefix, skip=skip)
         old, new = self.moved
         if prefix == "tokens" and (value := (await self.get(old)).value):
             await self.put(new, value, expected=0)
             await self.delete(old)
-        return found
+        return keys
 
 
 async def fill(storage: MemoryStorage, secrets: Mapping[str, Sequence[Any]]) -> None:
@@ -105,7 +105,7 @@ async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = HERE)
     """The values of all versions, by path below the prefix; a deleted one is None."""
     return {
         key.removeprefix(prefix + "/"): [
-            (await storage.get(key, one.version)).value for one in await storage.list_versions(key)
+            (await storage.get(key, version.version)).value for version in await storage.list_versions(key)
         ]
         for prefix in prefixes.values()
         for key in await storage.list(prefix)
@@ -123,7 +123,7 @@ SECRETS = {
 }
 
 
-async def test_another_storage_gets_everything_below_its_own_prefixes(storage: MemoryStorage) -> None:
+async def test_restore_maps_all_secrets_to_the_target_prefixes(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
     await fill(storage, {"tokens/alice/revoked": [{"hash": "x"}, None], "others/secret": [{"a": "b"}]})
     await fill(
@@ -133,14 +133,14 @@ async def test_another_storage_gets_everything_below_its_own_prefixes(storage: M
     await restore(await saved(storage), other, THERE)
     expected = {key.split("/", 1)[1]: values for key, values in SECRETS.items()}
     expected["alice/le/gone.example"] = [{"cert": "3"}, None]  # the deleted version can't be read, the older one can
-    found = await everything(other, THERE)
-    identity = identity_from_json(found.pop(".acme-manager/identity")[-1])
-    assert found == expected
+    restored = await everything(other, THERE)
+    identity = identity_from_json(restored.pop(".acme-manager/identity")[-1])
+    assert restored == expected
     assert identity.restoring == ""
 
 
 @pytest.mark.parametrize(("certificates", "tokens"), [("acme", "acme/tokens"), ("acme/certificates", "acme")])
-async def test_a_prefix_inside_the_other_can_move_out_of_it(
+async def test_nested_prefix_can_be_restored_to_a_separate_prefix(
     storage: MemoryStorage, certificates: str, tokens: str
 ) -> None:
     await fill(storage, {f"{certificates}/alice/le/a.example": [{"cert": "1"}], f"{tokens}/alice/1": [{"hash": "h"}]})
@@ -150,7 +150,7 @@ async def test_a_prefix_inside_the_other_can_move_out_of_it(
     assert await other.list("tokens") == ["tokens/alice/1"]
 
 
-async def test_a_restored_storage_is_another_one_with_the_same_format_and_nobody_leads(storage: MemoryStorage) -> None:
+async def test_restored_storage_has_new_identity_same_format_and_no_leader(storage: MemoryStorage) -> None:
     before = StorageIdentity(id="old", format=3)
     fence = {"term": 7, "holder": "n1", "voters": ["n1", "n2", "n3"]}
     prefix = HERE["certificate_prefix"]
@@ -159,14 +159,14 @@ async def test_a_restored_storage_is_another_one_with_the_same_format_and_nobody
     )
     other = MemoryStorage(SystemClock())
     await restore(await saved(storage), other)
-    found = await everything(other)
-    (path,) = found
-    identity = identity_from_json(found[path][-1])
+    restored = await everything(other)
+    (path,) = restored
+    identity = identity_from_json(restored[path][-1])
     assert (path, identity.format) == (".acme-manager/identity", 3)
     assert identity.id != before.id
 
 
-async def test_a_restore_goes_on_where_it_was_interrupted(storage: MemoryStorage) -> None:
+async def test_interrupted_restore_resumes(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
     content = await saved(storage)
     whole = MemoryStorage(SystemClock())
@@ -179,13 +179,13 @@ async def test_a_restore_goes_on_where_it_was_interrupted(storage: MemoryStorage
             await saved(other)
     other.writes = 100
     await restore(content, other)
-    found, wanted = await everything(other), await everything(whole)
-    assert found.pop(".acme-manager/identity")[0]["restoring"] == START.id
-    assert wanted.pop(".acme-manager/identity")
-    assert found == wanted
+    restored, expected = await everything(other), await everything(whole)
+    assert restored.pop(".acme-manager/identity")[0]["restoring"] == START.id
+    assert expected.pop(".acme-manager/identity")
+    assert restored == expected
 
 
-async def test_what_is_already_there_is_only_removed_on_request(storage: MemoryStorage) -> None:
+async def test_existing_data_is_removed_only_on_request(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
     content = await saved(storage)
     await fill(storage, {"tokens/eve/2": [{"hash": "later"}]})
@@ -208,13 +208,15 @@ async def test_a_backup_of_the_wrong_prefixes_replaces_no_certificates(storage: 
             await restore(empty, storage, replacing=True)
         assert await everything(storage) == before
         await restore(empty, MemoryStorage(SystemClock()))
-    await restore(content, storage, elsewhere, replacing=True)  # nothing is lost
+    await restore(content, storage, elsewhere, replacing=True)  # no certificate is lost
     identity = identity_to_json(StorageIdentity(id="new", format=formats.NEWEST))
     await fill(new := MemoryStorage(SystemClock()), {keys.IDENTITY.build_path("certificates"): [identity]})
-    await restore(await saved(new), storage, replacing=True)  # the way back of a cluster that had no certificates yet
+    await restore(await saved(new), storage, replacing=True)  # rollback of a cluster that had no certificates yet
 
 
-async def test_nothing_is_removed_while_a_leader_uses_it(storage: MemoryStorage, autojump_clock: MockClock) -> None:
+async def test_restore_removes_nothing_while_a_leader_is_active(
+    storage: MemoryStorage, autojump_clock: MockClock
+) -> None:
     await fill(storage, SECRETS)
     content, fence = await saved(storage), keys.FENCE.build_path("certificates")
     await storage.put(fence, {"holder": "n1"}, expected=0)
@@ -230,11 +232,11 @@ async def test_nothing_is_removed_while_a_leader_uses_it(storage: MemoryStorage,
             await restore(content, storage, replacing=True)
         nursery.cancel_scope.cancel()
     assert (await storage.get("tokens/alice/1")).value
-    await restore(content, storage, replacing=True)  # it has crashed
+    await restore(content, storage, replacing=True)  # the leader has crashed
     assert not (await storage.get(fence)).value
 
 
-async def test_what_moves_while_it_is_read_is_not_lost() -> None:
+async def test_secret_moved_during_backup_is_not_lost() -> None:
     storage = Moving(SystemClock())
     await fill(storage, SECRETS)
     found: dict[str, BackupSecretRecord] = {}
@@ -246,7 +248,7 @@ async def test_what_moves_while_it_is_read_is_not_lost() -> None:
     assert found["moved/le/a.example"].versions == SECRETS["tokens/alice/1"]
 
 
-async def test_what_a_standby_does_not_have_yet_is_read_again() -> None:
+async def test_stale_standby_read_is_repeated() -> None:
     class Standby(MemoryStorage):
         late: ClassVar[set[str]] = set()
 
@@ -275,7 +277,7 @@ async def test_a_backup_of_a_newer_release_is_refused(storage: MemoryStorage, mo
         await saved(storage)
 
 
-async def test_only_a_whole_backup_is_one(storage: MemoryStorage) -> None:
+async def test_incomplete_backup_is_rejected(storage: MemoryStorage) -> None:
     content = await saved(storage)
     with pytest.raises(BackupInvalid, match="not complete"):
         (await read(content[:-12])).finish_and_verify()
@@ -284,7 +286,7 @@ async def test_only_a_whole_backup_is_one(storage: MemoryStorage) -> None:
             (await read(other)).finish_and_verify()
 
 
-async def test_reading_needs_no_right_to_write(storage: MemoryStorage) -> None:
+async def test_backup_needs_no_write_permission(storage: MemoryStorage) -> None:
     await fill(storage, SECRETS)
 
     async def refuse(*_: Any, **__: Any) -> int:
@@ -299,30 +301,30 @@ async def test_reading_needs_no_right_to_write(storage: MemoryStorage) -> None:
 AT = datetime(2026, 12, 21, 22, 0, tzinfo=UTC)
 
 
-async def test_metrics_show_the_record_and_nothing_where_there_is_none() -> None:
+async def test_metrics_show_the_backup_record_only_if_it_exists() -> None:
     storage, registry = MemoryStorage(SystemClock()), CollectorRegistry()
     latest = LastBackupMonitor(registry, storage, "/certificates/")
 
-    async def shown() -> tuple[float | None, float | None]:
+    async def read_metrics() -> tuple[float | None, float | None]:
         await latest.refresh_from_storage()
         names = ("last_success_timestamp_seconds", "interval_seconds")
         return tuple(registry.get_sample_value(f"acme_manager_backup_{name}") for name in names)  # type: ignore[return-value]
 
     storage.down = StorageUnavailable("away")
-    assert str(await shown()) == "(nan, nan)"
+    assert str(await read_metrics()) == "(nan, nan)"
     storage.down = None
-    assert await shown() == (0, 0)
+    assert await read_metrics() == (0, 0)
     for interval in (60.0, 86400.0):
         async with track_backup_outcome(storage, "/certificates/", AT, interval):
             pass
-        assert await shown() == (AT.timestamp(), interval)
+        assert await read_metrics() == (AT.timestamp(), interval)
     storage.down = StorageUnavailable("away")
-    assert await shown() == (AT.timestamp(), 86400)
+    assert await read_metrics() == (AT.timestamp(), 86400)
     storage.down = None
     await storage.put(LAST_BACKUP.build_path("certificates"), {"at": "yesterday", "interval": 5}, expected=2)
-    assert await shown() == (AT.timestamp(), 86400)
+    assert await read_metrics() == (AT.timestamp(), 86400)
     await storage.purge(LAST_BACKUP.build_path("certificates"))
-    assert await shown() == (0, 0)
+    assert await read_metrics() == (0, 0)
 
 
 @pytest.mark.parametrize("record", [{"at": 3}, {"at": "2026-12-21T22:00:00Z", "interval": []}, {"a": "b"}])
@@ -340,7 +342,7 @@ async def test_an_invalid_backup_record_leaves_the_last_valid_values(record: dic
     assert registry.get_sample_value("acme_manager_backup_interval_seconds") == 60
 
 
-async def test_a_first_backup_that_fails_is_noted_and_a_later_one_leaves_the_note_of_the_last() -> None:
+async def test_failed_backup_is_recorded_and_preserves_the_last_success() -> None:
     storage = MemoryStorage(SystemClock())
     latest = LastBackupMonitor(CollectorRegistry(), storage, "certificates")
 

@@ -1,4 +1,4 @@
-"""The age format, with keys as people have them."""
+"""Backup encryption in the age format, with common key types."""
 
 from __future__ import annotations
 
@@ -38,24 +38,24 @@ async def produce(send: Send) -> None:
 
 
 async def opened(file: io.BytesIO, content: bytes, passphrase: str = "") -> bytes:
-    found: list[bytes] = []
+    chunks: list[bytes] = []
 
     async def take(piece: bytes) -> None:
-        found.append(piece)
+        chunks.append(piece)
 
     file.seek(0)
     await decrypt_to_callback(file, parse_private_keys(content, passphrase), take)
-    return b"".join(found)
+    return b"".join(chunks)
 
 
-async def test_the_holder_of_the_private_key_reads_what_was_written() -> None:
+async def test_private_key_decrypts_the_backup() -> None:
     file = io.BytesIO()
     await encrypt_and_verify(file, [parse_recipient_key(f" {KEY.to_public()}\n")], produce)
     for content, passphrase in ((TEXT, ""), (b"\xef\xbb\xbf" + TEXT, ""), (PROTECTED, "pass word")):
         assert await opened(file, content, passphrase) == b"".join(PIECES)
 
 
-async def test_an_ssh_key_will_do() -> None:
+async def test_ssh_key_is_supported() -> None:
     key, file = Ed25519PrivateKey.generate(), io.BytesIO()
     public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     private = key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
@@ -63,7 +63,7 @@ async def test_an_ssh_key_will_do() -> None:
     assert await opened(file, private) == b"".join(PIECES)
 
 
-async def test_nobody_else_does_and_a_damaged_file_is_noticed() -> None:
+async def test_wrong_key_and_corrupt_file_are_rejected() -> None:
     file = io.BytesIO()
     await encrypt_and_verify(file, [parse_recipient_key(str(KEY.to_public()))], produce)
     with pytest.raises(BackupInvalid, match="can't be decrypted with this private key"):
@@ -74,7 +74,7 @@ async def test_nobody_else_does_and_a_damaged_file_is_noticed() -> None:
             await opened(io.BytesIO(damaged), TEXT)
 
 
-async def test_an_error_of_storage_or_of_the_disk_stays_what_it_is() -> None:
+async def test_storage_and_disk_errors_propagate_unchanged() -> None:
     async def fail(send: Send) -> None:
         await send(b"some")
         raise StorageUnavailable("away")
@@ -93,7 +93,7 @@ async def _repeat(size: int, send: Send) -> None:
     await send(bytes(size))
 
 
-async def test_it_can_be_interrupted() -> None:
+async def test_encryption_can_be_cancelled() -> None:
     async def never(send: Send) -> None:
         await send(b"some")
         scope.cancel()
@@ -105,20 +105,20 @@ async def test_it_can_be_interrupted() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "age1x", str(KEY), "ssh-ed25519 AAAA"])
-def test_what_is_no_public_key_is_refused_and_not_repeated(text: str) -> None:
+def test_invalid_public_key_is_refused_without_echoing_it(text: str) -> None:
     with pytest.raises(InvalidRequest, match="must be a public key") as caught:
         parse_recipient_key(text)
     assert not text or text not in str(caught.value)
 
 
-def test_a_public_key_of_another_kind_is_called_that() -> None:
+def test_unsupported_public_key_type_is_named() -> None:
     for kind in ("pq", "yubikey"):
         with pytest.raises(InvalidRequest, match="without -pq"):
             parse_recipient_key(f"age1{kind}1044e3hfmq2tltgck54m0gnpv8rfrwkdxjgl38psnwg8zfyv4uqdu63kk0u94")
 
 
-def test_what_is_no_private_key_is_refused() -> None:
-    for content, passphrase, said in (
+def test_invalid_private_key_is_refused() -> None:
+    for content, passphrase, message in (
         (str(KEY.to_public()).encode(), "", "must contain an age private key"),
         (b"# nothing\n", "", "must contain an age private key"),
         (b"\xff\xfe", "", "must contain an age private key"),
@@ -126,5 +126,5 @@ def test_what_is_no_private_key_is_refused() -> None:
         (PROTECTED, "", "is protected by a passphrase"),
         (PROTECTED, "wrong", "can't be read with the passphrase"),
     ):
-        with pytest.raises(InvalidRequest, match=said):
+        with pytest.raises(InvalidRequest, match=message):
             parse_private_keys(content, passphrase)

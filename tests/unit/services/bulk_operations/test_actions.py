@@ -42,7 +42,7 @@ from tests.unit.services.world import ALICE, NOW, FixedClock, wish, with_limits
 FROZEN = CommonConfig(renewal_freezes=("nov-dec",))
 
 
-async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_old_ones_revoked(
+async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certificates(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating(common=FROZEN) as operating:
@@ -53,20 +53,22 @@ async def test_all_are_replaced_by_new_keys_whatever_the_calendar_says_and_the_o
             await trio.sleep(10)
         state, progress = await operating.look()
         assert (state, progress.total, progress.left) == ("done", 20, 0)
-        assert {one.renewal_count for one in operating.certificates} == {1}
-        assert not {one.serial for one in before} & {one.serial for one in operating.certificates}
+        assert {certificate.renewal_count for certificate in operating.certificates} == {1}
+        assert not {certificate.serial for certificate in before} & {
+            certificate.serial for certificate in operating.certificates
+        }
         assert operating.revoked == [4] * 20
         assert len(operating.renewing.ca.placed) == 40
-        said = {one["event"]: one for one in logs}
-        assert said["operation started"]["selector"] == {"all": True}
-        assert said["certificate issued"]["reason"] == "bulk operation 1: replace"
-        assert said["operation done"]["id"] == "1"
-        assert operating.items("1", "left") is None  # it is over
+        events = {entry["event"]: entry for entry in logs}
+        assert events["operation started"]["selector"] == {"all": True}
+        assert events["certificate issued"]["reason"] == "bulk operation 1: replace"
+        assert events["operation done"]["id"] == "1"
+        assert operating.items("1", "left") is None  # the operation has finished
         await trio.sleep(DAY)
         assert len(operating.renewing.ca.placed) == 40
 
 
-async def test_who_asks_late_about_an_operation_keeps_nothing_in_memory(autojump_clock: trio.abc.Clock) -> None:
+async def test_reading_a_finished_operation_caches_nothing(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         await operating.make(2)
         operations, running = operating.renewing.world.operations, await operating.start(all=True)
@@ -76,19 +78,19 @@ async def test_who_asks_late_about_an_operation_keeps_nothing_in_memory(autojump
         assert not operations.progress_trackers._trackers
 
 
-async def test_only_what_is_selected_is_renewed(autojump_clock: trio.abc.Clock) -> None:
+async def test_only_selected_certificates_are_renewed(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         await operating.make(3)
         await operating.make(1, name="other", labels="team=web", key_type="ec384")
         await operating.start("renew", key_types=("EC384",), labels=("team",), owners=("alice",))
         await trio.sleep(10)
-        assert [one.name for one in operating.certificates if one.renewal_count] == ["other"]
+        assert [certificate.name for certificate in operating.certificates if certificate.renewal_count] == ["other"]
         with pytest.raises(InvalidRequest, match="nothing to do for this selection"):
             await operating.start("renew", owners=("bob",))
         with pytest.raises(InvalidRequest, match="did you mean 'alice'"):
             await operating.start("renew", owners=("alcie",))
-        serials = [one.serial for one in operating.certificates if one.domain == "1.example"]
-        await operating.start("renew", serials=tuple(f"0{one}".upper() for one in serials))
+        serials = [certificate.serial for certificate in operating.certificates if certificate.domain == "1.example"]
+        await operating.start("renew", serials=tuple(f"0{serial}".upper() for serial in serials))
         await trio.sleep(10)
         assert [one.domain for one in operating.certificates if one.renewal_count] == ["0.example", "1.example"]
         assert operating.revoked == []
@@ -103,18 +105,19 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
 
         async def owners(*named: str) -> set[str]:
             return {
-                one.owner for one in await world.operations.list_selected_certificates(OperationParams(owners=named))
+                certificate.owner
+                for certificate in await world.operations.list_selected_certificates(OperationParams(owners=named))
             }
 
         assert await owners("!alice") == {"bob", "!carol"}
         assert await owners("!alice", "!bob") == {"!carol"}
         assert await owners("!carol") == {"!carol"}
-        for wrong in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
+        for invalid_owners in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
             with pytest.raises(InvalidRequest, match="excludes an owner"):
-                await owners(*wrong)
+                await owners(*invalid_owners)
 
 
-async def test_the_client_of_an_earlier_certificate_is_to_renew_it(autojump_clock: trio.abc.Clock) -> None:
+async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
         state, until = operating.renewing.world.state, to_unix_milliseconds(NOW + timedelta(days=50))
@@ -128,14 +131,14 @@ async def test_the_client_of_an_earlier_certificate_is_to_renew_it(autojump_cloc
             state.bulk_requirements_for(get_metadata_for_serial(theirs, "a1")).force_reason
             == "bulk operation 1: replace"
         )
-        assert state.bulk_requirements_for(theirs).force_reason == ""  # nobody has named that one
+        assert state.bulk_requirements_for(theirs).force_reason == ""  # that certificate was not selected
         state.publish_certificate(replace(theirs, others=f"a1:1:{until}:replaced"))
         await trio.sleep(10)
         finished, progress = await operating.look()
         assert (finished, progress.done, operating.revoked) == ("done", 1, [])
 
 
-def test_what_an_acme_client_uses_is_replaced_before_it_is_revoked() -> None:
+def test_acme_client_certificate_is_replaced_before_revocation() -> None:
     replacing = BulkOperation(
         id="1",
         kind=BulkOperationKind.REPLACE,
@@ -213,7 +216,7 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
         assert ((await operating.look())[0], len(operating.revoked)) == ("done", 1)
 
 
-async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(autojump_clock: trio.abc.Clock) -> None:
+async def test_unmatched_serial_numbers_are_reported(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
         world, until = operating.renewing.world, to_unix_milliseconds(NOW + timedelta(days=50))
@@ -227,17 +230,17 @@ async def test_it_is_said_which_serial_numbers_an_operation_does_nothing_about(a
         first, second = preview.warnings
         assert re.search(earlier, first)
         assert second == "serial numbers that match no selected certificate: b2, c3"
-        # Who revokes the current one revokes all.
+        # Revoking the current certificate revokes all versions.
         everything = OperationParams(serials=("a1", made.serial))
         assert len((await world.operations.preview_operation(BulkOperationKind.REVOKE, everything)).warnings) == 1
-        # Who revokes an earlier one is not told that the current one is deleted.
+        # Revoking an earlier version does not announce the deletion of the current one.
         (only,) = (
             await world.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(serials=("a1",)))
         ).warnings
         assert "the current versions stay" in only
 
 
-async def test_a_serial_number_of_two_cas_needs_the_issuer_that_is_meant(autojump_clock: trio.abc.Clock) -> None:
+async def test_serial_number_shared_by_two_cas_requires_an_issuer(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         made, other = await operating.make(2)
         operations = operating.renewing.world.operations
@@ -249,7 +252,7 @@ async def test_a_serial_number_of_two_cas_needs_the_issuer_that_is_meant(autojum
         assert (await operations.preview_operation(BulkOperationKind.REVOKE, named)).total == 1
 
 
-async def test_a_record_without_an_expiry_is_made_anew_too(autojump_clock: trio.abc.Clock) -> None:
+async def test_record_without_an_expiry_is_replaced_too(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         (made,) = await operating.make(1)
         operating.renewing.world.state.publish_certificate(replace(made, expires="", issued_at=0))
@@ -259,13 +262,13 @@ async def test_a_record_without_an_expiry_is_made_anew_too(autojump_clock: trio.
         assert operating.certificates[0].renewal_count == 1
 
 
-async def test_pause_resume_and_abort_count_at_once_for_what_has_not_begun(autojump_clock: trio.abc.Clock) -> None:
+async def test_pause_resume_and_abort_apply_immediately_to_unstarted_items(autojump_clock: trio.abc.Clock) -> None:
     async def before(step: str) -> None:
         await trio.sleep(1 if step == "order" else 0)
 
     async with open_operating(ca=MemoryCa(before)) as operating:
         operations = operating.renewing.world.operations
-        await operating.make(80)  # of which eight are made at once
+        await operating.make(80)  # eight of them run concurrently
         await operating.start(all=True)
         await trio.sleep(2.5)
         paused = await operations.change_state("1", BulkOperationState.PAUSED)
@@ -282,7 +285,7 @@ async def test_pause_resume_and_abort_count_at_once_for_what_has_not_begun(autoj
         assert progress.done < (operating.items("1", "done") or 0) <= (await operating.look())[1].done < 80
         aborted = await operations.change_state("1", BulkOperationState.ABORTED)
         await trio.sleep(HOUR)
-        renewed = sum(one.renewal_count for one in operating.certificates)
+        renewed = sum(certificate.renewal_count for certificate in operating.certificates)
         assert aborted.total - aborted.left <= renewed <= aborted.total - aborted.left + 8
         assert (await operating.look())[1].left == aborted.left
         with pytest.raises(Conflict, match="can't be resumed: operation 1 is aborted"):
@@ -291,7 +294,7 @@ async def test_pause_resume_and_abort_count_at_once_for_what_has_not_begun(autoj
             await operations.change_state("7", BulkOperationState.PAUSED)
 
 
-async def test_what_storage_has_done_without_an_answer_neither_begins_later_nor_goes_on(
+async def test_unconfirmed_storage_write_neither_starts_nor_continues_an_operation(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def unanswered(*args: Any, **named: Any) -> int:
@@ -329,13 +332,15 @@ async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewe
         await operating.make(1)
         await operating.start(all=True, revoke=True)
         await trio.sleep(0.5)
-        assert [one.renewal_count for one in operating.certificates] == [1]  # and the old one is being revoked
+        assert [certificate.renewal_count for certificate in operating.certificates] == [
+            1
+        ]  # and the old one is being revoked
         await operating.start(all=True)
         await trio.sleep(600)
-        assert [one.renewal_count for one in operating.certificates] == [2]
+        assert [certificate.renewal_count for certificate in operating.certificates] == [2]
 
 
-async def test_what_was_aborted_does_not_begin_again_once_storage_is_restored(autojump_clock: trio.abc.Clock) -> None:
+async def test_aborted_operation_does_not_restart_after_a_storage_restore(autojump_clock: trio.abc.Clock) -> None:
     restored = MemoryStorage(FixedClock())
     async with open_operating(run=False) as operating:
         await operating.make(1)
@@ -360,7 +365,7 @@ async def test_what_was_aborted_does_not_begin_again_once_storage_is_restored(au
         assert operating.revoked == []
 
 
-async def test_the_next_leader_goes_on_and_replaces_none_a_second_time_though_its_clock_is_behind(
+async def test_next_leader_with_a_slow_clock_continues_without_replacing_twice(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     storage, shared = MemoryStorage(FixedClock()), SingleNode()
@@ -378,12 +383,12 @@ async def test_the_next_leader_goes_on_and_replaces_none_a_second_time_though_it
     async with open_operating(storage=storage, ca=ca) as operating:
         await trio.sleep(HOUR)
         assert (await operating.look())[0] == "done"
-        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert len(ca.placed) == 80
         assert operating.revoked == [4] * 40
 
 
-async def test_what_is_being_renewed_when_it_begins_is_revoked_too(autojump_clock: trio.abc.Clock) -> None:
+async def test_certificate_being_renewed_at_the_start_is_revoked_too(autojump_clock: trio.abc.Clock) -> None:
     go = trio.Event()
 
     async def before(step: str) -> None:
@@ -400,11 +405,11 @@ async def test_what_is_being_renewed_when_it_begins_is_revoked_too(autojump_cloc
         go.set()
         await trio.sleep(10)
         assert operating.revoked == [1, 1]
-        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert (await operating.look())[0] == "done"
 
 
-async def test_what_is_being_renewed_when_a_revocation_begins_is_revoked_before_and_after(
+async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     go = trio.Event()
@@ -415,8 +420,8 @@ async def test_what_is_being_renewed_when_a_revocation_begins_is_revoked_before_
             await go.wait()
 
     async with open_operating(ca=MemoryCa(before)) as operating, trio.open_nursery() as nursery:
-        (one,) = await operating.make(1)
-        nursery.start_soon(operating.renewing.world.certificates.renew, one.id, "a test")
+        (certificate,) = await operating.make(1)
+        nursery.start_soon(operating.renewing.world.certificates.renew, certificate.id, "a test")
         await trio.sleep(1)
         with capture_logs() as logs:
             await operating.start("revoke", all=True, reason="keyCompromise")
@@ -424,15 +429,19 @@ async def test_what_is_being_renewed_when_a_revocation_begins_is_revoked_before_
             go.set()
             await trio.sleep(2 * HOUR)
         assert operating.revoked == [1, 1]
-        (noted,) = (it for it in logs if it["event"] == "audit")
-        assert (noted["action"], noted["object"], noted["owner"]) == ("certificate.revoke", one.id.key, one.owner)
+        (noted,) = (entry for entry in logs if entry["event"] == "audit")
+        assert (noted["action"], noted["object"], noted["owner"]) == (
+            "certificate.revoke",
+            certificate.id.key,
+            certificate.owner,
+        )
         assert "bulk operation 1 started by a test" in noted["detail"]
         assert operating.certificates == []
         assert (await operating.look())[0] == "done"
 
 
-async def test_what_is_about_to_be_revoked_is_no_longer_shown_as_simply_valid(autojump_clock: trio.abc.Clock) -> None:
-    """A host must not go back to it."""
+async def test_certificate_pending_revocation_is_not_shown_as_valid(autojump_clock: trio.abc.Clock) -> None:
+    """A host must not roll back to such a certificate."""
     go = trio.Event()
 
     async def before(step: str) -> None:
@@ -441,22 +450,22 @@ async def test_what_is_about_to_be_revoked_is_no_longer_shown_as_simply_valid(au
             await go.wait()
 
     async with open_operating(ca=MemoryCa(before)) as operating:
-        (one,) = await operating.make(1)
+        (certificate,) = await operating.make(1)
         await operating.start(all=True, revoke=True)
         await trio.sleep(10)
-        versions = await operating.renewing.world.certificates.list_versions(one.id)
+        versions = await operating.renewing.world.certificates.list_versions(certificate.id)
         assert [bool(version.unrevoked) for version in versions] == [False, True]
         go.set()
 
 
-async def test_what_somebody_requests_during_a_revocation_stays_and_only_the_old_one_is_revoked(
+async def test_certificate_requested_during_a_revocation_is_not_revoked(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating(run=False) as operating:
-        (one,) = await operating.make(1)
+        (certificate,) = await operating.make(1)
         await operating.start("revoke", all=True, reason="keyCompromise")
         assert (await operating.look())[1].left == 1
-        await operating.renewing.world.certificates.renew(one.id, "a test")
+        await operating.renewing.world.certificates.renew(certificate.id, "a test")
         assert operating.revoked == [1]
         assert (await operating.look())[1].left == 0
 
@@ -493,7 +502,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         assert (await operating.look())[0] == "done"
 
 
-async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_another(
+async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating() as operating:
@@ -511,12 +520,12 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
         assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
         assert operating.items("1", "host") == 1
         host = CertificateId("alice", "test", "host.example")
-        (present,) = [one for one in operating.certificates if one.csr]
+        (present,) = [certificate for certificate in operating.certificates if certificate.csr]
         view = operating.renewing.plans.describe_renewal(present)
         assert (view["code"], view["new_key_wanted"]) == ("held", True)
-        with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as wrong:
+        with pytest.raises(InvalidRequest, match="bulk operation 1 is replacing") as caught:
             await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="host.example"))
-        assert wrong.value.where == "csr"
+        assert caught.value.where == "csr"
         with pytest.raises(InvalidRequest, match="create a new key"):
             await world.certificates.update(ALICE, wish(domain="host.example", csr=csr, days=10))
         await world.certificates.update(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
@@ -528,7 +537,7 @@ async def test_a_leaked_key_of_a_host_is_not_used_again_until_the_host_has_made_
 
 
 @pytest.mark.parametrize("params", [{"revoke": True, "reason": "1", "same_key": True}, {"revoke": True}, {}])
-async def test_a_key_of_a_host_is_used_again_where_it_has_not_leaked_or_that_is_wanted(
+async def test_host_key_is_reused_if_not_leaked_or_explicitly_allowed(
     autojump_clock: trio.abc.Clock, params: dict[str, Any]
 ) -> None:
     async with open_operating() as operating:
@@ -541,7 +550,7 @@ async def test_a_key_of_a_host_is_used_again_where_it_has_not_leaked_or_that_is_
         assert (present.renewal_count, present.csr) == (1, csr)
 
 
-async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_keeps_that(
+async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async def before(step: str) -> None:
@@ -561,7 +570,7 @@ async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_k
         ends_at = progress.estimate_completion_time(
             operating.renewing.world.operations.get_operation("1"), NOW + timedelta(hours=2)
         )
-        assert ends_at is None  # somebody has to do something first
+        assert ends_at is None  # needs manual action first
         (failure,) = progress.failures
         assert (failure.key, failure.cause, failure.error) == ("alice/test/1.example", "caa", "refused: caa")
         assert (
@@ -583,38 +592,40 @@ async def test_what_fails_is_shown_with_its_cause_and_tried_again_and_an_abort_k
         ("replace", {"ari": True}),
     ],
 )
-async def test_an_operation_does_not_wait_for_what_failed_before_it(
+async def test_operation_ignores_backoff_from_earlier_failures(
     autojump_clock: trio.abc.Clock, kind: str, params: dict[str, Any]
 ) -> None:
     async with open_operating(ari=True) as operating:
         (made,) = await operating.make(1)
         state = operating.renewing.world.state
-        known = replace(state.get_renewal_state(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26))
-        state.publish_renewal_state(made.id.key, known)
+        renewal_state = replace(
+            state.get_renewal_state(made), failures=4, error="refused", retry_at=NOW + timedelta(hours=26)
+        )
+        state.publish_renewal_state(made.id.key, renewal_state)
         operating.renewing.ca.windows[made.serial] = RenewalInfo(
             start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
         )
         await operating.start(kind, **params)
         await trio.sleep(2 * 60)
         assert (await operating.look())[0] == "done"
-        assert [one.renewal_count for one in operating.certificates] == [1] * (kind == "replace")
+        assert [certificate.renewal_count for certificate in operating.certificates] == [1] * (kind == "replace")
 
 
-async def test_windows_are_asked_for_at_once_and_a_new_certificate_is_replaced_again_if_its_ca_wants_that(
+async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_replacement(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating(ari=True, common=FROZEN) as operating:
         ca = operating.renewing.ca
         quiet = RenewalInfo(start=NOW + timedelta(days=60), end=NOW + timedelta(days=62), ask_again=DAY)
         made = await operating.make(30)
-        for one in made:
-            ca.windows[one.serial] = quiet
+        for certificate in made:
+            ca.windows[certificate.serial] = quiet
         for one in made:
             await operating.renewing.world.certificates.renew(one.id, "so that it has just been renewed")
         for one in operating.certificates:
             ca.windows[one.serial] = quiet
         await trio.sleep(2 * HOUR)
-        moved = {one.domain for one in operating.certificates[:10]}
+        moved = {certificate.domain for certificate in operating.certificates[:10]}
         for one in operating.certificates[:10]:
             ca.windows[one.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
         preview = await operating.renewing.world.operations.preview_operation(
@@ -624,7 +635,7 @@ async def test_windows_are_asked_for_at_once_and_a_new_certificate_is_replaced_a
         assert "refreshed when the operation starts" in preview.warnings[-1]
         await operating.start(ari=True, revoke=True)
         await trio.sleep(60)
-        assert {one.domain for one in operating.certificates if one.renewal_count == 2} == moved
+        assert {certificate.domain for certificate in operating.certificates if certificate.renewal_count == 2} == moved
         state, progress = await operating.look()
         assert (state, progress.total, progress.done) == ("done", 10, 10)
         assert operating.revoked == [4] * 20  # with those that they had replaced
@@ -639,13 +650,13 @@ async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(
             raise IssuerUnavailable("away")
 
     async with open_operating(ari=True, ca=MemoryCa(before)) as operating:
-        (one,) = await operating.make(1)
+        (certificate,) = await operating.make(1)
         away = True
         await operating.start(ari=True)
         await trio.sleep(HOUR)
         state, progress = await operating.look()
         assert (state, progress.total, progress.unasked) == ("running", 0, 1)
-        operating.renewing.ca.windows[one.serial] = RenewalInfo(
+        operating.renewing.ca.windows[certificate.serial] = RenewalInfo(
             start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
         )
         away = False
@@ -654,7 +665,7 @@ async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(
         assert (await operating.look())[0] == "done"
 
 
-async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_before(
+async def test_revocation_operation_deletes_certificates_without_renewing_them(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     away, taken = True, 0
@@ -675,10 +686,10 @@ async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_bef
         state, progress = await operating.look()
         assert (state, progress.done, progress.failed) == ("running", 3, 8)
         assert progress.failures[0].error == "not revoked: the CA is away"
-        *selected, _other = sorted(operating.certificates, key=lambda one: one.domain == "11.example")
-        for one in selected:
+        *selected, _other = sorted(operating.certificates, key=lambda certificate: certificate.domain == "11.example")
+        for certificate in selected:
             assert (
-                operating.renewing.plans.describe_renewal(one)["reason"]
+                operating.renewing.plans.describe_renewal(certificate)["reason"]
                 == "bulk operation 1 will revoke this certificate"
             )
         await operating.renewing.world.operations.change_state("1", BulkOperationState.PAUSED)
@@ -690,10 +701,10 @@ async def test_certificates_are_revoked_and_deleted_and_none_of_them_renewed_bef
         assert [one.domain for one in operating.certificates] == ["11.example"]
         assert operating.revoked == [5] * 11
         assert (await operating.look())[0] == "done"
-        assert operating.certificates[0].renewal_count == 1  # it was nobody's business
+        assert operating.certificates[0].renewal_count == 1  # the operation did not select this certificate
 
 
-async def test_an_old_certificate_that_could_not_be_revoked_is_tried_again_before_it_is_done(
+async def test_failed_revocation_is_retried_before_the_operation_finishes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     away = True
@@ -714,11 +725,11 @@ async def test_an_old_certificate_that_could_not_be_revoked_is_tried_again_befor
         await trio.sleep(11 * 60)
         assert operating.revoked == [4] * 3
         assert (await operating.look())[0] == "done"
-        assert {one.renewal_count for one in operating.certificates} == {1}
+        assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert await operating.renewing.world.issuing.open_orders.order_records.read_all() == []
 
 
-async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(autojump_clock: trio.abc.Clock) -> None:
+async def test_preview_reports_scope_and_duration_under_rate_limits(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(run=False) as operating:
         world = operating.renewing.world
         await operating.make(20)
@@ -731,7 +742,7 @@ async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(a
             20,
             12.5,
             "",
-        )  # 10 s each, more and more at once
+        )  # 10 s each, with growing concurrency
         set_limit = attrs.evolve(settings.issuers["test"], max_orders=8)
         settings.apply_config(attrs.evolve(settings.config, issuers={"test": set_limit}))
         assert (
@@ -763,14 +774,14 @@ async def test_a_preview_says_what_it_is_about_and_how_long_the_limits_make_it(a
         ("renew", {"issued_before": "2026-11-24T12:00:00"}, "issued_before"),
     ],
 )
-async def test_what_makes_no_sense_is_refused_by_the_name_of_its_field(
+async def test_invalid_parameter_is_refused_with_its_field_name(
     kind: str, params: dict[str, Any], where: str, autojump_clock: trio.abc.Clock
 ) -> None:
     async with open_operating(run=False) as operating:
         await operating.make(1)
-        with pytest.raises(InvalidRequest) as wrong:
+        with pytest.raises(InvalidRequest) as caught:
             await operating.start(kind, **params)
-        assert wrong.value.where == where
+        assert caught.value.where == where
 
 
 async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clock: trio.abc.Clock) -> None:
@@ -782,8 +793,8 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
             await operations.change_state(operation.id, BulkOperationState.ABORTED)
         for _ in range(20):
             await operating.start(all=True)
-        kept = [one.id for one in operations.list_operations()]
-        assert kept == [str(number) for number in range(75, 5, -1)]
+        operation_ids = [operation.id for operation in operations.list_operations()]
+        assert operation_ids == [str(number) for number in range(75, 5, -1)]
         assert len(await storage.list("certificates/.acme-manager/operations")) == 70
         with pytest.raises(Conflict, match="20 bulk operations are already in progress"):
             await operating.start(all=True)
@@ -793,18 +804,18 @@ async def test_the_last_fifty_are_kept_and_only_so_many_may_be_open(autojump_clo
         assert operations.get_operation("60").state is BulkOperationState.RUNNING
 
 
-async def test_progress_is_counted_anew_only_for_certificates_that_have_changed(
+async def test_progress_is_recomputed_only_for_changed_certificates(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_operating(run=False) as operating:
         made = await operating.make(20)
         await operating.start(all=True)
         assert (await operating.look())[1].left == 20
-        looked_at: list[str] = []
+        evaluated: list[str] = []
         covers = BulkOperation.is_pending_for
 
         def counted(operation: BulkOperation, certificate: Certificate, state: RenewalState) -> bool:
-            looked_at.append(certificate.domain)
+            evaluated.append(certificate.domain)
             return covers(operation, certificate, state)
 
         monkeypatch.setattr(BulkOperation, "is_pending_for", counted)
@@ -815,11 +826,15 @@ async def test_progress_is_counted_anew_only_for_certificates_that_have_changed(
         state.unpublish_certificate(made[5].id.key)
         state.publish_certificate(replace(made[7], issued_at=made[7].issued_at + 10**6))
         _, progress = await operating.look()
-        assert (progress.left, progress.failed, [one.key for one in progress.failures]) == (18, 1, [made[3].id.key])
-        assert set(looked_at) == {made[at].domain for at in (3, 5, 7)}
+        assert (progress.left, progress.failed, [failure.key for failure in progress.failures]) == (
+            18,
+            1,
+            [made[3].id.key],
+        )
+        assert set(evaluated) == {made[at].domain for at in (3, 5, 7)}
 
 
-async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_done(
+async def test_certificate_deleted_before_its_turn_counts_as_removed(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     away = False
@@ -835,14 +850,14 @@ async def test_what_somebody_removes_before_its_turn_counts_as_removed_not_as_do
             away = True
             id = (await operating.start(kind, all=True)).id
             await trio.sleep(10)
-            by_hand, by_owner = (one.id for one in operating.certificates[:2])
+            by_hand, by_owner = (certificate.id for certificate in operating.certificates[:2])
             await world.storage.purge(f"certificates/{by_hand.key}")
             await world.reconciler.resync()
             await world.removal.delete(by_owner, revoke=False)
-            state, found = await operating.look(id)
-            assert (state, found.done, found.left, found.removed) == ("running", 0, total - 2, 2)
+            state, progress = await operating.look(id)
+            assert (state, progress.done, progress.left, progress.removed) == ("running", 0, total - 2, 2)
             away = False
             await trio.sleep(HOUR)
-            state, found = await operating.look(id)
-            assert (state, found.done, found.left, found.removed) == ("done", total - 2, 0, 2)
-            assert found.summary == f"{total - 2} of {total} done, 2 deleted in the meantime"
+            state, progress = await operating.look(id)
+            assert (state, progress.done, progress.left, progress.removed) == ("done", total - 2, 0, 2)
+            assert progress.summary == f"{total - 2} of {total} done, 2 deleted in the meantime"

@@ -1,4 +1,4 @@
-"""Drills: how long it takes until visitors get new certificates, and who is not reached."""
+"""Drills measure how long hosts take to serve new certificates, and which hosts are not reached."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ HOSTS = 10
 def test_a_share_is_spread_over_hosts_and_then_over_owners() -> None:
     places = {f"o{number % 4}/ca/{number}": [f"h{number % 50}"] for number in range(1000)}
     drawn = sample_certificates_for_drill(places, 5, "1")
-    assert len(drawn) == len({places[one][0] for one in drawn}) == 50
-    assert len({one.partition("/")[0] for one in drawn}) == 4
+    assert len(drawn) == len({places[key][0] for key in drawn}) == 50
+    assert len({key.partition("/")[0] for key in drawn}) == 4
     assert (
         sample_certificates_for_drill(places, 5, "2")
         != drawn
         == sample_certificates_for_drill(dict(reversed(places.items())), 5, "1")
     )
     alone = {f"o{number % 100}/ca/{number}": () for number in range(1000)}
-    assert set(Counter(one.partition("/")[0] for one in sample_certificates_for_drill(alone, 10, "1")).values()) == {1}
+    assert set(Counter(key.partition("/")[0] for key in sample_certificates_for_drill(alone, 10, "1")).values()) == {1}
 
 
 def tell(operating: Operating, one: Certificate, host: str) -> None:
-    """What an agent reports that has just looked."""
+    """Send the report of an agent that has just verified its deployment."""
     at = format_rfc3339(operating.renewing.world.base.clock.now())
     seen = InstalledCertificate(
         issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=ServedCertificateProbe(ok=True, at=at)
@@ -50,18 +50,23 @@ def tell(operating: Operating, one: Certificate, host: str) -> None:
 
 @asynccontextmanager
 async def hosts(**options: object) -> AsyncIterator[Operating]:
-    """Each has a certificate, and follows it within a minute. The last one is switched off after its first report."""
+    """Simulate hosts that each deploy their certificate within a minute.
+
+    The last goes offline after its first report.
+    """
     async with open_operating(**options) as operating, trio.open_nursery() as nursery:
         world = operating.renewing.world
         with world.services.reports.subscribed():
             made = await operating.make(HOSTS)
-            for one in made:
-                tell(operating, one, f"web-{one.domain[0]}")
+            for certificate in made:
+                tell(operating, certificate, f"web-{certificate.domain[0]}")
 
             async def follow(domain: str) -> None:
                 for _ in range(9):
                     await trio.sleep(10 * (int(domain[0]) + 1))
-                    present = next(one for one in operating.certificates if one.domain == domain)
+                    present = next(
+                        certificate for certificate in operating.certificates if certificate.domain == domain
+                    )
                     tell(operating, present, f"web-{domain[0]}")
 
             for one in made[:-1]:
@@ -70,7 +75,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
             nursery.cancel_scope.cancel()
 
 
-async def test_the_result_has_the_first_the_median_and_the_last_time_and_the_host_that_is_off_with_its_owner(
+async def test_result_has_first_median_and_last_time_and_lists_the_offline_host(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with hosts() as operating:
@@ -88,28 +93,28 @@ async def test_the_result_has_the_first_the_median_and_the_last_time_and_the_hos
         outcome = over.outcome
         assert outcome is not None
         assert 0 < outcome.first < outcome.median < outcome.last < 120
-        ((key, why),) = ((one.key, one.error) for one in over.failures)
-        assert (key, why.partition(" since")[0]) == ("alice/test/9.example", "owner alice: web-9 has not reported")
+        ((key, reason),) = ((failure.key, failure.error) for failure in over.failures)
+        assert (key, reason.partition(" since")[0]) == ("alice/test/9.example", "owner alice: web-9 has not reported")
         second = await operating.start(all=True, share=5)
         assert second.total == 1
         assert operations.get_operation(drill.id) == over  # to compare with
 
 
-async def test_it_can_be_stopped_and_keeps_to_the_times_for_renewals_unless_told_otherwise(
+async def test_drill_can_be_stopped_and_respects_renewal_hours_by_default(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with hosts(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         calm = await operating.start(all=True, share=50)
         await trio.sleep(1000)
-        assert not any(one.renewal_count for one in operating.certificates)
+        assert not any(certificate.renewal_count for certificate in operating.certificates)
         operations = operating.renewing.world.operations
         stopped = await operations.change_state(calm.id, BulkOperationState.ABORTED)
         assert stopped.outcome is not None
         assert (stopped.outcome.reached, len(stopped.failures)) == (0, 5)
-        assert {one.cause for one in stopped.failures} == {"not_replaced"}
+        assert {failure.cause for failure in stopped.failures} == {"not_replaced"}
         await operating.start(all=True, share=50, any_time=True)
         await trio.sleep(1000)
-        assert sum(one.renewal_count for one in operating.certificates) == 5
+        assert sum(certificate.renewal_count for certificate in operating.certificates) == 5
 
 
 async def test_a_drill_never_exceeds_the_limits_of_a_ca(autojump_clock: trio.abc.Clock) -> None:

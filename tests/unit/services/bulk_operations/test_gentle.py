@@ -1,4 +1,4 @@
-"""Replacing certificates over days, and with another type of key."""
+"""Gradual replacement of certificates over days, and key type migration."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ PART = DAY / 10
 
 
 def left(operating: Operating) -> int:
-    return sum(get_key_type(one) == OLD for one in operating.certificates)
+    return sum(get_key_type(certificate) == OLD for certificate in operating.certificates)
 
 
-async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_is_ordered_meanwhile(
+async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating() as operating:
@@ -41,7 +41,7 @@ async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_
         world.state.publish_certificate(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
         preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**GENTLY))
         assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
-        unable = {one.key: one.error.partition(" generates")[0] for one in preview.unable}
+        unable = {failure.key: failure.error.partition(" generates")[0] for failure in preview.unable}
         assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
         same = OperationParams(names=("0.example",), new_key_type=OLD)
         assert (await world.operations.preview_operation(BulkOperationKind.REPLACE, same)).unable == ()
@@ -60,18 +60,25 @@ async def test_an_old_key_type_is_gone_after_the_days_spread_over_them_whatever_
         for part in range(10):
             await trio.sleep(PART)
             there.append(left(operating))
-            if part == 3:  # a change and a renewal of what is left bring the new type, too
+            if part == 3:  # an update or renewal of a remaining certificate also gets the new type
                 await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example", key_type=OLD))
                 await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
-                changed = [one for one in operating.certificates if one.domain in {"0.example", "1.example"}]
-                assert {get_key_type(one) for one in changed if not one.name} == {"ec256"}
+                changed = [
+                    certificate
+                    for certificate in operating.certificates
+                    if certificate.domain in {"0.example", "1.example"}
+                ]
+                assert {get_key_type(certificate) for certificate in changed if not certificate.name} == {"ec256"}
         assert max(before - after for before, after in pairwise(there)) < 15
         await trio.sleep(PART)
         assert (await operating.look())[0] == "done"
-        assert [one.name for one in operating.certificates if get_key_type(one) == OLD] == ["client", "host"]
+        assert [certificate.name for certificate in operating.certificates if get_key_type(certificate) == OLD] == [
+            "client",
+            "host",
+        ]
 
 
-async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings_no_rush(
+async def test_next_leader_continues_and_a_pause_causes_no_burst(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating() as operating:
@@ -82,7 +89,7 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings
         assert 7 < there < 23
         operations = operating.renewing.world.operations
         operating.renewing.world.state.operations.unpublish(running.id)
-        await operations.sync_with_storage()  # what a new leader does: it has nothing but storage
+        await operations.sync_with_storage()  # like a new leader, which has only storage
         assert operations.get_operation(running.id) == running
         await operations.change_state(running.id, BulkOperationState.PAUSED)
         await operating.renewing.world.certificates.renew_for_caller(
@@ -97,13 +104,13 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_and_a_pause_brings
         assert (left(operating), (await operating.look())[0]) == (0, "done")
 
 
-async def test_it_keeps_to_the_times_for_renewals_unless_told_otherwise(autojump_clock: trio.abc.Clock) -> None:
+async def test_gradual_replacement_respects_renewal_hours_by_default(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         await operating.make(5, key_type=OLD)
         preview = await operating.renewing.world.operations.preview_operation(
             BulkOperationKind.REPLACE, OperationParams(**GENTLY)
         )
-        assert any("unless you set 'any_time'" in one for one in preview.warnings)
+        assert any("unless you set 'any_time'" in warning for warning in preview.warnings)
         calm = await operating.start(**GENTLY)
         await trio.sleep(11 * PART)
         assert left(operating) == 5
@@ -113,7 +120,7 @@ async def test_it_keeps_to_the_times_for_renewals_unless_told_otherwise(autojump
         assert left(operating) == 0
 
 
-async def test_it_waits_until_every_node_can_do_it_and_refuses_what_makes_no_sense(
+async def test_gradual_replacement_requires_upgraded_nodes_and_valid_parameters(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     class Older(SingleNode):
@@ -125,12 +132,16 @@ async def test_it_waits_until_every_node_can_do_it_and_refuses_what_makes_no_sen
         for params in ({"new_key_type": "ec384"}, {"days": 2}):
             with pytest.raises(Conflict, match="until every node runs this version"):
                 await operating.start(all=True, **params)
-        for kind, wrong in (("renew", {"days": 2}), ("replace", {"days": 91}), ("replace", {"new_key_type": "dsa"})):
-            with pytest.raises(InvalidRequest, match=next(iter(wrong)).removeprefix("new_")):
-                await operating.start(kind, all=True, **wrong)
+        for kind, invalid_params in (
+            ("renew", {"days": 2}),
+            ("replace", {"days": 91}),
+            ("replace", {"new_key_type": "dsa"}),
+        ):
+            with pytest.raises(InvalidRequest, match=next(iter(invalid_params)).removeprefix("new_")):
+                await operating.start(kind, all=True, **invalid_params)
 
 
-async def test_no_operation_is_over_before_anybody_knows_which_hosts_are_behind(
+async def test_operation_stays_open_until_host_reports_are_loaded(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_operating(hosts_known=False) as operating:

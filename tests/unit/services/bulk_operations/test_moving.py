@@ -1,4 +1,4 @@
-"""Leaving a CA: its certificates come from another one, and stay where agents look for them."""
+"""CA migration: certificates come from another CA, and keep the addresses that agents use."""
 
 from __future__ import annotations
 
@@ -37,17 +37,21 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
         preview = await world.operations.preview_operation(
             BulkOperationKind.MOVE, OperationParams(issuers=("test",), to="second")
         )
-        assert {name: one.certificates for name, one in preview.issuers.items()} == {"second": 5}
+        assert {name: issuer.certificates for name, issuer in preview.issuers.items()} == {"second": 5}
         second.now = first.now
         await operating.start("move", issuers=["test"], to="second")
         await trio.sleep(10)
         state, progress = await operating.look()
         assert (state, progress.total, progress.left) == ("done", 5, 0)
-        found = operating.certificates
-        assert [one.id for one in found] == [one.id for one in before]
-        assert {(one.issuer, one.issued_by, one.moved_to) for one in found} == {("test", "second", "second")}
+        moved = operating.certificates
+        assert [certificate.id for certificate in moved] == [certificate.id for certificate in before]
+        assert {(certificate.issuer, certificate.issued_by, certificate.moved_to) for certificate in moved} == {
+            ("test", "second", "second")
+        }
         assert (len(first.placed), len(second.placed)) == (5, 5)
-        with pytest.raises(InvalidRequest, match="nothing to do"):  # what has left a CA goes on when that ends
+        with pytest.raises(
+            InvalidRequest, match="nothing to do"
+        ):  # moved certificates keep working after the old CA is removed
             await operating.start("revoke", issuers=["test"])
         assert (
             len(
@@ -70,11 +74,13 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
 
         await operating.start("move", all=True, to="test")
         await trio.sleep(10)
-        assert {(one.issued_by, one.moved_to) for one in operating.certificates} == {("", "")}
+        assert {(certificate.issued_by, certificate.moved_to) for certificate in operating.certificates} == {("", "")}
         assert len(first.placed) == 10
 
 
-async def test_what_has_left_a_ca_can_get_another_owner_once_that_is_removed(autojump_clock: trio.abc.Clock) -> None:
+async def test_moved_certificate_can_be_transferred_after_the_old_issuer_is_removed(
+    autojump_clock: trio.abc.Clock,
+) -> None:
     async with open_operating(fallback={"second": second_ca()}) as operating:
         await operating.make(1)
         await operating.start("move", all=True, to="second")
@@ -89,7 +95,7 @@ async def test_what_has_left_a_ca_can_get_another_owner_once_that_is_removed(aut
         assert (done.changed, done.errors) == (1, {})
 
 
-async def test_no_failure_leads_back_to_the_ca_that_was_left(autojump_clock: trio.abc.Clock) -> None:
+async def test_failure_never_falls_back_to_the_old_ca(autojump_clock: trio.abc.Clock) -> None:
     error = IssuanceFailed("sorry", AcmeProblemDocument("urn:ietf:params:acme:error:serverInternal"))
     second = second_ca(failing(error))
     async with open_operating(fallback={"second": second}) as operating:
@@ -126,7 +132,7 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
         assert operating.certificates[0].issued_by == "second"
 
 
-async def test_what_can_not_be_meant_or_is_too_early_is_refused(autojump_clock: trio.abc.Clock) -> None:
+async def test_invalid_or_premature_move_is_refused(autojump_clock: trio.abc.Clock) -> None:
     class Older(SingleNode):
         def get_data_format(self) -> int:
             return formats.ISSUER_MOVES - 1
@@ -142,7 +148,7 @@ async def test_what_can_not_be_meant_or_is_too_early_is_refused(autojump_clock: 
             await operating.start("move", all=True, to="second")
 
 
-async def test_a_preview_names_the_caa_records_that_are_in_the_way(autojump_clock: trio.abc.Clock) -> None:
+async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock) -> None:
     lookup = MemoryLookup({"1.example CAA": ['0 issue "first.test"'], "2.example CAA": ['0 issue "second.test"']})
     lookup.failing.add("3.example")
     second = second_ca()
@@ -158,10 +164,10 @@ async def test_a_preview_names_the_caa_records_that_are_in_the_way(autojump_cloc
         assert unknown.startswith("CAA records may not let 'second' issue for 3.example: ")
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
-        assert [one.issued_by for one in operating.certificates] == ["second", "", "second", "second"]
+        assert [certificate.issued_by for certificate in operating.certificates] == ["second", "", "second", "second"]
 
 
-async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_not(
+async def test_preview_lists_changed_or_unsupported_validation_methods(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     def issuer(name: str, **how: str) -> ConfiguredIssuer:
@@ -171,11 +177,15 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
     cluster = SingleNode()
     solver = BuiltinHttpSolver(cluster, cluster.is_leader)
     issuers = IssuerRegistry(
-        {one.config.name: one for one in configured}, http_solver=lambda *_: solver, dns_solver=lambda *_: solver
+        {issuer.config.name: issuer for issuer in configured},
+        http_solver=lambda *_: solver,
+        dns_solver=lambda *_: solver,
     )
     names = ("www.example", "*.example", "mail.example"), ("own.example",)
-    certificates = [Certificate(owner="alice", issuer="old", domain=one) for one in names[0]]
-    certificates += [Certificate(owner="alice", issuer="old", domain=one, dns_challenge="other") for one in names[1]]
+    certificates = [Certificate(owner="alice", issuer="old", domain=domain) for domain in names[0]]
+    certificates += [
+        Certificate(owner="alice", issuer="old", domain=domain, dns_challenge="other") for domain in names[1]
+    ]
     against = partial(build_issuer_move_warnings, issuers, MemoryLookup({}))
     assert await against("new", certificates) == [
         "'new' validates names with http_challenge 'builtin', and not with dns_challenge 'rfc2136' as before: make sure"
@@ -188,10 +198,15 @@ async def test_a_preview_names_what_the_new_ca_validates_in_another_way_or_can_n
         "'bare' can't issue for www.example, *.example, mail.example: issuer 'bare' has no default challenge"
     )
     assert await against("old", certificates) == []
-    gone = [replace(one, issuer="gone") for one in certificates]
-    assert [told.partition(":")[0] for told in await against("new", gone)] == ["'new' can't issue for *.example"]
+    orphaned = [replace(certificate, issuer="gone") for certificate in certificates]
+    assert [message.partition(":")[0] for message in await against("new", orphaned)] == [
+        "'new' can't issue for *.example"
+    ]
 
-    moved, change = gone[0].with_renewal_issuer("new"), wish(domain="www.example", issuer="gone", san="more.example")
+    moved, change = (
+        orphaned[0].with_renewal_issuer("new"),
+        wish(domain="www.example", issuer="gone", san="more.example"),
+    )
     assert check_certificate_params(ALICE, change, CommonConfig(), issuers, moved).san == "more.example"
     with pytest.raises(InvalidRequest, match="invalid issuer 'gone'"):
         check_certificate_params(ALICE, change, CommonConfig(), issuers)

@@ -43,7 +43,7 @@ async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[
 
 
 @pytest.mark.parametrize(
-    ("query", "found"),
+    ("query", "expected"),
     [
         ({}, ["b", "db", "fine", "gone", "www"]),
         ({"q": "db2"}, ["db"]),
@@ -64,12 +64,12 @@ async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[
         ({"offset": 9}, []),
     ],
 )
-async def test_the_table_is_searched_filtered_sorted_and_paged(query: dict[str, Any], found: list[str]) -> None:
+async def test_the_table_is_searched_filtered_sorted_and_paged(query: dict[str, Any], expected: list[str]) -> None:
     with open_shelf(*MANY) as shelf:
-        assert await domains(shelf, **query) == found
+        assert await domains(shelf, **query) == expected
 
 
-async def test_a_page_says_how_much_there_is_and_what_can_be_chosen_from() -> None:
+async def test_page_reports_totals_and_filter_choices() -> None:
     with open_shelf(*MANY) as shelf:
         page = await shelf.catalogue.query_page(
             ALL_CERTIFICATES, CatalogueQuery(q="alice", conditions=frozenset({ConditionCode.UNSEEN}), limit=1)
@@ -100,7 +100,7 @@ async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
             assert [entry.key for entry in page.rows] == [row.key for row in expected[300:305]]
 
 
-async def test_one_certificate_comes_with_its_condition_plan_and_place_in_life() -> None:
+async def test_certificate_detail_has_condition_plan_and_lifetime_position() -> None:
     with open_shelf(*MANY) as shelf:
         entry = await shelf.catalogue.get_entry(FINE.id)
         with pytest.raises(CertificateNotFound):
@@ -111,8 +111,8 @@ async def test_one_certificate_comes_with_its_condition_plan_and_place_in_life()
     assert 0.1 < entry.timeline.marker_positions["now"] < entry.timeline.marker_positions["planned"] < 1
 
 
-async def test_an_owner_never_sees_what_is_not_hers() -> None:
-    """Names of owners that begin alike must not be taken for each other."""
+async def test_owner_never_sees_certificates_of_other_owners() -> None:
+    """Owner names with a common prefix must not be confused."""
     owners = ("al", "alice", "alice2", "alice-b", "bob")
     made = [certificate(f"{owner}{n}.example", owner, age=n, labels=f"of={owner}") for owner in owners for n in (1, 99)]
     with open_shelf(*made) as shelf:
@@ -145,7 +145,7 @@ async def test_an_owner_never_sees_what_is_not_hers() -> None:
             ] == ([entry.key for entry in page.rows] if owner == "bob" else [])
 
 
-async def test_what_began_at_one_moment_is_in_the_same_order_on_every_node() -> None:
+async def test_simultaneous_attempts_sort_identically_on_every_node() -> None:
     names = [f"alice/le/{letter}.example" for letter in "hgfedcba"]
     with open_shelf() as shelf:
         for outcome in ("running", "failed"):
@@ -156,7 +156,7 @@ async def test_what_began_at_one_moment_is_in_the_same_order_on_every_node() -> 
         assert [work.id.key for work in works] == [f"{name}-{outcome}" for name in reversed(names)]
 
 
-async def test_the_overview_says_what_is_wrong_what_comes_next_and_what_goes_on() -> None:
+async def test_overview_lists_failures_upcoming_renewals_and_running_orders() -> None:
     late = certificate("late.example", age=75)
     with open_shelf(FINE, GONE, late, certificate("next.example", age=50)) as shelf:
         shelf.fail(FINE)
@@ -246,14 +246,14 @@ async def test_a_certificate_that_is_removed_takes_its_failed_attempt_with_it(*,
     with open_shelf(FINE) as shelf:
         shelf.attempt(FINE.id.key, "failed", error="an update that the CA refuses")
         if seen:
-            found = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).wrong
-            assert [entry.condition.code for entry in found] == [ConditionCode.REQUEST_FAILED]
+            failing = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).wrong
+            assert [entry.condition.code for entry in failing] == [ConditionCode.REQUEST_FAILED]
         shelf.state.unpublish_certificate(FINE.id.key)
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         assert (overview.total, overview.requests) == (0, [])
 
 
-async def test_a_record_of_another_program_is_shown_for_what_it_is() -> None:
+async def test_record_written_by_another_program_is_displayed() -> None:
     foreign = (
         certificate("nodate.example", expires="soon"),
         certificate("zero.example", expires="0001-01-01 00:00:00 +0000 UTC"),
@@ -267,7 +267,7 @@ async def test_a_record_of_another_program_is_shown_for_what_it_is() -> None:
     assert (overview.wrong_total, inventory.lifetimes) == (3, {"unknown": 3})
 
 
-async def test_one_that_can_not_be_judged_is_left_out_and_said_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_certificate_that_cannot_be_evaluated_is_skipped_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(facts: Any, now: Any) -> Any:
         if facts.issuer == "other":
             raise RuntimeError("nobody foresaw this")
@@ -280,7 +280,7 @@ async def test_one_that_can_not_be_judged_is_left_out_and_said_so(monkeypatch: p
     assert [(line["key"], line["log_level"]) for line in logs] == [(OTHERS.id.key, "error")]
 
 
-async def test_the_inventory_counts_what_there_is_and_names_what_is_weak() -> None:
+async def test_inventory_counts_certificates_and_lists_weaknesses() -> None:
     made = (
         *MANY,
         certificate("weak.example", encryption="RSA-1024", profile="classic", issued_by="other"),
@@ -290,16 +290,16 @@ async def test_the_inventory_counts_what_there_is_and_names_what_is_weak() -> No
         certificate("short.example", expires="2026-11-20 12:00:00 +0000 UTC"),
     )
     with open_shelf(*made) as shelf:
-        found = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
-    assert found.total == 10
-    assert found.issuers == {"le": 9, "other": 1}
-    assert found.issued_by == {"le": 8, "other": 2}
-    assert found.key_types == {"ec256": 8, "rsa2048": 1, "rsa1024": 1}
-    assert found.profiles == {"": 9, "classic": 1}
-    assert found.labels == {"env": {"prod": 1}, "team": {"web": 1, "data": 1}}
-    assert found.lifetimes == {"up to 7 days": 1, "up to 100 days": 8, "over 398 days": 1}
-    assert found.keys == {"server": 8, "host": 2}
-    weak = {weakness.code: [key.rpartition("/")[2] for key in weakness.keys] for weakness in found.weaknesses}
+        inventory = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
+    assert inventory.total == 10
+    assert inventory.issuers == {"le": 9, "other": 1}
+    assert inventory.issued_by == {"le": 8, "other": 2}
+    assert inventory.key_types == {"ec256": 8, "rsa2048": 1, "rsa1024": 1}
+    assert inventory.profiles == {"": 9, "classic": 1}
+    assert inventory.labels == {"env": {"prod": 1}, "team": {"web": 1, "data": 1}}
+    assert inventory.lifetimes == {"up to 7 days": 1, "up to 100 days": 8, "over 398 days": 1}
+    assert inventory.keys == {"server": 8, "host": 2}
+    weak = {weakness.code: [key.rpartition("/")[2] for key in weakness.keys] for weakness in inventory.weaknesses}
     assert weak == {
         "short_rsa": ["weak.example"],
         "long_life": ["long.example"],
@@ -315,14 +315,14 @@ async def test_an_entry_of_another_version_is_left_out() -> None:
     assert len(logs) == 1, "it is said once"
 
 
-async def test_nothing_is_answered_before_everything_is_known() -> None:
+async def test_queries_wait_until_state_is_loaded() -> None:
     with open_shelf() as shelf:
         shelf.state.loaded = trio.Event()
         with pytest.raises(StorageUnavailable):
             await shelf.catalogue.build_overview(ALL_CERTIFICATES)
 
 
-async def test_it_begins_when_somebody_looks_and_then_keeps_up_while_nobody_asks(autojump_clock: MockClock) -> None:
+async def test_catalogue_is_built_on_first_use_and_then_updated_in_the_background(autojump_clock: MockClock) -> None:
     with open_shelf(FINE) as shelf:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(shelf.catalogue.run_refresh_loop)

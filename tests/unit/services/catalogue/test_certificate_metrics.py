@@ -30,7 +30,7 @@ ID = {"issuer": "le", "owner": "alice", "domain": "example.com", "name": ""}
 
 
 def certificate(**changes: Any) -> Certificate:
-    """Ninety days of life, two thirds of which are over in ten days."""
+    """Return a certificate with a 90-day lifetime, two thirds of which have passed in ten days."""
     facts = {
         "domain": "example.com",
         "issuer": "le",
@@ -53,16 +53,16 @@ class Shelf:
     clock: MovableClock
 
     def keep(self, *certificates: Certificate) -> None:
-        for one in certificates:
-            self.state.certificates.put(one.id.key, one)
+        for certificate in certificates:
+            self.state.certificates.put(certificate.id.key, certificate)
 
     async def read(self, *, due: bool = False) -> Samples:
         text = b"".join(await self.certificate_metrics.render_metrics(openmetrics=False, due_only=due)).decode()
-        found: Samples = {}
+        samples: Samples = {}
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
-                found.setdefault(sample.name.removeprefix("acme_manager_"), []).append((sample.labels, sample.value))
-        return found
+                samples.setdefault(sample.name.removeprefix("acme_manager_"), []).append((sample.labels, sample.value))
+        return samples
 
 
 @pytest.fixture
@@ -85,20 +85,22 @@ def shelf() -> Iterator[Shelf]:
 
 async def test_a_certificate_has_all_its_series_from_the_start(shelf: Shelf) -> None:
     shelf.keep(certificate(renewal_count=3, labels="env=prod"))
-    found = await shelf.read()
-    assert found["certificate_total"] == found["managed_certificates"] == [(ID, 1)]
-    assert found["certificate_created"] == found["certificate_revoke"] == found["certificate_renewed"] == [(ID, 0)]
-    assert found["certificate_renewals"] == [(ID, 3)]
+    samples = await shelf.read()
+    assert samples["certificate_total"] == samples["managed_certificates"] == [(ID, 1)]
+    assert (
+        samples["certificate_created"] == samples["certificate_revoke"] == samples["certificate_renewed"] == [(ID, 0)]
+    )
+    assert samples["certificate_renewals"] == [(ID, 3)]
     facts = {"expires": "2027-01-03 12:00:00 +0000 UTC", "encryption": "ECDSA-256", "serial": "0a", "env": "prod"}
-    assert found["certificate_expiry"] == [({**ID, **facts}, 40)]
+    assert samples["certificate_expiry"] == [({**ID, **facts}, 40)]
 
 
 async def test_a_sum_over_all_nodes_counts_each_certificate_once(shelf: Shelf) -> None:
     shelf.keep(certificate())
     for leader, counted in (("other", 0), (None, 0), (shelf.cluster.name, 1), (None, 1)):
         shelf.cluster.get_leader_name = lambda leader=leader: leader  # type: ignore[method-assign, misc]
-        found = await shelf.read()
-        assert (found["certificate_total"], found["managed_certificates"]) == ([(ID, counted)], [(ID, 1)])
+        samples = await shelf.read()
+        assert (samples["certificate_total"], samples["managed_certificates"]) == ([(ID, counted)], [(ID, 1)])
 
 
 async def test_days_are_fractions_and_go_below_zero(shelf: Shelf) -> None:
@@ -116,7 +118,7 @@ async def test_days_are_fractions_and_go_below_zero(shelf: Shelf) -> None:
 @pytest.mark.parametrize(
     ("renewal_in", "expires_in", "share"), [(1, 31, 0), (-10, 20, 0.33333), (-30, 10, 0.75), (-40, -1, 1)]
 )
-async def test_how_much_of_the_time_for_retries_is_used_up(
+async def test_metric_shows_the_used_share_of_the_retry_window(
     shelf: Shelf, renewal_in: int, expires_in: int, share: float
 ) -> None:
     at = {"renewal_date": renewal_in, "expires": expires_in}
@@ -124,17 +126,17 @@ async def test_how_much_of_the_time_for_retries_is_used_up(
     assert (await shelf.read())["certificate_renewal_overdue_ratio"] == [(ID, share)]
 
 
-async def test_a_renewal_that_fails_says_why_and_stays_due(shelf: Shelf) -> None:
+async def test_failed_renewal_exports_its_cause_and_stays_due(shelf: Shelf) -> None:
     past = format_go_time(NOW - timedelta(days=20))
     shelf.keep(certificate(renewal_date=past, fingerprint="f"), certificate(name="old", fingerprint="g"))
     later = NOW + timedelta(days=1)
     state = RenewalState(leaf="f", failures=3, cause="dns", retry_at=later)
-    for key in ("alice/le/example.com", "alice/old"):  # what is known of `old` is about the certificate before it
+    for key in ("alice/le/example.com", "alice/old"):  # the renewal state of `old` refers to its previous certificate
         shelf.state.renewals.put(key, state)
-    found = await shelf.read()
-    assert found["certificate_renewal_failures"] == [({**ID, "cause": "dns"}, 3)]
-    assert ({**ID, "operation": "renew", "status": "error"}, 3) in found["certificate_operations_total"]
-    assert (ID, 0.33333) in found["certificate_renewal_overdue_ratio"]
+    samples = await shelf.read()
+    assert samples["certificate_renewal_failures"] == [({**ID, "cause": "dns"}, 3)]
+    assert ({**ID, "operation": "renew", "status": "error"}, 3) in samples["certificate_operations_total"]
+    assert (ID, 0.33333) in samples["certificate_renewal_overdue_ratio"]
     shelf.state.renewals.remove("alice/le/example.com")
     assert "certificate_renewal_failures" not in await shelf.read()
 
@@ -148,14 +150,14 @@ async def test_a_ca_that_wants_a_renewal_earlier_makes_it_due_earlier(shelf: She
     assert 9 / 49 <= share <= 10 / 50
 
 
-async def test_a_node_tells_its_time_and_whether_its_figures_are_complete(shelf: Shelf) -> None:
-    found = await shelf.read()
-    assert (found["node_time_seconds"], found["state_loaded"]) == ([({}, NOW.timestamp())], [({}, 0)])
+async def test_node_exports_its_time_and_whether_metrics_are_complete(shelf: Shelf) -> None:
+    samples = await shelf.read()
+    assert (samples["node_time_seconds"], samples["state_loaded"]) == ([({}, NOW.timestamp())], [({}, 0)])
     shelf.state.loaded.set()
     assert (await shelf.read())["state_loaded"] == [({}, 1)]
 
 
-async def test_what_happened_is_counted_and_outlives_the_certificate(
+async def test_event_counters_outlive_the_certificate(
     shelf: Shelf, nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     shelf.keep(certificate())
@@ -164,11 +166,11 @@ async def test_what_happened_is_counted_and_outlives_the_certificate(
         shelf.counters.count_event(event, certificate().id)
     await trio.sleep(5)
     shelf.state.certificates.remove(certificate().id.key)
-    found = await shelf.read()
-    assert "certificate_total" not in found
-    assert found["certificate_created"] == found["certificate_revoke"] == [(ID, 1)]
-    assert found["certificate_renewed"] == [(ID, 2)]
-    assert found["certificate_operations_total"] == [
+    samples = await shelf.read()
+    assert "certificate_total" not in samples
+    assert samples["certificate_created"] == samples["certificate_revoke"] == [(ID, 1)]
+    assert samples["certificate_renewed"] == [(ID, 2)]
+    assert samples["certificate_operations_total"] == [
         ({**ID, "operation": "create", "status": "success"}, 3),
         ({**ID, "operation": "revoke", "status": "success"}, 1),
     ]
@@ -193,17 +195,17 @@ async def test_records_that_contradict_their_keys_do_not_break_the_scrape(shelf:
     shelf.state.certificates.put("alice/le/other.example", certificate(serial="0b"))
     shelf.keep(certificate(domain='a"} 1\nx 1', labels="a=\ud800"))
     shelf.keep(certificate(owner="o" * 300 + "1"), certificate(owner="o" * 300 + "2"))
-    found = await shelf.read()
+    samples = await shelf.read()
     for name in ("certificate_total", "certificate_created"):
-        assert {(labels["owner"][:5], labels["domain"]) for labels, _ in found[name]} == {
+        assert {(labels["owner"][:5], labels["domain"]) for labels, _ in samples[name]} == {
             ("alice", 'a"} 1\nx 1'),
             ("alice", "example.com"),
             ("ooooo", "example.com"),
         }
-        assert len(found[name]) == 3
+        assert len(samples[name]) == 3
 
 
-async def test_tokens_show_who_may_do_what_until_when_but_no_secret(shelf: Shelf) -> None:
+async def test_token_metrics_show_scopes_and_expiry_but_no_secret(shelf: Shelf) -> None:
     until = format_go_time(NOW + timedelta(days=2))
     for id, expires in (("t1", until), ("t2", "Never"), ("t3", "unreadable")):
         shelf.state.tokens.put(
@@ -217,7 +219,9 @@ async def test_tokens_show_who_may_do_what_until_when_but_no_secret(shelf: Shelf
     assert b"hhh" not in b"".join(await shelf.certificate_metrics.render_metrics(openmetrics=True))
 
 
-async def test_certificates_may_come_and_go_during_a_scrape_and_others_run(shelf: Shelf, nursery: trio.Nursery) -> None:
+async def test_scrape_yields_to_other_tasks_and_tolerates_concurrent_changes(
+    shelf: Shelf, nursery: trio.Nursery
+) -> None:
     shelf.keep(*(certificate(name=f"c{number}") for number in range(500)))
     turns = 0
 
@@ -229,12 +233,12 @@ async def test_certificates_may_come_and_go_during_a_scrape_and_others_run(shelf
             await trio.lowlevel.checkpoint()
 
     nursery.start_soon(meddle)
-    found = await shelf.read()
-    assert len(found["certificate_total"]) == len(found["certificate_created"]) > 400
+    samples = await shelf.read()
+    assert len(samples["certificate_total"]) == len(samples["certificate_created"]) > 400
     assert turns > 20
 
 
-async def test_the_short_form_has_totals_and_all_that_an_alert_can_be_about(shelf: Shelf) -> None:
+async def test_short_form_has_totals_and_all_series_needed_for_alerts(shelf: Shelf) -> None:
     past, soon = format_go_time(NOW - timedelta(days=20)), format_go_time(NOW + timedelta(days=2))
     shelf.keep(
         *(certificate(domain=f"{number}.example", renewal_count=2) for number in range(20)),

@@ -30,14 +30,14 @@ def test_labels_of_callers_neither_hide_ours_nor_break_a_scrape(text: str, added
     assert merge_user_labels(OWN, text) == {**OWN, **added}
 
 
-def test_there_is_a_limit_to_what_a_caller_can_blow_up() -> None:
+def test_user_labels_are_bounded() -> None:
     many = ",".join(f"l{number}={'x' * 1000}" for number in range(1000))
     labels = merge_user_labels(OWN, many)
     assert len(labels) == 2 + 32
     assert len(format_prometheus_labels(labels)) < 34 * 270
 
 
-def test_values_can_not_end_early_or_begin_a_line_of_their_own() -> None:
+def test_label_values_are_escaped() -> None:
     assert format_prometheus_labels({"a": 'x"} 1\nacme_manager_up 1\\'}) == r'a="x\"} 1\nacme_manager_up 1\\"'
     assert format_prometheus_labels({"a": "x\x00\r\ty"}) == 'a="x\ufffd\ufffd\ufffdy"'
 
@@ -50,7 +50,7 @@ def test_values_can_not_end_early_or_begin_a_line_of_their_own() -> None:
         ("unknown", "x_created", "# TYPE x_created untyped", "# TYPE x_created unknown"),
     ],
 )
-def test_each_format_has_its_own_words(type: str, name: str, classic: str, modern: str) -> None:
+def test_each_exposition_format_uses_its_own_syntax(type: str, name: str, classic: str, modern: str) -> None:
     family = MetricFamily(name, type, "What it is")  # type: ignore[arg-type] # of the three
     assert family.format_header(openmetrics=False).splitlines()[1] == classic
     assert family.format_header(openmetrics=True).splitlines()[1] == modern

@@ -23,7 +23,7 @@ async def renew(world: World, times: int) -> None:
         await world.certificates.renew(EXAMPLE, "a test")
 
 
-async def test_the_newest_ten_versions_and_all_valid_ones_are_told_with_their_facts() -> None:
+async def test_history_lists_newest_ten_and_all_valid_versions_with_details() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         first = await world.certificates.request(ALICE, wish())
@@ -32,15 +32,17 @@ async def test_the_newest_ten_versions_and_all_valid_ones_are_told_with_their_fa
         assert (only.serial, only.fingerprint) == (first.certificate.serial, first.certificate.fingerprint)
         assert (only.issuer, only.key, only.not_before, only.error) == ("test", "ECDSA-256", NOW, "")
         await renew(world, 10)
-        found = await world.certificates.list_versions(replace(EXAMPLE, domain="EXAMPLE.com"))
-        assert [one.version for one in found] == [11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1]
-        assert len({one.serial for one in found if one.valid}) == 11
+        versions = await world.certificates.list_versions(replace(EXAMPLE, domain="EXAMPLE.com"))
+        assert [version.version for version in versions] == [11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1]
+        assert len({version.serial for version in versions if version.valid}) == 11
         clock.at += timedelta(days=90)
         expired = await world.certificates.list_versions(EXAMPLE)
-        assert [(one.version, one.valid) for one in expired] == [(number, False) for number in range(11, 1, -1)]
+        assert [(version.version, version.valid) for version in expired] == [
+            (number, False) for number in range(11, 1, -1)
+        ]
 
 
-async def test_what_is_gone_or_can_not_be_read_is_told_in_its_row_and_hides_no_other() -> None:
+async def test_missing_or_unreadable_version_is_marked_without_hiding_others() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await renew(world, 1)
@@ -59,7 +61,7 @@ async def test_what_is_gone_or_can_not_be_read_is_told_in_its_row_and_hides_no_o
 
 
 def other_store(world: World) -> CertificateStore:
-    """That of another node."""
+    """Return the store of another node."""
     with_others = world.issuing.open_orders.revocations.attach_other_certificates
     return CertificateStore(
         world.storage,
@@ -70,7 +72,7 @@ def other_store(world: World) -> CertificateStore:
     )
 
 
-async def test_a_record_that_can_not_be_decoded_says_so() -> None:
+async def test_undecodable_record_raises_a_clear_error() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.storage.put(KEY, {"days": "many"}, expected=1)
@@ -79,7 +81,7 @@ async def test_a_record_that_can_not_be_decoded_says_so() -> None:
         assert first.serial
 
 
-async def test_a_node_whose_storage_is_behind_shows_what_another_has_written() -> None:
+async def test_node_with_stale_storage_reads_the_latest_write() -> None:
     async with open_world() as world:
         for write in (world.certificates.request(ALICE, wish()), renew(world, 1)):
             await write
@@ -93,7 +95,7 @@ async def test_a_node_whose_storage_is_behind_shows_what_another_has_written() -
             world.storage.behind = set()
 
 
-async def test_what_never_was_is_not_found_and_storage_that_is_away_is_told() -> None:
+async def test_unknown_certificate_is_not_found_and_storage_outage_is_reported() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
             await world.certificates.list_versions(EXAMPLE)
@@ -103,14 +105,14 @@ async def test_what_never_was_is_not_found_and_storage_that_is_away_is_told() ->
 
 
 @pytest.mark.parametrize("bundle", [True, False])
-async def test_the_chain_of_a_certificate_is_told_leaf_first(bundle: bool) -> None:
+async def test_chain_is_returned_leaf_first(bundle: bool) -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish(bundle=bundle))
         leaf, root = await world.certificates.get_chain(EXAMPLE)
         assert (leaf.serial, leaf.names, root.subject) == (stored.certificate.serial, ("example.com",), "CN=Memory CA")
 
 
-async def test_a_chain_that_can_not_be_read_is_an_error_that_says_so() -> None:
+async def test_unreadable_chain_raises_a_clear_error() -> None:
     async with open_world() as world:
         await world.storage.put(
             KEY, {"owner": "alice", "issuer": "test", "domain": "example.com", "cert": "x"}, expected=0
@@ -120,7 +122,7 @@ async def test_a_chain_that_can_not_be_read_is_an_error_that_says_so() -> None:
             await world.certificates.get_chain(EXAMPLE)
 
 
-async def test_an_issued_certificate_waits_with_pauses_while_the_one_to_replace_can_not_be_read(
+async def test_storing_retries_with_backoff_while_the_previous_record_is_unreadable(
     autojump_clock: MockClock,
 ) -> None:
     async with open_world() as world:

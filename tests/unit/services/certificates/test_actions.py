@@ -65,7 +65,7 @@ def csr_for(*names: str, key: PrivateKey | None = None) -> str:
 
 
 def _away_from(step: str, order: int) -> Callable[[str], Awaitable[None]]:
-    """Return a `before` for a CA that is away at that step, from the given order on."""
+    """Return a `before` hook that makes the CA unavailable at that step, from the given order on."""
     times = itertools.count(1)
 
     async def before(at: str) -> None:
@@ -76,7 +76,7 @@ def _away_from(step: str, order: int) -> Callable[[str], Awaitable[None]]:
 
 
 def _files_in(folder: Path) -> Sequence[Path]:
-    return [one for one in folder.rglob("*") if one.is_file()]
+    return [path for path in folder.rglob("*") if path.is_file()]
 
 
 async def _sealed(_key: str) -> None:
@@ -84,20 +84,20 @@ async def _sealed(_key: str) -> None:
 
 
 async def _leave_challenge(storage: MemoryStorage, cluster: SingleNode) -> None:
-    """Have the only order's responses there, as a process leaves them that dies."""
+    """Leave the only order's challenge responses in place, as a crashed process does."""
     (path,) = await storage.list(ORDERS)
     for trace in ((await storage.get(path)).value or {})["order_traces"]:
         cluster.put(f"challenge/{trace['token']}", trace["answer"].encode())
 
 
 async def _after_a_change_of_leader(world: World) -> Sequence[Certificate]:
-    """Return the certificates that there are once the next leader has resumed what it found, at a CA that works."""
+    """Return the certificates that exist after the next leader has resumed the open orders at a working CA."""
     async with open_world(world.storage) as following:
         await trio.testing.wait_all_tasks_blocked()
         return following.certificates.list(ALL_CERTIFICATES)
 
 
-async def test_a_request_without_a_csr_is_issued_for_a_key_that_is_kept_with_it() -> None:
+async def test_request_without_a_csr_stores_the_generated_key() -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
         assert "PRIVATE KEY" in stored.private_key
@@ -128,17 +128,19 @@ async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
     assert plain.ca_issuer.count("BEGIN CERTIFICATE") == bundled.ca_issuer.count("BEGIN CERTIFICATE") == 1
 
 
-async def test_a_certificate_that_ends_with_that_of_its_ca_is_told() -> None:
+async def test_certificate_truncated_to_ca_expiry_is_reported() -> None:
     async with open_world() as world:
         with capture_logs() as logs:
             await world.certificates.request(ALICE, wish())
             world.ca.own_end = NOW + world.ca.lifetime
             await world.certificates.request(ALICE, wish(name="short"))
-    told = [(one["key"], one["issuer"], one["alerted_as"]) for one in logs if one["log_level"] == "warning"]
-    assert told == [("alice/short", "test", "profile")]
+    warnings = [
+        (entry["key"], entry["issuer"], entry["alerted_as"]) for entry in logs if entry["log_level"] == "warning"
+    ]
+    assert warnings == [("alice/short", "test", "profile")]
 
 
-async def test_a_key_that_takes_long_to_make_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_key_generation_does_not_block_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     makers = []
 
     def make(_key_type: KeyType) -> PrivateKey:
@@ -151,7 +153,7 @@ async def test_a_key_that_takes_long_to_make_holds_up_nobody(monkeypatch: pytest
     assert makers != [threading.main_thread()]
 
 
-async def test_a_certificate_that_is_there_is_not_ordered_again() -> None:
+async def test_existing_certificate_is_not_ordered_again() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         with pytest.raises(CertificateExists):
@@ -159,7 +161,7 @@ async def test_a_certificate_that_is_there_is_not_ordered_again() -> None:
         assert len(world.ca.placed) == 1
 
 
-async def test_two_requests_for_the_same_at_once_place_one_order() -> None:
+async def test_identical_concurrent_requests_place_one_order() -> None:
     results: list[StoredCertificate] = []
     async with open_world() as world:
 
@@ -187,7 +189,7 @@ async def test_another_request_for_a_certificate_under_way_is_refused() -> None:
         go.set()
 
 
-async def test_every_step_is_told_in_order() -> None:
+async def test_steps_are_reported_in_order() -> None:
     steps: list[IssuanceStep] = []
     async with open_world() as world:
         with world.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
@@ -229,9 +231,7 @@ async def test_every_step_is_told_in_order() -> None:
         ({"domain": "a." * 120 + "example", "dns_challenge": "x"}, "dns_challenge", "is too long for dns-01"),
     ],
 )
-async def test_a_request_that_can_not_be_served_says_which_field_and_why(
-    changes: dict[str, object], where: str, text: str
-) -> None:
+async def test_invalid_request_error_names_field_and_reason(changes: dict[str, object], where: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
             await world.certificates.request(ALICE, wish(**changes))
@@ -240,11 +240,11 @@ async def test_a_request_that_can_not_be_served_says_which_field_and_why(
         assert world.ca.placed == []
 
 
-async def test_all_complaints_come_at_once() -> None:
+async def test_all_validation_errors_are_reported_together() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
             await world.certificates.request(ALICE, wish(domain="a..b", labels="1=2", renewal_days="x"))
-    assert [one.where for one in refused.value.validation_errors] == ["domain", "renewal_days", "labels"]
+    assert [error.where for error in refused.value.validation_errors] == ["domain", "renewal_days", "labels"]
 
 
 async def test_a_csr_for_other_names_is_refused() -> None:
@@ -283,13 +283,13 @@ async def test_a_unicode_name_is_found_under_any_spelling() -> None:
             assert await world.certificates.get(replace(stored.certificate.id, domain=spelling)) == stored
 
 
-async def test_a_short_life_may_be_asked_for_where_the_configured_window_is_longer() -> None:
+async def test_short_lifetime_is_allowed_with_a_longer_renewal_window() -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish(days=6))
         assert stored.certificate.days == 6
 
 
-async def test_a_change_of_facts_costs_no_order() -> None:
+async def test_metadata_change_places_no_order() -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
         second = await world.certificates.update(ALICE, wish(labels="env=prod", renewal_days="5-6"))
@@ -307,14 +307,14 @@ async def test_a_change_of_names_issues_anew_and_revokes_afterwards_if_asked(rev
         first = await world.certificates.request(ALICE, wish())
         with capture_logs() as logs:
             second = await world.certificates.update(ALICE, wish(san="www.example.com", revoke=revoke))
-        assert "warning" not in {one["log_level"] for one in logs}
+        assert "warning" not in {entry["log_level"] for entry in logs}
         assert second.cert != first.cert
         assert second.private_key != first.private_key
         assert world.ca.revoked == ([(first.cert, 4)] if revoke else [])
         assert await world.storage.list(ORDERS) == []
 
 
-async def test_a_change_tells_beforehand_what_it_makes_otherwise_and_revokes_for_the_reason_that_it_is_given() -> None:
+async def test_update_previews_its_changes_and_revokes_with_the_given_reason() -> None:
     async with open_world() as world:
         csr = csr_for("example.com")
         first = await world.certificates.request(ALICE, wish(csr=csr))
@@ -329,12 +329,12 @@ async def test_a_change_tells_beforehand_what_it_makes_otherwise_and_revokes_for
         assert world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
-async def test_a_key_that_others_know_gets_no_certificate_whoever_asks() -> None:
+async def test_compromised_key_is_refused_for_every_requester() -> None:
     async with open_world() as world:
         key = generate_private_key(KeyType.EC256)
         leaked = csr_for("example.com", key=key)
-        for one in (wish(csr=leaked), wish(csr=leaked, name="renewed"), wish(name="other")):
-            await world.certificates.request(ALICE, one)
+        for params in (wish(csr=leaked), wish(csr=leaked, name="renewed"), wish(name="other")):
+            await world.certificates.request(ALICE, params)
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         for ask, one in (
             (world.certificates.request, wish(csr=csr_for("example.com", key=key))),
@@ -344,13 +344,15 @@ async def test_a_key_that_others_know_gets_no_certificate_whoever_asks() -> None
                 await ask(ALICE, one)
             findings = await preflight(world).check_request(ALICE, one)
             assert [
-                it.detail for it in findings if it.check == "key" and it.ok is False and "keyCompromise" in it.detail
+                result.detail
+                for result in findings
+                if result.check == "key" and result.ok is False and "keyCompromise" in result.detail
             ]
         await world.certificates.renew(CertificateId("alice", name="renewed"), "due")  # as the last release did
         await world.certificates.update(ALICE, wish(csr=leaked, name="renewed", labels="env=prod"))
 
 
-async def test_the_same_type_of_key_in_other_words_is_no_reason_to_issue_again() -> None:
+async def test_equivalent_key_type_spelling_does_not_reissue() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(key_type="ec256"))
         for same in ("EC256", ""):
@@ -358,7 +360,7 @@ async def test_the_same_type_of_key_in_other_words_is_no_reason_to_issue_again()
         assert world.certificates.find_changes_requiring_reissue(ALICE, wish(key_type="EC384")) == ["key_type"]
 
 
-async def test_the_same_names_typed_in_another_way_are_no_reason_to_issue_again() -> None:
+async def test_equivalent_name_spelling_does_not_reissue() -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish(san="www.example.com; shop.example.com"))
         assert first.certificate.san == "www.example.com,shop.example.com"
@@ -392,7 +394,7 @@ async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
         assert await world.storage.list(ORDERS) == []
 
 
-async def test_a_revocation_that_fails_is_repeated_whatever_is_ordered_next(
+async def test_failed_revocation_is_retried_regardless_of_later_orders(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     down = True
@@ -414,7 +416,7 @@ async def test_a_revocation_that_fails_is_repeated_whatever_is_ordered_next(
 
 
 @pytest.mark.parametrize("error", [IssuerUnavailable("away"), StorageUnavailable("the account can't be read")])
-async def test_an_order_whose_issuer_can_not_go_on_just_now_stays_written_down(error: Exception) -> None:
+async def test_order_record_is_retained_while_the_issuer_is_unavailable(error: Exception) -> None:
     failing = True
 
     async def before(step: str) -> None:
@@ -431,7 +433,7 @@ async def test_an_order_whose_issuer_can_not_go_on_just_now_stays_written_down(e
         assert await world.storage.list(ORDERS) == []
 
 
-async def test_an_update_of_what_is_not_there_is_not_found() -> None:
+async def test_update_of_a_missing_certificate_is_not_found() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
             await world.certificates.update(ALICE, wish())
@@ -490,7 +492,7 @@ async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> 
     assert await _after_a_change_of_leader(world) == []
 
 
-async def test_what_the_order_for_other_names_has_left_is_removed_with_it() -> None:
+async def test_deletion_removes_leftovers_of_an_order_for_other_names() -> None:
     async with open_world(before=_away_from("finalize", 1)) as world:
         with pytest.raises(IssuerUnavailable):
             await world.certificates.request(ALICE, wish())
@@ -514,7 +516,7 @@ async def test_a_request_can_be_dismissed_before_a_new_leader_has_read_the_recor
     assert await world.storage.list(ORDERS) == []
 
 
-async def test_a_record_that_could_not_be_removed_when_its_order_was_done_is_removed_by_the_deletion(
+async def test_deletion_removes_a_leftover_order_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
@@ -526,7 +528,7 @@ async def test_a_record_that_could_not_be_removed_when_its_order_was_done_is_rem
 
 
 @pytest.mark.parametrize("error", [IssuerUnavailable("away"), IssuanceFailed("it is not ours")])
-async def test_what_an_update_has_left_to_be_revoked_is_revoked_even_after_a_deletion(
+async def test_pending_revocation_from_an_update_survives_deletion(
     error: Exception, autojump_clock: trio.testing.MockClock
 ) -> None:
     failing = True
@@ -571,24 +573,28 @@ async def test_a_secret_that_storage_has_lost_can_still_be_deleted() -> None:
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
 
-async def test_a_renewal_says_that_the_secret_was_removed_by_hand() -> None:
+async def test_renewal_reports_a_manually_removed_secret() -> None:
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish())
         await world.storage.purge(KEY)
         with capture_logs() as logs, pytest.raises(CertificateNotFound):
             await world.certificates.renew(stored.certificate.id, "due")
-        assert [one["key"] for one in logs if "no longer in storage" in one["event"]] == [stored.certificate.id.key]
+        assert [entry["key"] for entry in logs if "no longer in storage" in entry["event"]] == [
+            stored.certificate.id.key
+        ]
         assert world.services.attempts.latest_attempts(EXAMPLE)[0]["outcome"] == REMOVED
 
 
-async def test_an_owner_sees_only_what_is_theirs() -> None:
+async def test_owner_sees_only_own_certificates() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.request(attrs.evolve(ALICE, username="alic"), wish())
-        assert [one.owner for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["alice"]
+        assert [certificate.owner for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+            "alice"
+        ]
 
 
-async def test_public_text_is_read_from_storage_once_and_keys_every_time() -> None:
+async def test_public_data_is_cached_and_private_keys_are_always_read_from_storage() -> None:
     async with open_world() as world:
         public = await world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
         secret = await world.certificates.request(ALICE, wish(name="secret"))
@@ -645,7 +651,7 @@ async def test_a_certificate_that_exceeds_a_limit_of_storage_is_kept_on_disk_and
 
 
 @pytest.mark.parametrize("since", ["nothing", "another order", "damage"])
-async def test_a_copy_on_disk_is_used_for_the_order_that_it_is_from_and_for_no_later_one(
+async def test_spooled_copy_is_used_only_for_its_own_order(
     since: str, autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     away, later, cluster = "", since == "another order", SingleNode()
@@ -671,12 +677,12 @@ async def test_a_copy_on_disk_is_used_for_the_order_that_it_is_from_and_for_no_l
         away = ""
     if since == "damage":
         (tmp_path / f"{EXAMPLE.key}.crt").write_text(MemoryCa()._sign(make_request("example.com")))
-    asked = len(ca.requests)
+    request_count = len(ca.requests)
     await _leave_challenge(storage, cluster)
     async with open_world(storage, ca=ca, spool=tmp_path, cluster=cluster) as world:
         await trio.testing.wait_all_tasks_blocked()
         assert world.certificates.get_metadata(EXAMPLE).renewal_count == later
-    assert len(ca.requests) - asked == (since != "nothing")
+    assert len(ca.requests) - request_count == (since != "nothing")
     assert (_files_in(tmp_path), cluster.items("challenge/")) == ([], [])
 
 
@@ -711,16 +717,18 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
 
     first.ca._before = live
     async with open_world(storage, ca=first.ca) as world:
-        with suppress(CertificateExists):  # it joins the order that has been taken up, or comes too late to
+        with suppress(CertificateExists):  # the request joins the resumed order, or arrives after it has finished
             await world.certificates.request(ALICE, wish())
         await trio.testing.wait_all_tasks_blocked()
         assert len(world.ca.placed) == 1
         assert world.ca.resumed == world.ca.placed
-        assert [one.domain for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["example.com"]
+        assert [certificate.domain for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+            "example.com"
+        ]
     assert await storage.list(ORDERS) == []
 
 
-async def test_what_is_being_revoked_counts_as_still_to_be_revoked() -> None:
+async def test_revocation_in_progress_counts_as_pending() -> None:
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "revoke":
@@ -734,7 +742,7 @@ async def test_what_is_being_revoked_counts_as_still_to_be_revoked() -> None:
 
 
 @pytest.mark.parametrize("renewed", [False, True])
-async def test_the_next_leader_orders_nothing_that_the_last_one_had_stored_and_publishes_that(
+async def test_next_leader_publishes_a_stored_certificate_without_reordering(
     monkeypatch: pytest.MonkeyPatch, renewed: bool
 ) -> None:
     async with open_world() as world:
@@ -793,7 +801,7 @@ async def test_an_order_goes_on_after_the_labels_have_changed_and_keeps_them(
     assert await world.storage.list(ORDERS) == []
 
 
-async def test_reads_before_the_state_is_loaded_say_that_it_is_not() -> None:
+async def test_reads_fail_until_state_is_loaded() -> None:
     async with open_world(load=False) as world:
         for call in (
             lambda: world.certificates.request(ALICE, wish()),
@@ -822,7 +830,7 @@ async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its
             await world.removal.delete(CertificateId("alice", name="own"), revoke=True)
 
 
-async def test_an_order_says_what_it_replaces_when_the_same_ca_made_that_for_one_of_the_names() -> None:
+async def test_order_names_replaced_certificate_if_ca_and_a_name_match() -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish(name="n"))
         await world.certificates.update(ALICE, wish(name="n", san="www.example.com"))
@@ -830,4 +838,4 @@ async def test_an_order_says_what_it_replaces_when_the_same_ca_made_that_for_one
         await world.certificates.update(
             ALICE, wish(name="n", domain="other.example", issuer="bare", http_challenge="kvring")
         )
-        assert [one.replaces for one in world.ca.requests] == ["", split_chain(first.cert)[0], "", ""]
+        assert [request.replaces for request in world.ca.requests] == ["", split_chain(first.cert)[0], "", ""]

@@ -1,4 +1,4 @@
-"""What a leader leaves behind that dies, sleeps, or is told something else, at the worst moment."""
+"""Recovery after a leader crashes, is suspended or has stale state at the worst moment."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def beside(node: SingleNode) -> SingleNode:
     return other
 
 
-async def test_labels_that_are_edited_in_the_moment_in_which_a_renewal_begins_stay(
+async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world, trio.open_nursery() as nursery:
@@ -60,27 +60,25 @@ async def test_labels_that_are_edited_in_the_moment_in_which_a_renewal_begins_st
         await world.certificates.update(ALICE, wish(labels="env=prod"))
         going_on.set()
         await world.certificates.wait_for_order(EXAMPLE)
-        found = world.certificates.get_metadata(EXAMPLE)
-        assert (found.labels, found.renewal_count) == ("env=prod", 1)
+        metadata = world.certificates.get_metadata(EXAMPLE)
+        assert (metadata.labels, metadata.renewal_count) == ("env=prod", 1)
 
 
-@pytest.mark.parametrize(("asked", "kept"), [("v=3", "v=3"), ("v=1", "v=2")])
-async def test_an_update_sets_the_labels_that_it_changes_and_no_others_at_a_leader_that_missed_the_last_edit(
-    asked: str, kept: str
-) -> None:
+@pytest.mark.parametrize(("requested", "expected"), [("v=3", "v=3"), ("v=1", "v=2")])
+async def test_update_on_a_stale_leader_changes_only_the_given_labels(requested: str, expected: str) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(labels="v=1"))
         key = f"certificates/{EXAMPLE.key}"
         there = await world.storage.get(key)
         await world.storage.put(key, {**(there.value or {}), "labels": "v=2"}, expected=there.version)  # by the former
-        await world.certificates.update(ALICE, wish(labels=asked, san="www.example.com"))
+        await world.certificates.update(ALICE, wish(labels=requested, san="www.example.com"))
         stored = (await world.storage.get(key)).value or {}
-        assert (stored["labels"], stored["san"]) == (kept, "www.example.com")
+        assert (stored["labels"], stored["san"]) == (expected, "www.example.com")
 
 
 @asynccontextmanager
 async def taken_over(before: World, told: dict[str, bytes], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    """The next leader, which knows what the last one has `told`, and has compared nothing with storage yet."""
+    """Run the next leader, which has only the last leader's published state and has not reconciled with storage yet."""
     cluster = SingleNode("other")
     cluster._entries = told
     async with open_world(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
@@ -90,16 +88,16 @@ async def taken_over(before: World, told: dict[str, bytes], monkeypatch: pytest.
             yield following
 
 
-@pytest.mark.parametrize("known", [True, False])
-async def test_what_a_leader_stored_without_telling_anybody_is_not_ordered_again(
-    monkeypatch: pytest.MonkeyPatch, known: bool
+@pytest.mark.parametrize("has_state", [True, False])
+async def test_stored_but_unpublished_certificate_is_not_ordered_again(
+    monkeypatch: pytest.MonkeyPatch, has_state: bool
 ) -> None:
     first, second = (csr_for("example.com") for _ in range(2))
     async with open_world() as world:
         await world.certificates.request(ALICE, wish(csr=first))
-        told = dict(world.cluster._entries) if known else {}
+        published = dict(world.cluster._entries) if has_state else {}
         await world.certificates.update(ALICE, wish(csr=second))
-    async with taken_over(world, told, monkeypatch) as following:
+    async with taken_over(world, published, monkeypatch) as following:
         orders = len(world.ca.placed)
         with pytest.raises(CertificateExists):
             await following.certificates.request(ALICE, wish(csr=second))
@@ -112,64 +110,64 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
 ) -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
-        told = dict(world.cluster._entries)
+        published = dict(world.cluster._entries)
         second = await world.certificates.renew(EXAMPLE, "a test")
-    async with taken_over(world, told, monkeypatch) as following:
-        (found,) = await following.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
-        await following.removal.revoke_version(found, None, key_compromised=False)
+    async with taken_over(world, published, monkeypatch) as following:
+        (match,) = await following.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        await following.removal.revoke_version(match, None, key_compromised=False)
         assert following.certificates.get_metadata(EXAMPLE).serial == second.certificate.serial
         assert (await following.issuing.store.read_version(EXAMPLE))[0] is not None
 
 
-async def test_a_new_leader_restores_what_the_last_one_has_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
-        told = dict(world.cluster._entries)
+        published = dict(world.cluster._entries)
         await world.removal.delete(EXAMPLE, revoke=False)
-    async with taken_over(world, told, monkeypatch) as following:
+    async with taken_over(world, published, monkeypatch) as following:
         restored = await following.removal.restore(EXAMPLE, ALICE)
         assert restored.certificate.serial == first.certificate.serial
 
 
 @pytest.mark.parametrize("stored", [True, False])
-async def test_a_new_leader_deletes_what_storage_has_and_nothing_else(
-    monkeypatch: pytest.MonkeyPatch, stored: bool
-) -> None:
+async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytest.MonkeyPatch, stored: bool) -> None:
     async with open_world() as world:
         before = dict(world.cluster._entries)
         await world.certificates.request(ALICE, wish())
-        told = before if stored else dict(world.cluster._entries)
+        published = before if stored else dict(world.cluster._entries)
         if not stored:
             await world.removal.delete(EXAMPLE, revoke=True)
-    async with taken_over(world, told, monkeypatch) as following:
+    async with taken_over(world, published, monkeypatch) as following:
         with nullcontext() if stored else pytest.raises(CertificateNotFound):
             await following.removal.delete(EXAMPLE, revoke=True, wait=False)
         await following.certificates.wait_for_order(EXAMPLE)
         assert (await following.issuing.store.read_version(EXAMPLE))[0] is None
-        assert [one["outcome"] for one in following.services.attempts.latest_attempts(EXAMPLE)].count("running") == 0
+        assert [attempt["outcome"] for attempt in following.services.attempts.latest_attempts(EXAMPLE)].count(
+            "running"
+        ) == 0
 
 
-async def test_a_new_leader_spares_what_was_ordered_after_a_deletion_of_which_it_does_not_know_the_end(
+async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_deletion(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
-        delete, told = world.storage.delete, dict[str, bytes]()
+        delete, published = world.storage.delete, dict[str, bytes]()
 
-        async def last_heard_of(key: str) -> None:
-            told.update(world.cluster._entries)
+        async def delete_and_capture_state(key: str) -> None:
+            published.update(world.cluster._entries)
             await delete(key)
 
-        monkeypatch.setattr(world.storage, "delete", last_heard_of)
+        monkeypatch.setattr(world.storage, "delete", delete_and_capture_state)
         await world.removal.delete(EXAMPLE, revoke=True)
         second = await world.certificates.request(ALICE, wish())
-    async with taken_over(world, told, monkeypatch) as following:
+    async with taken_over(world, published, monkeypatch) as following:
         await trio.testing.wait_all_tasks_blocked()
         stored, _ = await following.issuing.store.read_version(EXAMPLE)
         assert (stored and stored.certificate.serial, len(world.ca.revoked)) == (second.certificate.serial, 1)
 
 
-async def test_a_leader_that_wakes_up_too_late_leaves_the_order_of_the_next_one_alone(autojump_clock: object) -> None:
+async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_clock: object) -> None:
     storage, former, held, going_on = MemoryStorage(FixedClock()), SingleNode(), trio.Event(), trio.Event()
 
     async def sleeps(step: str) -> None:
@@ -205,7 +203,7 @@ async def test_a_leader_that_wakes_up_too_late_leaves_the_order_of_the_next_one_
         assert world.certificates.get_metadata(EXAMPLE).serial
 
 
-async def test_an_order_whose_turn_comes_when_its_node_no_longer_leads_is_not_placed() -> None:
+async def test_queued_order_is_not_placed_after_leadership_is_lost() -> None:
     ca = MemoryCa()
     ca.slots = trio.CapacityLimiter(1)
     async with open_world(ca=ca) as world:
@@ -239,7 +237,7 @@ async def test_an_order_that_the_ca_has_refused_is_not_left_to_the_next_leader(
 
 
 @pytest.mark.parametrize("error", [NotLeader("the lease is over"), NoQuorum("cut off"), IssuerUnavailable("away")])
-async def test_an_order_that_its_leader_can_not_go_on_with_is_left_to_the_next_one(error: Exception) -> None:
+async def test_order_the_leader_cannot_continue_is_left_to_the_next_leader(error: Exception) -> None:
     async def lose(step: str) -> None:
         if step == "validate":
             raise error
@@ -251,9 +249,9 @@ async def test_an_order_that_its_leader_can_not_go_on_with_is_left_to_the_next_o
 
 
 @pytest.mark.parametrize("others", [True, False])
-@pytest.mark.parametrize("asked", [True, False])
-async def test_a_deletion_that_was_begun_is_finished_whoever_is_left(
-    monkeypatch: pytest.MonkeyPatch, asked: bool, others: bool
+@pytest.mark.parametrize("ca_responded", [True, False])
+async def test_started_deletion_is_finished_by_any_next_leader(
+    monkeypatch: pytest.MonkeyPatch, ca_responded: bool, others: bool
 ) -> None:
     async def hang(*_: object, **__: object) -> None:
         await trio.sleep_forever()
@@ -261,7 +259,9 @@ async def test_a_deletion_that_was_begun_is_finished_whoever_is_left(
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         with monkeypatch.context() as patch:
-            patch.setattr(*((world.storage, "destroy_versions") if asked else (world.ca, "revoke_certificate")), hang)
+            patch.setattr(
+                *((world.storage, "destroy_versions") if ca_responded else (world.ca, "revoke_certificate")), hang
+            )
             await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
             await trio.testing.wait_all_tasks_blocked()
             world.cluster.leading = False
@@ -287,7 +287,7 @@ async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
 
 
-async def test_a_note_of_a_deletion_means_no_later_certificate(autojump_clock: object) -> None:
+async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_clock: object) -> None:
     away = True
 
     async def before(step: str) -> None:
@@ -312,7 +312,7 @@ async def test_a_note_of_a_deletion_means_no_later_certificate(autojump_clock: o
         await following.certificates.wait_for_order(EXAMPLE)
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
         assert await world.storage.list(DELETIONS) == []
-    async with open_world(copy, before=before) as following:  # it is the current one, but the CA is away
+    async with open_world(copy, before=before) as following:  # it is the current certificate, but the CA is unavailable
         await trio.sleep(600)
         assert len(following.certificates.list(ALL_CERTIFICATES)) == 1
         away = False
@@ -336,10 +336,10 @@ async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader
         assert await world.storage.list(DELETIONS) == []
 
 
-async def test_a_revocation_does_not_delete_what_is_issued_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_revocation_does_not_delete_a_concurrently_issued_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
-        (found,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         versions = world.storage.list_versions
 
         async def renewed(key: str) -> object:
@@ -348,11 +348,11 @@ async def test_a_revocation_does_not_delete_what_is_issued_meanwhile(monkeypatch
             return await versions(key)
 
         monkeypatch.setattr(world.storage, "list_versions", renewed)
-        await world.removal.revoke_version(found, None, key_compromised=False)
+        await world.removal.revoke_version(match, None, key_compromised=False)
         assert (world.certificates.get_metadata(EXAMPLE).renewal_count, len(world.ca.revoked)) == (1, 1)
 
 
-async def test_what_is_revoked_before_its_order_has_quite_ended_goes_too(
+async def test_certificate_revoked_while_its_order_finishes_is_deleted(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def slowly(key: str) -> None:
@@ -364,32 +364,34 @@ async def test_what_is_revoked_before_its_order_has_quite_ended_goes_too(
         monkeypatch.setattr(world.storage, "purge", slowly)
         await world.certificates.begin_request(ALICE, wish())
         await trio.sleep(0.5)
-        (found,) = await world.removal.revocations.find_by_serial(
+        (match,) = await world.removal.revocations.find_by_serial(
             world.certificates.get_metadata(EXAMPLE).serial, [EXAMPLE]
         )
-        await world.removal.revoke_version(found, None, key_compromised=False)
+        await world.removal.revoke_version(match, None, key_compromised=False)
         assert world.certificates.list(ALL_CERTIFICATES) == []
 
 
 @pytest.mark.parametrize("key_known", [True, False])
-async def test_what_was_revoked_is_not_served_as_valid_once_storage_is_back(key_known: bool) -> None:
+async def test_revoked_certificate_is_not_served_after_storage_recovers(key_known: bool) -> None:
     async def fail(step: str) -> None:
         if step == "revoke" and not world.ca.revoked:
             world.storage.down = StorageUnavailable("away")
 
     async with open_world(before=fail) as world:
         first = await world.certificates.request(ALICE, wish())
-        (found,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
+        (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         with pytest.raises(StorageUnavailable):
-            await world.removal.revoke_version(found, None, key_compromised=key_known)
+            await world.removal.revoke_version(match, None, key_compromised=key_known)
         world.storage.down = None
         await world.removal.finish_pending_revocations()
-        assert [bool(one.revoked_at) for one in world.certificates.list(ALL_CERTIFICATES)] == [True] * key_known
+        assert [bool(certificate.revoked_at) for certificate in world.certificates.list(ALL_CERTIFICATES)] == [
+            True
+        ] * key_known
 
 
-@pytest.mark.parametrize(("age", "asked"), [(0, True), (86_400_000, False)])
-async def test_a_revocation_that_was_cut_off_waits_for_its_ca_but_means_nothing_after_a_day(
-    age: int, asked: bool
+@pytest.mark.parametrize(("age", "expects_revocation"), [(0, True), (86_400_000, False)])
+async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
+    age: int, expects_revocation: bool
 ) -> None:
     async def before(step: str) -> None:
         if step == "revoke" and away:
@@ -409,8 +411,8 @@ async def test_a_revocation_that_was_cut_off_waits_for_its_ca_but_means_nothing_
         }
         await notes.put(PendingSerialRevocation(certificate=EXAMPLE.key, **note), EXAMPLE, made.serial)
         await world.removal.finish_pending_revocations()
-        assert len(await notes.read_all()) == asked
+        assert len(await notes.read_all()) == expects_revocation
         away = False
         await world.removal.finish_pending_revocations()
-        assert (await notes.read_all(), len(world.ca.revoked)) == ({}, asked)
-        assert bool(world.certificates.get_metadata(EXAMPLE).revoked_at) is asked
+        assert (await notes.read_all(), len(world.ca.revoked)) == ({}, expects_revocation)
+        assert bool(world.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation

@@ -1,4 +1,4 @@
-"""Every certificate that exists is known until it has expired or was revoked, however often its record is written."""
+"""Every issued certificate is tracked until it expires or is revoked, however often its record is written."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ async def make(world: World, number: int) -> list[str]:
 
 
 async def valid(world: World) -> set[str]:
-    return {one.serial for one in await world.certificates.list_versions(EXAMPLE) if one.valid}
+    return {version.serial for version in await world.certificates.list_versions(EXAMPLE) if version.valid}
 
 
 def known(world: World) -> Sequence[str]:
-    """What every node knows."""
+    """Return the other certificates as every node sees them."""
     certificate = world.state.certificates.get(EXAMPLE.key)
     return () if certificate is None else list_current_and_previous_serials(certificate)
 
@@ -48,7 +48,7 @@ async def secret(world: World) -> dict[str, Any]:
     return dict((await world.storage.get(KEY)).value or {})
 
 
-async def test_a_record_of_an_earlier_release_learns_of_its_versions_once_every_node_reads_that() -> None:
+async def test_old_record_gains_its_version_list_once_all_nodes_are_upgraded() -> None:
     cluster = Mixed()
     async with open_world(cluster=cluster) as world:
         made = [(await world.certificates.request(ALICE, wish())).certificate.serial, *await make(world, 4)]
@@ -67,7 +67,7 @@ async def test_a_record_of_an_earlier_release_learns_of_its_versions_once_every_
         assert len({cert for cert, _ in world.ca.revoked}) == len(made) == 17
 
 
-async def test_what_has_expired_or_was_revoked_falls_out_at_the_next_write() -> None:
+async def test_expired_and_revoked_versions_are_dropped_at_the_next_write() -> None:
     async with open_world(clock=(clock := MovableClock())) as world:
         world.ca.now = clock.now
         await world.certificates.request(ALICE, wish())
@@ -82,7 +82,7 @@ async def test_what_has_expired_or_was_revoked_falls_out_at_the_next_write() -> 
         assert known(world) == [third]
 
 
-async def test_what_was_revoked_does_not_come_back_after_all_nodes_have_stopped() -> None:
+async def test_revoked_version_does_not_return_after_a_cluster_restart() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         (*_, last) = await make(world, 3)
@@ -116,7 +116,7 @@ async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
 
 
 @pytest.mark.parametrize("text", ["no JSON", '[{"serial": 1}]', "{}"])
-async def test_others_that_somebody_has_edited_by_hand_hide_nothing_else(text: str) -> None:
+async def test_manually_edited_version_entry_does_not_hide_other_entries(text: str) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         made = await make(world, 2)

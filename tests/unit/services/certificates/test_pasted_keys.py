@@ -37,7 +37,7 @@ class Mixed(SingleNode):
 
 
 class Counted(MemoryStorage):
-    """Counts the calls, fails after the `last` one, and denies to destroy versions if told to."""
+    """Storage that counts calls, fails after the `last` call, and can deny destroying versions."""
 
     calls, denies = 0, False
     last: int | None = None
@@ -74,19 +74,19 @@ async def after(cluster: SingleNode | None = None) -> AsyncIterator[World]:
 
 
 def keys_in(world: World) -> list[str]:
-    """Where any of the pasted keys still is: versions in storage, and entries of the map."""
-    found = [
+    """Return the storage versions and map entries that still contain a pasted key."""
+    locations = [
         f"{key} {version.info.version}"
         for key, history in world.storage._histories.items()
         for version in history
         if _has_key(version.value)
     ]
-    return found + [key for key, value in world.cluster.items("") if _has_key(json.loads(value or b"0"))]
+    return locations + [key for key, value in world.cluster.items("") if _has_key(json.loads(value or b"0"))]
 
 
 def _has_key(value: Any) -> bool:
     if isinstance(value, dict):
-        return any(_has_key(one) for name, one in value.items() if name != "private_key")
+        return any(_has_key(value) for name, value in value.items() if name != "private_key")
     if isinstance(value, list):
         return any(map(_has_key, value))
     text = str(value)
@@ -95,7 +95,7 @@ def _has_key(value: Any) -> bool:
     return "PRIVATE KEY" in text
 
 
-async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> None:
+async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() -> None:
     async with after() as world:
         csr = world.certificates.get_metadata(WEB).csr
         before = base64.b64decode(
@@ -107,8 +107,8 @@ async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> No
             done = await world.services.pasted_keys.run_once()
         assert done == {"removed": 3, "waiting": 0}
         assert keys_in(world) == []
-        told = [one["key"] for one in logs if one["event"].startswith("a private key had been pasted")]
-        assert sorted(told) == [MADE.key, OLD.key, WEB.key]
+        warnings = [entry["key"] for entry in logs if entry["event"].startswith("a private key had been pasted")]
+        assert sorted(warnings) == [MADE.key, OLD.key, WEB.key]
         marked = {
             id.domain: world.state.is_key_disclosed(world.certificates.get_metadata(id)) for id in (WEB, OLD, MADE)
         }
@@ -116,7 +116,7 @@ async def test_the_keys_go_the_csrs_stay_and_the_certificates_are_marked() -> No
         assert marked == {"web.example.com": True, "old.example.com": False, "made.example.com": True}
         assert world.certificates.get_metadata(WEB).labels == "team=shop"
         history = await world.storage.list_versions("certificates/alice/test/web.example.com")
-        assert [one.destroyed for one in history] == [True, True, False]
+        assert [version.destroyed for version in history] == [True, True, False]
         renewed = await world.certificates.renew(WEB, "test")
         assert world.state.is_key_disclosed(renewed.certificate)
         await world.certificates.update(ALICE, wish(domain=WEB.domain, csr=csr_for(WEB.domain)))
@@ -137,7 +137,7 @@ async def test_storage_is_searched_once() -> None:
         assert storage.calls == 1
 
 
-async def test_a_key_that_comes_later_is_removed_without_another_search_unless_that_is_interrupted() -> None:
+async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> None:
     async with after() as world:
         await world.services.pasted_keys.run_once()
     searched, ends = world.storage, list[bool]()
@@ -150,7 +150,7 @@ async def test_a_key_that_comes_later_is_removed_without_another_search_unless_t
             with structlog.testing.capture_logs() as logs, suppress(StorageUnavailable):
                 assert await world.services.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
                 assert keys_in(world) == []
-            assert not any(one["event"].startswith("searching") for one in logs)
+            assert not any(entry["event"].startswith("searching") for entry in logs)
             ends.append(storage.calls == last)
         storage.last = None
         async with open_world(storage) as following:
@@ -159,7 +159,7 @@ async def test_a_key_that_comes_later_is_removed_without_another_search_unless_t
     assert ends[:2] == [False, True]
 
 
-async def test_what_others_keep_beside_the_certificates_is_left_alone() -> None:
+async def test_foreign_secrets_are_not_modified() -> None:
     storage = await first_release()
     own = {"profile": FIRST_RELEASE["storage"]["certificates/alice/test/made.example.com"][0]["profile"]}
     await storage.put("certificates/alice/notes", own, expected=0)
@@ -173,7 +173,7 @@ async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
     async with after(cluster) as world:
         keys = world.services.pasted_keys
         assert (await keys.run_once())["removed"] == 2
-        # What only older versions have waits until no such node can lead: it may still add some.
+        # Keys in older versions only are removed once no such node can lead, since it may still add more.
         assert keys_in(world) == ["certificates/alice/test/old.example.com 1"]
         await edit_as_before(world, labels="team=web")
         await world.reconciler.resync()
@@ -191,10 +191,10 @@ async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
 async def edit_as_before(world: World, **changes: str) -> None:
     """Write a record as a node of the first release does, which leaves out what it does not know."""
     key = "certificates/alice/test/web.example.com"
-    found = await world.storage.get(key)
-    known = FIRST_RELEASE["storage"][key][0]
-    value = {name: one for name, one in (found.value or {}).items() if name in known}
-    await world.storage.put(key, value | changes, expected=found.version)
+    record = await world.storage.get(key)
+    original_fields = FIRST_RELEASE["storage"][key][0]
+    value = {name: field_value for name, field_value in (record.value or {}).items() if name in original_fields}
+    await world.storage.put(key, value | changes, expected=record.version)
     world.cluster.put(f"certificate/{WEB.key}", json.dumps(value | changes).encode())
 
 
@@ -217,7 +217,7 @@ async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_le
             assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}, last
 
 
-async def test_what_somebody_is_working_on_waits_and_what_vault_denies_is_said() -> None:
+async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> None:
     async with after() as world:
         keys, go = world.services.pasted_keys, trio.Event()
 
@@ -237,8 +237,8 @@ async def test_what_somebody_is_working_on_waits_and_what_vault_denies_is_said()
         with structlog.testing.capture_logs() as logs:
             assert await world.services.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert "PRIVATE" not in base64.b64decode(world.certificates.get_metadata(WEB).csr).decode()
-        denied = {one["key"] for one in logs if "private key could not be removed" in one["event"]}
-        assert denied == {f"certificates/{one.key}" for one in (WEB, MADE)}
+        denied = {entry["key"] for entry in logs if "private key could not be removed" in entry["event"]}
+        assert denied == {f"certificates/{certificate_id.key}" for certificate_id in (WEB, MADE)}
     cast("Counted", world.storage).denies = False
     async with open_world(world.storage) as following:
         await following.services.pasted_keys.run_once()

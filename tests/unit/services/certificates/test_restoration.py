@@ -1,4 +1,4 @@
-"""A deletion can be taken back, and what it left behind does no harm afterwards."""
+"""Deleted certificates can be restored, and leftovers of the deletion cause no harm."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
 LOOKS = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))
 
 
-async def test_a_restored_certificate_is_the_same_with_all_that_exists_beside_it() -> None:
+async def test_restore_returns_the_same_certificate_with_its_other_versions() -> None:
     async with open_world() as world:
         made = await make(world)
         before = await world.certificates.get(EXAMPLE)
@@ -29,11 +29,11 @@ async def test_a_restored_certificate_is_the_same_with_all_that_exists_beside_it
             before = await world.certificates.update(ALICE, wish(san="www.example.com", labels=f"n={_}"))
         assert len(world.ca.placed) == 3
         await world.removal.delete(EXAMPLE, revoke=True)
-        assert {cert for cert, _ in world.ca.revoked} == {one.cert for one in made}
+        assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
         assert (await valid(world), await world.storage.list(LEFT)) == ([], [])
 
 
-async def test_nothing_is_restored_over_a_later_certificate_or_for_who_may_not_change_it() -> None:
+async def test_restore_is_refused_over_a_later_certificate_or_without_permission() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
             await world.services.removal.restore(EXAMPLE, ALICE)
@@ -51,7 +51,7 @@ async def test_nothing_is_restored_over_a_later_certificate_or_for_who_may_not_c
         assert (await world.certificates.get(EXAMPLE)).cert == second.cert
 
 
-async def test_what_was_revoked_stays_deleted_even_if_vault_has_kept_it() -> None:
+async def test_revoked_certificate_cannot_be_restored_even_if_still_in_vault() -> None:
     class Strict(MemoryStorage):
         async def destroy_versions(self, key: str, versions: object) -> None:
             raise StorageDenied(f"Vault denies update on secret/destroy/{key}")
@@ -65,7 +65,7 @@ async def test_what_was_revoked_stays_deleted_even_if_vault_has_kept_it() -> Non
         assert world.certificates.list(ALICE.read_access) == []
 
 
-async def test_a_note_of_an_earlier_deletion_does_not_revoke_what_was_restored() -> None:
+async def test_old_deletion_marker_does_not_revoke_a_restored_certificate() -> None:
     async with open_world() as world:
         made = await world.certificates.request(ALICE, wish())
         noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))

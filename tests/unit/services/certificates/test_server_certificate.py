@@ -13,14 +13,14 @@ from tests.unit.services.world import open_world, wish
 HOUR = 3600.0
 
 
-async def test_a_ca_that_refuses_the_server_s_own_certificate_is_asked_as_often_as_it_allows(
+async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
     autojump_clock: MockClock,
 ) -> None:
-    asked: list[float] = []
+    request_times: list[float] = []
 
     class Refusing:
         async def request(self, *_: object, **__: object) -> None:
-            asked.append(trio.current_time())
+            request_times.append(trio.current_time())
             raise IssuanceFailed(
                 "refused", AcmeProblemDocument(type="urn:ietf:params:acme:error:connection", detail="refused")
             )
@@ -36,18 +36,21 @@ async def test_a_ca_that_refuses_the_server_s_own_certificate_is_asked_as_often_
         )
         with trio.move_on_after(3 * HOUR):
             await own.run_order_loop()
-    left, at = 5.0, asked[0]  # Let's Encrypt: failed validations of a name, of which one comes back every 12 minutes
-    for one in asked:
-        left, at = min(5.0, left + (one - at) / 720) - 1, one
+    left, at = (
+        5.0,
+        request_times[0],
+    )  # Let's Encrypt: failed validations of a name, of which one comes back every 12 minutes
+    for time in request_times:
+        left, at = min(5.0, left + (time - at) / 720) - 1, time
         assert left >= 0
-    assert len(asked) > 9
+    assert len(request_times) > 9
 
 
-async def test_the_server_s_own_certificate_stays_with_its_ca_though_another_one_is_the_first_by_now(
+async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
     autojump_clock: MockClock,
 ) -> None:
     async with open_world(fallback={"second": (second := MemoryCa())}) as world:
-        await world.services.teams.save_team("security", Team(guards=("*.example.com",)))  # nobody could agree
+        await world.services.teams.save_team("security", Team(guards=("*.example.com",)))  # no approver is available
         settings = world.services.settings
         own = ManagedServerCertificate(
             purpose="API",

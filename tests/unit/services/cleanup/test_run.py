@@ -32,39 +32,39 @@ async def stored(*values: dict[str, object], key: str = WEB) -> MemoryStorage:
     return storage
 
 
-async def test_two_cycles_destroy_what_has_expired_and_revoke_what_is_about_to() -> None:
+async def test_two_cycles_destroy_expired_and_revoke_expiring_versions() -> None:
     old = secret(5)
-    async with open_cleaning(await stored(secret(-30), old, secret(60))) as it:
-        assert await it.preview() == [(WEB, 1, CleanupAction.DESTROY), (WEB, 2, CleanupAction.REVOKE)]
-        assert (it.revoked, await it.destroyed()) == ([], [])
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed()) == ([old["serial"]], [1])
-        await it.cleanup.run_once()
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed()) == ([old["serial"]], [1, 2])
-        assert (await it.storage.get(WEB)).value is not None
-        assert it.world.state.certificates.get("alice/test/www.example.com") is not None
-        assert [it.counted(one) for one in ("revoke", "destroy", "purge", "failed")] == [1, 2, 0, 0]
-        assert it.world.ca.revoked == [(old["cert"], 4)]
+    async with open_cleaning(await stored(secret(-30), old, secret(60))) as cleaning:
+        assert await cleaning.preview() == [(WEB, 1, CleanupAction.DESTROY), (WEB, 2, CleanupAction.REVOKE)]
+        assert (cleaning.revoked, await cleaning.destroyed()) == ([], [])
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed()) == ([old["serial"]], [1])
+        await cleaning.cleanup.run_once()
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed()) == ([old["serial"]], [1, 2])
+        assert (await cleaning.storage.get(WEB)).value is not None
+        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is not None
+        assert [cleaning.counted(action) for action in ("revoke", "destroy", "purge", "failed")] == [1, 2, 0, 0]
+        assert cleaning.world.ca.revoked == [(old["cert"], 4)]
 
 
-async def test_what_a_host_still_has_or_shows_is_not_revoked() -> None:
+async def test_version_installed_or_served_on_a_host_is_not_revoked() -> None:
     old, new = secret(5, fingerprint="old"), secret(60, fingerprint="new")
-    shown = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
+    probe = ServedCertificateProbe(why="it shows an older one", serial=f"00:{old['serial']}".upper())
     current = InstalledCertificate(issuer="test", domain="www.example.com", fingerprint="new")
-    async with open_cleaning(await stored(old, new)) as it:
-        reports = it.world.services.reports
+    async with open_cleaning(await stored(old, new)) as cleaning:
+        reports = cleaning.world.services.reports
         with reports.subscribed():
-            for has in (attrs.evolve(current, served=shown), attrs.evolve(current, fingerprint="old")):
+            for has in (attrs.evolve(current, served=probe), attrs.evolve(current, fingerprint="old")):
                 reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
-                await it.cleanup.run_once()
-                assert it.revoked == []
+                await cleaning.cleanup.run_once()
+                assert cleaning.revoked == []
             reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(current,)))
-            await it.cleanup.run_once()
-            assert it.revoked == [old["serial"]]
+            await cleaning.cleanup.run_once()
+            assert cleaning.revoked == [old["serial"]]
 
 
-async def test_a_new_leader_knows_what_the_last_one_has_revoked() -> None:
+async def test_new_leader_remembers_earlier_revocations() -> None:
     storage = await stored(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
@@ -77,7 +77,7 @@ async def test_a_new_leader_knows_what_the_last_one_has_revoked() -> None:
         assert (second.revoked, await second.destroyed()) == ([], [1])
 
 
-async def test_without_the_notes_a_version_is_revoked_again_and_goes_a_cycle_later() -> None:
+async def test_version_without_a_revocation_record_is_revoked_again_and_destroyed_later() -> None:
     storage = await stored(secret(5), secret(60))
     async with open_cleaning(storage) as first:
         await first.cleanup.run_once()
@@ -88,7 +88,7 @@ async def test_without_the_notes_a_version_is_revoked_again_and_goes_a_cycle_lat
         assert await second.destroyed() == [1]
 
 
-async def test_a_secret_of_which_only_what_is_served_is_left_costs_one_request() -> None:
+async def test_secret_with_only_the_current_version_costs_one_request() -> None:
     class Counting(MemoryStorage):
         reads = 0
 
@@ -98,39 +98,39 @@ async def test_a_secret_of_which_only_what_is_served_is_left_costs_one_request()
 
     storage = Counting(MovableClock())
     await put(storage, WEB, secret(-30), secret(60))
-    async with open_cleaning(storage) as it:
-        await it.cleanup.run_once()
+    async with open_cleaning(storage) as cleaning:
+        await cleaning.cleanup.run_once()
         storage.reads = 0
-        assert await it.preview() == []
+        assert await cleaning.preview() == []
         assert storage.reads == 0
 
 
-async def test_what_was_revoked_is_known_until_it_expires() -> None:
-    async with open_cleaning(await stored(secret(5), secret(60))) as it:
-        it.world.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
-        await it.cleanup.run_once()
-        await it.storage.purge(WEB)
-        revocations = it.world.issuing.open_orders.revocations
-        it.clock.at += timedelta(days=4)
+async def test_revocation_is_remembered_until_expiry() -> None:
+    async with open_cleaning(await stored(secret(5), secret(60))) as cleaning:
+        cleaning.world.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
+        await cleaning.cleanup.run_once()
+        await cleaning.storage.purge(WEB)
+        revocations = cleaning.world.issuing.open_orders.revocations
+        cleaning.clock.at += timedelta(days=4)
         await revocations.run_once()
-        assert len(list(it.world.cluster.items("revoked/"))) == 1
-        it.clock.at += timedelta(days=2)
+        assert len(list(cleaning.world.cluster.items("revoked/"))) == 1
+        cleaning.clock.at += timedelta(days=2)
         await revocations.run_once()
-        assert [*it.world.cluster.items("revoked/"), *it.world.cluster.items("cleanup/")] == []
+        assert [*cleaning.world.cluster.items("revoked/"), *cleaning.world.cluster.items("cleanup/")] == []
 
 
-async def test_a_deleted_certificate_goes_in_the_end_and_is_never_brought_back() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(60))) as it:
-        await it.storage.delete(WEB)
-        await it.cleanup.run_once()
-        assert await it.destroyed() == [1]
-        assert [one.deleted for one in await it.storage.list_versions(WEB)] == [False, True]
-        it.clock.at += 399 * DAY
-        await it.cleanup.run_once()
-        assert await it.destroyed() == [1, 2]
-        await it.cleanup.run_once()
-        assert await it.storage.list_versions(WEB) == []
-        assert await it.preview() == []
+async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> None:
+    async with open_cleaning(await stored(secret(-30), secret(60))) as cleaning:
+        await cleaning.storage.delete(WEB)
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed() == [1]
+        assert [version.deleted for version in await cleaning.storage.list_versions(WEB)] == [False, True]
+        cleaning.clock.at += 399 * DAY
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed() == [1, 2]
+        await cleaning.cleanup.run_once()
+        assert await cleaning.storage.list_versions(WEB) == []
+        assert await cleaning.preview() == []
 
 
 @pytest.mark.parametrize(
@@ -144,115 +144,117 @@ async def test_a_deleted_certificate_goes_in_the_end_and_is_never_brought_back()
         ("certificates/alice/notes", {"text": "hello"}),
     ],
 )
-async def test_secrets_of_others_are_left_alone_with_their_history(key: str, others: dict[str, object]) -> None:
+async def test_foreign_secrets_and_their_history_are_not_modified(key: str, others: dict[str, object]) -> None:
     storage = await stored(secret(-30) if key == WEB else others, others, key=key)
-    async with open_cleaning(storage, last_version=True) as it:
-        assert await it.preview() == [(key, 0, CleanupAction.SKIP)]
+    async with open_cleaning(storage, last_version=True) as cleaning:
+        assert await cleaning.preview() == [(key, 0, CleanupAction.SKIP)]
         for _ in range(3):
-            await it.cleanup.run_once()
-        assert [one.destroyed for one in await it.storage.list_versions(key)] == [False, False]
+            await cleaning.cleanup.run_once()
+        assert [version.destroyed for version in await cleaning.storage.list_versions(key)] == [False, False]
 
 
-async def test_what_is_not_where_certificates_are_is_not_even_looked_at() -> None:
+async def test_paths_outside_the_certificate_prefix_are_not_read() -> None:
     storage = MemoryStorage(MovableClock())
     hidden = ["certificates/.acme-manager/fence", "certificates/.acme-manager/orders/alice/web"]
     strange = ["certificates/a/b/c/d/e", "certificates/x"]
     for key in (*hidden, *strange, "tokens/alice/notes"):
         await put(storage, key, secret(-30), secret(-20))
         await storage.delete(key)
-    async with open_cleaning(storage, last_version=True) as it:
-        it.clock.at += 500 * DAY
-        assert await it.preview() == []
-        await it.cleanup.run_once()
-        assert await it.storage.list("certificates") == hidden + strange
-        assert await it.storage.list("tokens") == ["tokens/alice/notes"]
+    async with open_cleaning(storage, last_version=True) as cleaning:
+        cleaning.clock.at += 500 * DAY
+        assert await cleaning.preview() == []
+        await cleaning.cleanup.run_once()
+        assert await cleaning.storage.list("certificates") == hidden + strange
+        assert await cleaning.storage.list("tokens") == ["tokens/alice/notes"]
 
 
 async def test_a_secret_of_the_go_program_is_cleaned_up_like_ours() -> None:
     go = secret(-1, name="web", renewal_date="2026-10-01 07:33:00 +0200 CEST")
-    async with open_cleaning(await stored(go, secret(60, name="web"), key="certificates/alice/web")) as it:
-        await it.cleanup.run_once()
-        assert await it.destroyed("certificates/alice/web") == [1]
+    async with open_cleaning(await stored(go, secret(60, name="web"), key="certificates/alice/web")) as cleaning:
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed("certificates/alice/web") == [1]
 
 
 async def test_the_copies_at_the_path_of_an_early_version_do_not_get_the_served_certificate_revoked() -> None:
     old = "certificates/alice/test/web/www.example.com"
     served = secret(5, name="web")
-    async with open_cleaning(await stored(served, served, key=old)) as it:  # it moves to its present path at the start
-        assert (await it.storage.get("certificates/alice/web")).value == served
-        assert await it.preview() == []
-        it.clock.at += 6 * DAY
-        await it.cleanup.run_once()
-        assert await it.destroyed(old) == [1]
-        assert it.revoked == []
+    async with open_cleaning(
+        await stored(served, served, key=old)
+    ) as cleaning:  # it moves to its present path at the start
+        assert (await cleaning.storage.get("certificates/alice/web")).value == served
+        assert await cleaning.preview() == []
+        cleaning.clock.at += 6 * DAY
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed(old) == [1]
+        assert cleaning.revoked == []
 
 
-async def test_copies_are_left_alone_while_what_is_served_in_their_place_cannot_be_read() -> None:
+async def test_copies_are_skipped_while_the_current_certificate_is_unreadable() -> None:
     old = "certificates/alice/test/web/www.example.com"
     storage = await stored(secret(5, name="web"), secret(60, name="web"), key=old)
     await put(storage, "certificates/alice/web", secret(5, name="web", cert=pem(5 * DAY)) | {"cert": "garbage"})
-    async with open_cleaning(storage) as it:
-        assert (old, 0, CleanupAction.SKIP) in await it.preview()
-        await it.cleanup.run_once()
-        assert it.revoked == []
+    async with open_cleaning(storage) as cleaning:
+        assert (old, 0, CleanupAction.SKIP) in await cleaning.preview()
+        await cleaning.cleanup.run_once()
+        assert cleaning.revoked == []
 
 
-async def test_the_newest_version_goes_only_with_the_flag_and_leaves_the_list_with_it() -> None:
+async def test_newest_version_is_removed_and_unlisted_only_with_the_flag() -> None:
     expired = secret(-30)
-    async with open_cleaning(await stored(expired)) as it:
-        assert await it.preview() == []
-    async with open_cleaning(await stored(expired), last_version=True) as it:
-        assert it.world.state.certificates.get("alice/test/www.example.com") is not None
-        await it.cleanup.run_once()
-        assert it.world.state.certificates.get("alice/test/www.example.com") is None
-        await it.cleanup.run_once()
-        assert await it.storage.list_versions(WEB) == []
+    async with open_cleaning(await stored(expired)) as cleaning:
+        assert await cleaning.preview() == []
+    async with open_cleaning(await stored(expired), last_version=True) as cleaning:
+        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is not None
+        await cleaning.cleanup.run_once()
+        assert cleaning.world.state.certificates.get("alice/test/www.example.com") is None
+        await cleaning.cleanup.run_once()
+        assert await cleaning.storage.list_versions(WEB) == []
     overdue = secret(5)
-    async with open_cleaning(await stored(overdue), last_version=True) as it:
-        await it.cleanup.run_once()
-        assert it.world.ca.revoked == [(overdue["cert"], 5)]
-    async with open_cleaning(await stored(secret(5, acme_account="a")), last_version=True) as it:
-        await it.cleanup.run_once()  # its ACME client may renew it later than we would
-        assert it.world.ca.revoked == []
+    async with open_cleaning(await stored(overdue), last_version=True) as cleaning:
+        await cleaning.cleanup.run_once()
+        assert cleaning.world.ca.revoked == [(overdue["cert"], 5)]
+    async with open_cleaning(await stored(secret(5, acme_account="a")), last_version=True) as cleaning:
+        await cleaning.cleanup.run_once()  # its ACME client may renew it later than we would
+        assert cleaning.world.ca.revoked == []
 
 
-async def test_a_certificate_that_is_being_worked_on_is_left_to_the_work() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(5), secret(60))) as it:
+async def test_certificate_with_a_running_job_is_skipped() -> None:
+    async with open_cleaning(await stored(secret(-30), secret(5), secret(60))) as cleaning:
         done = trio.Event()
 
         async def renewal(_: Job[None]) -> None:
             await done.wait()
 
-        job = it.world.jobs.start_or_join("alice/test/www.example.com", "renewal", renewal)
-        await it.cleanup.run_once()
-        assert (it.revoked, await it.destroyed(), it.counted("skip")) == ([], [], 2)
+        job = cleaning.world.jobs.start_or_join("alice/test/www.example.com", "renewal", renewal)
+        await cleaning.cleanup.run_once()
+        assert (cleaning.revoked, await cleaning.destroyed(), cleaning.counted("skip")) == ([], [], 2)
         done.set()
         await job.response_ready.wait()
-        await it.cleanup.run_once()
-        assert (len(it.revoked), await it.destroyed()) == (1, [1])
+        await cleaning.cleanup.run_once()
+        assert (len(cleaning.revoked), await cleaning.destroyed()) == (1, [1])
 
 
-async def test_a_secret_that_is_written_to_meanwhile_waits_for_the_next_round() -> None:
+async def test_concurrently_written_secret_waits_for_the_next_run() -> None:
     class Moving(MemoryStorage):
         late: tuple[dict[str, object], ...] = ()
 
         async def get(self, key: str, version: int | None = None) -> VersionedValue:
-            found = await super().get(key, version)
+            versioned = await super().get(key, version)
             late, self.late = self.late, ()
             await put(self, key, *late)  # right after its history was read
-            return found
+            return versioned
 
     storage = Moving(MovableClock())
     await put(storage, WEB, secret(-30), secret(60))
-    async with open_cleaning(storage) as it:
+    async with open_cleaning(storage) as cleaning:
         storage.late = (secret(80),)
-        await it.cleanup.run_once()
-        assert await it.destroyed() == []
-        await it.cleanup.run_once()
-        assert await it.destroyed() == [1]
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed() == []
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed() == [1]
 
 
-async def test_a_secret_that_was_made_anew_meanwhile_is_not_revoked_for_what_it_held() -> None:
+async def test_recreated_secret_is_not_revoked_for_its_old_content() -> None:
     class Reborn(MemoryStorage):
         seen = False
 
@@ -264,17 +266,17 @@ async def test_a_secret_that_was_made_anew_meanwhile_is_not_revoked_for_what_it_
 
     storage = Reborn(MovableClock())
     await put(storage, WEB, secret(5), secret(60))
-    async with open_cleaning(storage) as it:
-        await it.cleanup.run_once()
-        assert it.revoked == []
+    async with open_cleaning(storage) as cleaning:
+        await cleaning.cleanup.run_once()
+        assert cleaning.revoked == []
 
 
-async def test_a_ca_that_does_not_answer_is_asked_once_a_round_and_hinders_nothing_else() -> None:
-    asked: list[str] = []
+async def test_unresponsive_ca_is_contacted_once_per_run_and_blocks_nothing() -> None:
+    steps: list[str] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        asked.append(step)
+        steps.append(step)
         raise IssuerUnavailable("the CA is away")
 
     storage = MemoryStorage(MovableClock())
@@ -285,17 +287,17 @@ async def test_a_ca_that_does_not_answer_is_asked_once_a_round_and_hinders_nothi
     async with open_cleaning(storage, before=before) as it:
         with capture_logs() as logs:
             await it.cleanup.run_once()
-        assert len(asked) <= 4  # a few secrets are looked at side by side
+        assert len(steps) <= 4  # a few secrets are scanned concurrently
         assert it.counted("failed") + it.counted("skip") == 9
         assert it.counted("destroy") == 9
-        line = next(one for one in logs if one["event"] == "cleanup done")
+        line = next(entry for entry in logs if entry["event"] == "cleanup done")
         assert (line["secrets"], line["destroy"], line["revoke"], line["keep"]) == (9, 9, 0, 9)
-        again = len(asked)
+        again = len(steps)
         await it.cleanup.run_once()
-        assert len(asked) > again
+        assert len(steps) > again
 
 
-async def test_a_policy_that_lacks_destroy_is_said_once_and_not_tried_for_everything() -> None:
+async def test_missing_destroy_permission_is_reported_once_and_not_retried() -> None:
     class Strict(MemoryStorage):
         tried = 0
 
@@ -308,12 +310,12 @@ async def test_a_policy_that_lacks_destroy_is_said_once_and_not_tried_for_everyt
     for number in range(9):
         domain = f"w{number}.example.com"
         await put(storage, f"certificates/alice/test/{domain}", secret(-30, domain=domain), secret(60, domain=domain))
-    async with open_cleaning(storage) as it:
+    async with open_cleaning(storage) as cleaning:
         with capture_logs() as logs:
-            await it.cleanup.run_once()
+            await cleaning.cleanup.run_once()
         assert Strict.tried <= 4
-        assert it.counted("failed") + it.counted("skip") == 9
-        assert any("Vault denies update on secret/destroy/" in one.get("error", "") for one in logs)
+        assert cleaning.counted("failed") + cleaning.counted("skip") == 9
+        assert any("Vault denies update on secret/destroy/" in entry.get("error", "") for entry in logs)
 
 
 async def test_one_secret_that_cannot_be_read_does_not_end_the_round() -> None:
@@ -326,57 +328,57 @@ async def test_one_secret_that_cannot_be_read_does_not_end_the_round() -> None:
     storage = Torn(MovableClock())
     for domain in ("a.example.com", "b.example.com"):
         await put(storage, f"certificates/alice/test/{domain}", secret(-30, domain=domain), secret(60, domain=domain))
-    async with open_cleaning(storage) as it:
-        await it.cleanup.run_once()
-        assert (it.counted("skip"), it.counted("destroy")) == (1, 1)
+    async with open_cleaning(storage) as cleaning:
+        await cleaning.cleanup.run_once()
+        assert (cleaning.counted("skip"), cleaning.counted("destroy")) == (1, 1)
 
 
-async def test_a_round_ends_with_leadership_and_has_destroyed_nothing_after_it() -> None:
-    async with open_cleaning(await stored(secret(-30), secret(60))) as it:
+async def test_run_stops_destroying_when_leadership_ends() -> None:
+    async with open_cleaning(await stored(secret(-30), secret(60))) as cleaning:
 
         async def confirm() -> None:
             await trio.lowlevel.checkpoint()
             raise NotLeader("another leads")
 
-        it.world.cluster.confirm_leadership = confirm  # type: ignore[method-assign]
+        cleaning.world.cluster.confirm_leadership = confirm  # type: ignore[method-assign]
         with pytest.raises(NotLeader):
-            await it.cleanup.run_once()
-        assert await it.destroyed() == []
+            await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed() == []
 
 
 async def test_storage_that_cannot_be_listed_fails_the_round() -> None:
-    async with open_cleaning() as it:
-        it.storage.down = StorageDenied("Vault denies list on secret/metadata/certificates")
+    async with open_cleaning() as cleaning:
+        cleaning.storage.down = StorageDenied("Vault denies list on secret/metadata/certificates")
         with pytest.raises(StorageDenied, match="denies list"):
-            await it.cleanup.run_once()
+            await cleaning.cleanup.run_once()
 
 
-async def test_the_key_of_a_server_that_made_it_goes_with_its_version_and_the_rest_goes_on_working() -> None:
-    async with open_cleaning() as it:
-        first = await it.world.certificates.request(ALICE, wish())
+async def test_generated_key_is_destroyed_with_its_version_and_current_version_works() -> None:
+    async with open_cleaning() as cleaning:
+        first = await cleaning.world.certificates.request(ALICE, wish())
         key = "certificates/" + first.certificate.id.key
-        await it.world.certificates.update(ALICE, wish(labels="a=b"))
-        await it.world.certificates.update(ALICE, wish(key_type="EC384"))
-        it.clock.at += 89 * DAY
-        await it.cleanup.run_once()
-        assert len(it.revoked) == 1  # two versions have the first certificate
-        await it.cleanup.run_once()
-        assert await it.destroyed(key) == [1, 2]
-        assert (await it.storage.get(key, 1)).value is None
-        assert (await it.world.certificates.get(first.certificate.id)).private_key
+        await cleaning.world.certificates.update(ALICE, wish(labels="a=b"))
+        await cleaning.world.certificates.update(ALICE, wish(key_type="EC384"))
+        cleaning.clock.at += 89 * DAY
+        await cleaning.cleanup.run_once()
+        assert len(cleaning.revoked) == 1  # two versions have the first certificate
+        await cleaning.cleanup.run_once()
+        assert await cleaning.destroyed(key) == [1, 2]
+        assert (await cleaning.storage.get(key, 1)).value is None
+        assert (await cleaning.world.certificates.get(first.certificate.id)).private_key
 
 
 async def test_a_token_that_was_deleted_goes_with_its_history() -> None:
     storage = MemoryStorage(FixedClock())
     await put(storage, TOKEN, token_to_storage_record(attrs.evolve(ALICE, id=TOKEN_ID)))
-    async with open_cleaning(storage) as it:
-        assert await it.preview() == []
+    async with open_cleaning(storage) as cleaning:
+        assert await cleaning.preview() == []
         await storage.delete(TOKEN)
-        assert it.world.state.tokens.get(TOKEN_ID) is not None
-        assert await it.preview() == [(TOKEN, 0, CleanupAction.PURGE)]
-        await it.cleanup.run_once()
-        assert await it.storage.list("tokens") == []
-        assert it.world.state.tokens.get(TOKEN_ID) is None
+        assert cleaning.world.state.tokens.get(TOKEN_ID) is not None
+        assert await cleaning.preview() == [(TOKEN, 0, CleanupAction.PURGE)]
+        await cleaning.cleanup.run_once()
+        assert await cleaning.storage.list("tokens") == []
+        assert cleaning.world.state.tokens.get(TOKEN_ID) is None
 
 
 async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays() -> None:
@@ -384,33 +386,33 @@ async def test_a_version_that_is_marked_but_still_readable_is_served_and_stays()
 
     class Marked(MemoryStorage):
         async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
-            return [replace(one, deleted=True) for one in await super().list_versions(key)]
+            return [replace(version, deleted=True) for version in await super().list_versions(key)]
 
     storage = Marked(MovableClock())
     await put(storage, WEB, secret(5))
-    async with open_cleaning(storage) as it:
-        it.clock.at += 400 * DAY
-        assert await it.preview() == []
+    async with open_cleaning(storage) as cleaning:
+        cleaning.clock.at += 400 * DAY
+        assert await cleaning.preview() == []
 
 
-async def test_what_the_shared_map_does_not_take_does_not_end_the_round() -> None:
+async def test_shared_map_write_failure_does_not_end_the_run() -> None:
     storage, other = await stored(secret(5), secret(60)), secret(5, name="a")
-    async with open_cleaning(storage) as it:
-        original = it.world.cluster.put
+    async with open_cleaning(storage) as cleaning:
+        original = cleaning.world.cluster.put
 
         def put_short(key: str, value: bytes) -> None:
             if key.startswith(f"revoked/{parse_leaf_certificate(other['cert']).serial}/"):
                 raise InvalidRequest("a key of the shared map must have 1 to 512 bytes")
             original(key, value)
 
-        it.world.cluster.put = put_short  # type: ignore[method-assign]
+        cleaning.world.cluster.put = put_short  # type: ignore[method-assign]
         await put(storage, "certificates/alice/a", other, secret(60, name="a"))
-        await it.cleanup.run_once()
-        await it.cleanup.run_once()
-        assert (len(it.revoked), await it.destroyed(), it.counted("failed")) == (3, [1], 0)
+        await cleaning.cleanup.run_once()
+        await cleaning.cleanup.run_once()
+        assert (len(cleaning.revoked), await cleaning.destroyed(), cleaning.counted("failed")) == (3, [1], 0)
 
 
-async def test_the_certificate_counts_and_not_what_the_record_says_of_it() -> None:
+async def test_expiry_is_read_from_the_certificate_not_the_record() -> None:
     lying = secret(60, expires="2020-01-01 00:00:00 +0000 UTC", cert=pem(50 * DAY))
-    async with open_cleaning(await stored(lying, secret(60))) as it:
-        assert await it.preview() == []
+    async with open_cleaning(await stored(lying, secret(60))) as cleaning:
+        assert await cleaning.preview() == []

@@ -1,4 +1,4 @@
-"""Certificates that were seen anywhere, on a whole node."""
+"""Certificate discovery on a complete in-memory node."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ LATER = END + timedelta(days=90)
 
 def told(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> DiscoveryReport:
     return DiscoveryReport(
-        by=by, complete=complete, found=tuple(DiscoveryReportItem(certificate=pem(one), place=at) for one, at in seen)
+        by=by, complete=complete, found=tuple(DiscoveryReportItem(certificate=pem(leaf), place=at) for leaf, at in seen)
     )
 
 
@@ -53,27 +53,32 @@ async def seeing(
 async def states(
     seen: DiscoveryInventory, access: CertificateAccessFilter = ALL_CERTIFICATES
 ) -> dict[str, tuple[str, int]]:
-    return {one.about.names: (one.verdict, len(one.seen)) for one in await seen.list_visible_certificates(access)}
+    return {
+        discovered.about.names: (discovered.verdict, len(discovered.seen))
+        for discovered in await seen.list_visible_certificates(access)
+    }
 
 
-async def test_a_certificate_that_four_sources_have_seen_is_one_with_four_places() -> None:
+async def test_certificate_from_four_sources_is_merged_with_four_locations() -> None:
     async with seeing() as (_, seen, _):
-        poisoned = made("www.example.com", "www.example.com", by="E7", poisoned=True)  # what logs get first
-        for by, one, at in (
+        poisoned = made("www.example.com", "www.example.com", by="E7", poisoned=True)  # CT logs get this first
+        for by, certificate, at in (
             ("agent on web1", LEAF, "web1:443"),
             ("nmap", LEAF, PLACE.format(1)),
             ("certspotter", poisoned, "https://log.example/2026#7"),
             ("files", LEAF, ""),
         ):
-            await seen.record_submission("alice", told(by, (one, at)))
+            await seen.record_submission("alice", told(by, (certificate, at)))
         assert await states(seen) == {"www.example.com": ("unknown", 4)}
 
 
-async def test_a_load_balancer_that_serves_the_old_one_at_one_of_four_addresses_is_named() -> None:
+async def test_load_balancer_address_serving_the_old_certificate_is_identified() -> None:
     async with seeing() as (world, seen, clock):
         new = made("www.example.com", "www.example.com", by="E7", serial=78)
         ours = certificate("www.example.com", serial="4e", issued_at=int(clock.at.timestamp() * 1000))
-        begins, ends = (int(it.timestamp() * 1000) for it in (LEAF.not_valid_before_utc, LEAF.not_valid_after_utc))
+        begins, ends = (
+            int(moment.timestamp() * 1000) for moment in (LEAF.not_valid_before_utc, LEAF.not_valid_after_utc)
+        )
         world.state.publish_certificate(replace(ours, others=f"4d:{begins}:{ends}"))
         clock.at += timedelta(days=2)
         await seen.record_submission(
@@ -86,7 +91,7 @@ async def test_a_load_balancer_that_serves_the_old_one_at_one_of_four_addresses_
         assert await states(seen) == {"www.example.com": ("ours", 4)}, "it was mended"
 
 
-async def test_members_of_a_team_see_what_has_their_names_or_is_on_their_hosts() -> None:
+async def test_team_members_see_certificates_for_their_names_or_hosts() -> None:
     async with seeing() as (world, seen, _):
         await world.services.teams.save_team("shop", Team(names=("*.shop.example",)))
         world.state.publish_certificate(certificate("pay.example", "bank"))
@@ -105,9 +110,9 @@ async def test_members_of_a_team_see_what_has_their_names_or_is_on_their_hosts()
         await seen.record_submission("eve", told("nmap", (made("x", "b.shop.example", "pay.example"), "b:443")))
         for owner, there in (("ops", ["pay.example"]), ("shop", ["b.shop.example", "pay.example"])):
             (theirs,) = [
-                one
-                for one in await seen.list_visible_certificates(CertificateAccessFilter(owner))
-                if one.names == there
+                discovered
+                for discovered in await seen.list_visible_certificates(CertificateAccessFilter(owner))
+                if discovered.names == there
             ]
             with pytest.raises(InvalidRequest, match="names that are not yours"):
                 await seen.ignore_certificate(theirs, "nothing to see here", "token t", 2**33)
@@ -131,12 +136,18 @@ async def test_a_flood_from_one_sender_leaves_room_for_others(monkeypatch: pytes
         await seen.record_submission("alice", told("nmap", *many[:1], complete=True))
 
 
-async def test_what_was_seen_outlives_all_nodes_until_it_fades() -> None:
+async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_out() -> None:
     storage = MemoryStorage(MovableClock())
     async with seeing(storage) as (world, seen, clock):
         await seen.record_submission("alice", told("nmap", (LEAF, PLACE.format(1)), (made("other"), PLACE.format(2))))
-        (one, *_) = [it for it in await seen.list_visible_certificates(ALL_CERTIFICATES) if it.names == ["other"]]
-        await seen.ignore_certificate(one, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY_SECONDS)
+        (discovered, *_) = [
+            candidate
+            for candidate in await seen.list_visible_certificates(ALL_CERTIFICATES)
+            if candidate.names == ["other"]
+        ]
+        await seen.ignore_certificate(
+            discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY_SECONDS
+        )
         assert (await states(seen))["other"] == ("known", 1)
         assert "left-alone/" in world.base.tasks.kept
         await seen.save_dirty_shards()
@@ -152,17 +163,17 @@ async def test_what_was_seen_outlives_all_nodes_until_it_fades() -> None:
         assert await states(seen) == {}
 
 
-async def test_what_the_agent_of_a_dismissed_host_has_seen_is_gone_with_it() -> None:
+async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (world, seen, _):
-        for host, one in (("web1", made("a", "a")), ("web2", made("b", "b"))):
-            await seen.record_submission("alice", told(f"agent on {host}", (one, f"{host}:443")))
+        for host, certificate in (("web1", made("a", "a")), ("web2", made("b", "b"))):
+            await seen.record_submission("alice", told(f"agent on {host}", (certificate, f"{host}:443")))
         with world.services.reports.subscribed():
             world.services.reports.accept_report("alice", AgentHostReport(host="web1"))
             await world.services.host_records.remove_hosts(world.services.reports.reports_of_host("alice", "web1"))
         assert [*await states(seen)] == ["b"]
 
 
-async def test_it_waits_until_every_node_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_requires_all_nodes_to_be_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (world, seen, _):
         monkeypatch.setattr(world.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
         with pytest.raises(Conflict):
@@ -173,14 +184,14 @@ async def test_it_waits_until_every_node_reads_it(monkeypatch: pytest.MonkeyPatc
         assert not await world.storage.list("certificates/.acme-manager/sightings")
 
 
-async def test_a_node_that_does_not_know_its_own_certificates_yet_takes_none_for_unknown() -> None:
+async def test_certificates_are_not_marked_unmanaged_before_state_is_loaded() -> None:
     async with seeing(load=False) as (_, seen, _):
         await seen.record_submission("alice", told("nmap", (LEAF, "")))
         with pytest.raises(StillStarting):
             await seen.list_visible_certificates(ALL_CERTIFICATES)
 
 
-async def test_a_page_looks_only_at_what_has_changed_however_many_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (_, seen, _):
         await seen.record_submission("", told("nmap", *((made(f"host{at}"), PLACE.format(at)) for at in range(200))))
         assert len(await seen.list_visible_certificates(ALL_CERTIFICATES)) == 200
@@ -195,24 +206,24 @@ async def test_a_page_looks_only_at_what_has_changed_however_many_there_are(monk
         assert len(judged) == 1
 
 
-async def test_what_a_host_shows_again_after_a_restart_or_a_renewal_is_not_new() -> None:
+async def test_certificate_reported_again_after_restart_or_renewal_is_not_new() -> None:
     async with seeing() as (world, seen, clock):
         world.state.publish_certificate(certificate("blog.example.com"))
-        old, renewed = (made("a.example.com", "a.example.com", serial=one) for one in (5, 6))
-        for found in (((old, "web1:443"),), (), ((old, ""),), ((renewed, ""),)):
-            await seen.record_submission("alice", told("agent on web1", *found, complete=True))
+        old, renewed = (made("a.example.com", "a.example.com", serial=serial) for serial in (5, 6))
+        for items in (((old, "web1:443"),), (), ((old, ""),), ((renewed, ""),)):
+            await seen.record_submission("alice", told("agent on web1", *items, complete=True))
             clock.at += timedelta(days=2)
         clock.at -= timedelta(days=1)
         await seen.refresh_notifications()
         assert not seen.get_notifications(None).new
 
 
-async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_will_end() -> None:
+async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() -> None:
     async with seeing() as (world, seen, clock):
         world.state.publish_certificate(certificate("blog.example.com"))
-        names = [f"{one}.example.com" for one in ("a", "b", "c")]
+        names = [f"{label}.example.com" for label in ("a", "b", "c")]
         await seen.record_submission(
-            "", told("nmap", *((made(one, one), f"{one}:443") for one in (*names, "printer.local")))
+            "", told("nmap", *((made(name, name), f"{name}:443") for name in (*names, "printer.local")))
         )
         await seen.refresh_notifications()
         assert not seen.get_notifications(None).new, "the day is not over"
@@ -222,9 +233,9 @@ async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_wil
         async def titles() -> list[str]:
             await seen.refresh_notifications()
             return [
-                one.title
-                for one in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
-                if one.page == "findings"
+                alert.title
+                for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                if alert.page == "findings"
             ]
 
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
@@ -232,7 +243,7 @@ async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_wil
             clock.at += timedelta(days=1)
             assert await titles() == []
             clock.at += timedelta(days=55)
-            await seen.record_submission("", told("nmap", *((made(one, one), f"{one}:443") for one in names)))
+            await seen.record_submission("", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
             assert await titles() == ["3 discovered certificates will expire soon"]
             more = made("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
             await seen.record_submission(
@@ -250,30 +261,32 @@ async def test_people_hear_once_a_day_of_what_is_new_and_once_a_week_of_what_wil
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
             [ending] = [
-                one
-                for one in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
-                if one.page == "findings"
+                alert
+                for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                if alert.page == "findings"
             ]
             assert ending.detail.startswith(f"Found by nmap on {scanned:%-d %b}: ")
             clock.at = END + timedelta(days=1)  # the one in a file is of no use to anybody
             assert await titles() == ["2 discovered certificates expired but still being served"]
 
 
-async def test_nobody_hears_of_what_was_ordered_and_deleted_here_although_logs_have_it() -> None:
+async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -> None:
     async with seeing() as (world, seen, clock):
         world.state.publish_certificate(certificate("blog.example.com"))
-        known = (await world.certificates.request(ALICE, wish(domain="preview.example.com"))).certificate
-        name, serials = known.domain, (int(known.serial, 16), 5)
+        managed = (await world.certificates.request(ALICE, wish(domain="preview.example.com"))).certificate
+        name, serials = managed.domain, (int(managed.serial, 16), 5)
         logged = [made(name, name, by="E7", serial=serial, poisoned=True) for serial in serials]
         places = (f"https://log.example/2026#{number}" for number in range(2))
         await seen.record_submission("", told("certspotter", *zip(logged, places, strict=True)))
         await seen.refresh_notifications()
-        await world.services.removal.delete(known.id, revoke=False)
+        await world.services.removal.delete(managed.id, revoke=False)
         clock.at += timedelta(days=1)
         for _ in range(2):
             await seen.refresh_notifications()
-            assert [one.about.serial for one in seen.get_notifications(None).new] == ["5"]
-        assert [one.about.serial for one in await seen.list_visible_certificates(ALL_CERTIFICATES)] == ["5"]
+            assert [discovered.about.serial for discovered in seen.get_notifications(None).new] == ["5"]
+        assert [discovered.about.serial for discovered in await seen.list_visible_certificates(ALL_CERTIFICATES)] == [
+            "5"
+        ]
 
 
 async def test_a_source_belongs_to_the_token_that_reports_it() -> None:

@@ -28,7 +28,7 @@ class Watched(MovingClock):
 
 
 class Three(SingleNode):
-    """A node of three, of which one is dead."""
+    """One of three nodes, of which another is down."""
 
     def describe_members(self) -> Sequence[Mapping[str, Any]]:
         return [{"name": name, "state": "ACTIVE"} for name in ("alone", "n2")] + [{"name": "n3", "state": "Unhealthy"}]
@@ -66,7 +66,7 @@ class Site:
         return (await self.watch.check_clock_skew()).get("clock")
 
 
-async def test_clocks_that_agree_are_no_part_of_what_ready_shows(autojump_clock: MockClock) -> None:
+async def test_synchronized_clocks_do_not_appear_in_readiness(autojump_clock: MockClock) -> None:
     site = Site(storage_ahead=timedelta(seconds=3))
     for _ in range(20):
         site.says("n2", timedelta(seconds=-20))
@@ -74,7 +74,7 @@ async def test_clocks_that_agree_are_no_part_of_what_ready_shows(autojump_clock:
     assert len(site.clock.compared) == 2
 
 
-async def test_people_are_told_which_clocks_differ_and_by_how_much(autojump_clock: MockClock) -> None:
+async def test_alert_names_the_skewed_clocks_and_their_offsets(autojump_clock: MockClock) -> None:
     site = Site(storage_ahead=timedelta())
     await site.look()
     site.clock.ahead = YEAR
@@ -82,20 +82,20 @@ async def test_people_are_told_which_clocks_differ_and_by_how_much(autojump_cloc
         await site.look()
     [line] = lines
     assert (line["log_level"], line["jump"]) == ("warning", "12 months ahead")
-    told = await site.look()
-    assert told == "this node's clock is 12 months ahead of the clock of storage"
+    message = await site.look()
+    assert message == "this node's clock is 12 months ahead of the clock of storage"
     for _ in range(2):
         site.says("n2")
         site.says("n3")
-        told = await site.look()
-    assert told is not None
-    assert "ahead of the clock of storage, and 12 months ahead of the clock of n2" in told
+        message = await site.look()
+    assert message is not None
+    assert "ahead of the clock of storage, and 12 months ahead of the clock of n2" in message
     site.clock.ahead = timedelta()
     await site.look()
     assert await site.look() is None
 
 
-async def test_what_a_node_said_before_this_one_started_or_slept_is_not_compared(autojump_clock: MockClock) -> None:
+async def test_times_published_before_startup_or_suspend_are_not_compared(autojump_clock: MockClock) -> None:
     site = Site()
     site.says("n2", -YEAR)
     assert [await site.look() for _ in range(3)] == [None] * 3
@@ -109,12 +109,12 @@ async def test_what_a_node_said_before_this_one_started_or_slept_is_not_compared
     assert "29 days ahead of the clock of n2" in (await site.look() or "")
 
 
-async def test_a_node_that_says_nothing_any_more_counts_no_longer(autojump_clock: MockClock) -> None:
+async def test_silent_node_is_no_longer_compared(autojump_clock: MockClock) -> None:
     site = Site()
     for _ in range(2):
         site.says("n2", YEAR)
-        told = await site.look()
-    assert "12 months behind the clock of n2" in (told or "")
+        message = await site.look()
+    assert "12 months behind the clock of n2" in (message or "")
     await trio.sleep(200)
     assert await site.look() is None
     for nonsense in (b"", b"soon", b"9" * 40):
@@ -122,14 +122,14 @@ async def test_a_node_that_says_nothing_any_more_counts_no_longer(autojump_clock
         assert await site.look() is None
 
 
-async def test_the_others_hear_every_minute_and_whoever_waits_for_a_date_hears_of_a_jump(
+async def test_time_is_published_every_minute_and_a_jump_wakes_waiters(
     autojump_clock: MockClock,
 ) -> None:
-    site, heard = Site(), []
-    with site.cluster.watch("member/alone/clock", lambda _key, value: heard.append(value)):
+    site, wakeups = Site(), []
+    with site.cluster.watch("member/alone/clock", lambda _key, value: wakeups.append(value)):
         for _ in range(13):
             await site.look()
-    assert len(heard) == 3
+    assert len(wakeups) == 3
     assert site.jumps == []
     site.clock.ahead = timedelta(days=2)
     await site.look()

@@ -47,7 +47,7 @@ def watch(
     ), clock
 
 
-async def test_each_is_told_in_time_and_until_it_is_replaced(tmp_path: Path) -> None:
+async def test_each_expiring_file_alerts_until_it_is_replaced(tmp_path: Path) -> None:
     (tmp_path / "server").write_bytes(certificate("acme.test", NOW, NOW + 90 * DAY) + certificate("CA", NOW, NOW + DAY))
     (tmp_path / "clients").write_bytes(certificate("Clients", NOW, NOW + YEAR))
     (tmp_path / "root").write_bytes(certificate("Root", NOW, NOW + 10 * YEAR))
@@ -56,8 +56,8 @@ async def test_each_is_told_in_time_and_until_it_is_replaced(tmp_path: Path) -> 
     clock.at = NOW + 75 * DAY
     assert await watched.check_expiry() == {}
     clock.at = NOW + 77 * DAY
-    found = await watched.check_expiry()
-    assert found == {"expiry server certificate": f"'acme.test' expires on 22 Feb 2027, in {tmp_path}/server"}
+    results = await watched.check_expiry()
+    assert results == {"expiry server certificate": f"'acme.test' expires on 22 Feb 2027, in {tmp_path}/server"}
     clock.at = NOW + 91 * DAY
     assert "'acme.test' expired on" in str(await watched.check_expiry())
     (tmp_path / "server").write_bytes(certificate("acme.test", clock.at, clock.at + 9 * YEAR))
@@ -68,17 +68,17 @@ async def test_each_is_told_in_time_and_until_it_is_replaced(tmp_path: Path) -> 
     assert "expiry issuer.internal.ca_bundle" in await watched.check_expiry()
 
 
-async def test_that_of_vault_is_told_before_everything_stops(tmp_path: Path) -> None:
+async def test_expiring_vault_certificate_alerts_before_the_outage(tmp_path: Path) -> None:
     watched, clock = watch(tmp_path, None, certificate("vault.test", NOW, NOW + 90 * DAY))
     assert await watched.check_expiry() == {}
     clock.at = NOW + 77 * DAY
-    told = (
+    message = (
         "'vault.test' expires on 22 Feb 2027, and without this certificate of Vault, nothing can be stored or renewed"
     )
-    assert await watched.check_expiry() == {"expiry storage.vault.url": told}
+    assert await watched.check_expiry() == {"expiry storage.vault.url": message}
 
 
-async def test_of_a_collection_nobody_needs_every_ca(tmp_path: Path) -> None:
+async def test_ca_bundle_does_not_require_every_ca_to_be_valid(tmp_path: Path) -> None:
     old, new = certificate("Old", NOW - YEAR, NOW - DAY), certificate("New", NOW, NOW + YEAR)
     (tmp_path / "root").write_bytes(old + new)
     watched, _ = watch(tmp_path)

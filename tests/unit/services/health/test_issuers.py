@@ -17,33 +17,33 @@ from acme_manager.util.concurrency import WakeupEvent
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 
-async def test_each_issuer_has_its_own_finding_and_a_slow_one_holds_up_no_other(
+async def test_issuers_are_checked_independently_and_concurrently(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    asked = 0
+    check_count = 0
 
     async def before(_step: str) -> None:
-        nonlocal asked
-        asked += 1
-        if asked == 1:
+        nonlocal check_count
+        check_count += 1
+        if check_count == 1:
             raise IssuanceFailed("the account is revoked")
-        if asked == 2:
+        if check_count == 2:
             await trio.sleep_forever()
 
     async with open_world(before=before) as world:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         await health.check_all_issuers()
-        found = {one.error: one.directory for one in findings.all().values()}
-        assert found == {
+        directories = {result.error: result.directory for result in findings.all().values()}
+        assert directories == {
             "the account is revoked": True,
             "the CA did not respond within 60 s: check that this server can reach the CA": False,
         }
         await health.check_all_issuers()
-        assert [one.ok for one in findings.all().values()] == [True, True]
+        assert [result.ok for result in findings.all().values()] == [True, True]
 
 
-async def test_an_issuer_that_has_changed_does_not_wait_for_one_that_is_away(
+async def test_changed_issuer_does_not_wait_for_an_unavailable_issuer(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def before(_step: str) -> None:
@@ -63,7 +63,7 @@ async def test_an_issuer_that_has_changed_does_not_wait_for_one_that_is_away(
         assert findings.all() == {}
 
 
-async def test_nothing_is_said_of_an_issuer_that_was_replaced_while_it_was_asked() -> None:
+async def test_result_is_discarded_if_the_issuer_was_replaced_during_the_check() -> None:
     async def before(_step: str) -> None:
         world.base.issuers.replace_all({})
         raise AcmeDirectoryUnavailable("away")
@@ -85,21 +85,21 @@ async def test_unavailable_storage_is_no_fault_of_the_issuer() -> None:
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         seen = []
-        for told in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
-            error = told
+        for outcome in (StorageUnavailable("sealed"), IssuanceFailed("refused"), StorageUnavailable("sealed"), None):
+            error = outcome
             await health.check_all_issuers()
-            seen.append(({one.error for one in findings.all().values()}, health.blocked_by_storage))
+            seen.append(({result.error for result in findings.all().values()}, health.blocked_by_storage))
         assert seen == [(set(), True), ({"refused"}, False), ({"refused"}, True), ({""}, False)]
 
 
-async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_fail() -> None:
+async def test_withdrawn_profile_is_reported_before_renewals_fail() -> None:
     async with open_world() as world:
         registry = CollectorRegistry()
         findings = IssuerHealthRegistry(FixedClock(), registry)
         name = world.base.issuers.names()[0]
         for domain, profile in {"a.example": "tlsclient", "b.example": "tlsclient", "c.example": "classic"}.items():
-            one = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
-            world.state.certificates.put(one.id.key, one)
+            certificate = Certificate(owner="o", issuer=name, domain=domain, profile=profile)
+            world.state.certificates.put(certificate.id.key, certificate)
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         world.ca.said = replace(world.ca.said, profiles={"classic": "", "shortlived": ""})
         with capture_logs() as logs:
@@ -111,12 +111,14 @@ async def test_a_profile_that_the_ca_has_withdrawn_is_told_before_the_renewals_f
             if line["event"] == "renewals with this issuer will fail; fix the cause given in 'reason'"
         ]
         assert warning.startswith("the CA no longer offers the profile 'tlsclient': 2 certificates can't be renewed")
-        shown = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
-        assert shown == 2
-        world.state.certificates.put(one.id.key.replace("c.example", "a.example"), one)
+        sample = registry.get_sample_value("acme_manager_issuer_withdrawn_profile_certificates", {"issuer": name})
+        assert sample == 2
+        world.state.certificates.put(certificate.id.key.replace("c.example", "a.example"), certificate)
         await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {"tlsclient": 1}
-        [left] = (it for it in world.state.certificates.records() if it.profile == "tlsclient")
+        [left] = (
+            certificate for certificate in world.state.certificates.records() if certificate.profile == "tlsclient"
+        )
         world.state.certificates.put(left.key, left.with_renewal_issuer("second"))  # which has it without that profile
         await health.recount_affected_certificates()
         assert findings.all()[name].withdrawn == {}
@@ -130,8 +132,8 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
         findings = IssuerHealthRegistry(FixedClock(), CollectorRegistry())
         name = world.base.issuers.names()[0]
         old, new = (Certificate(owner="o", issuer=name, domain=f"{at}.example", issued_at=at) for at in (1000, 3000))
-        for one in (old, new):
-            world.state.certificates.put(one.id.key, one)
+        for certificate in (old, new):
+            world.state.certificates.put(certificate.id.key, certificate)
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         for since, number in ((0, 0), (2000, 1)):
             world.ca.said = replace(world.ca.said, new_ca_since=since)
@@ -145,7 +147,7 @@ async def test_certificates_from_the_ca_that_an_issuer_used_before_are_counted_u
         assert findings.all()[name] == replace(checked, from_before=0)
 
 
-async def test_people_are_told_when_nothing_outlives_the_ca_any_more() -> None:
+async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
     async with open_world() as world:
         findings, name = IssuerHealthRegistry(FixedClock(), CollectorRegistry()), "test"
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
@@ -163,7 +165,7 @@ AWAY = AcmeDirectoryUnavailable("the CA is away")
 
 @attrs.define
 class Hand:
-    """A clock that is moved by hand."""
+    """A clock that the test advances."""
 
     at: datetime = NOON
 
@@ -175,7 +177,7 @@ class Hand:
         return self.at
 
 
-def test_a_finding_says_since_when_it_is_so_and_when_all_was_well() -> None:
+def test_health_result_records_since_when_and_last_success() -> None:
     clock = Hand()
     findings = IssuerHealthRegistry(clock, CollectorRegistry())
     assert findings.record_check("ca", None) == IssuerHealth(
@@ -193,18 +195,18 @@ def test_a_finding_says_since_when_it_is_so_and_when_all_was_well() -> None:
     assert findings.record_check("ca", None).since == mended_at
 
 
-def test_the_metric_tells_the_same_and_ends_with_the_issuer() -> None:
+def test_health_metric_follows_the_result_and_is_removed_with_the_issuer() -> None:
     registry = CollectorRegistry()
     findings = IssuerHealthRegistry(Hand(), registry)
 
-    def shown(issuer: str) -> float | None:
+    def read_metric(issuer: str) -> float | None:
         return registry.get_sample_value("acme_manager_issuer_config_error", {"issuer": issuer})
 
     findings.record_check("a", AWAY)
     findings.record_check("b", None)
-    assert (shown("a"), shown("b"), shown("c")) == (1, 0, None)
+    assert (read_metric("a"), read_metric("b"), read_metric("c")) == (1, 0, None)
     findings.record_check("a", None)
     findings.forget("b")
     findings.forget("c")
-    assert (shown("a"), shown("b")) == (0, None)
+    assert (read_metric("a"), read_metric("b")) == (0, None)
     assert findings.get("b") is None

@@ -32,7 +32,7 @@ def config(*names: str, **settings: Any) -> Config:
 
 @attrs.define
 class Stage:
-    """A keeper, and what became of what it has opened."""
+    """An issuer reloader, with a record of the issuers that it opened and closed."""
 
     issuers: IssuerRegistry
     keeper: IssuerPool
@@ -54,13 +54,13 @@ async def stage() -> AsyncIterator[Stage]:
     alive: list[str] = []
 
     @asynccontextmanager
-    async def opener(wanted: IssuerConfig, _whole: Config) -> AsyncIterator[Issuer]:
+    async def opener(issuer_config: IssuerConfig, _whole: Config) -> AsyncIterator[Issuer]:
         await trio.lowlevel.checkpoint()
-        if wanted.contact == "wrong":
-            raise ConfigInvalid("config", [ValidationError(f"issuer.{wanted.name}", "wrong")])
-        alive.append(wanted.name)
-        yield MemoryCa(partial(before, wanted.contact))
-        alive.remove(wanted.name)
+        if issuer_config.contact == "wrong":
+            raise ConfigInvalid("config", [ValidationError(f"issuer.{issuer_config.name}", "wrong")])
+        alive.append(issuer_config.name)
+        yield MemoryCa(partial(before, issuer_config.contact))
+        alive.remove(issuer_config.name)
 
     async def before(contact: str, _step: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -81,7 +81,7 @@ async def stage() -> AsyncIterator[Stage]:
         yield Stage(issuers, keeper, alive, replaced, closed)
 
 
-async def test_an_issuer_comes_and_goes_and_the_others_stay_as_they_are(
+async def test_adding_or_removing_an_issuer_leaves_others_unchanged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with stage() as here:
@@ -98,7 +98,7 @@ async def test_an_issuer_comes_and_goes_and_the_others_stay_as_they_are(
         assert (here.issuers.names(), sorted(here.replaced)) == (["a"], ["b", "c", "c"])
 
 
-async def test_one_that_is_removed_may_finish_its_orders_before_it_is_closed(
+async def test_removed_issuer_finishes_its_orders_before_closing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with stage() as here:
@@ -111,7 +111,7 @@ async def test_one_that_is_removed_may_finish_its_orders_before_it_is_closed(
         assert (here.open, here.closed) == (["a"], ["b"])
 
 
-async def test_one_that_is_changed_is_opened_anew_beside_the_old_one(autojump_clock: trio.testing.MockClock) -> None:
+async def test_changed_issuer_is_reopened_beside_the_old_instance(autojump_clock: trio.testing.MockClock) -> None:
     async with stage() as here:
         before, after = config("a"), config("a", contact="new@example.com")
         await here.keeper.start(before)
@@ -120,22 +120,22 @@ async def test_one_that_is_changed_is_opened_anew_beside_the_old_one(autojump_cl
         assert not here.issuers.is_current("a", old)
         assert here.open == ["a", "a"]
         await trio.sleep(242)
-        assert (here.open, here.closed) == (["a"], [])  # closed is told of names that are gone
+        assert (here.open, here.closed) == (["a"], [])  # the close callback gets only removed names
 
 
 @pytest.mark.parametrize("storage", ["away", "silent"])
-async def test_an_account_that_can_not_be_looked_at_just_now_hinders_no_change(
+async def test_temporarily_unreadable_account_does_not_block_a_change(
     storage: str, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with stage() as here:
-        await here.keeper.start(config("a", contact="unreadable"))  # what was so at the start is told by its health
+        await here.keeper.start(config("a", contact="unreadable"))  # errors at startup are reported by the health check
         with trio.fail_after(10):  # however many there are
             await here.change(config("a", contact="unreadable"), config(*"abcdef", contact=storage))
         assert sorted(here.open) == [*"aabcdef"]
 
 
 @pytest.mark.parametrize(
-    ("settings", "anew"),
+    ("settings", "reopened"),
     [
         ({"environ": {"HTTPS_PROXY": "http://proxy"}}, True),
         ({"environ": {"no_proxy": "*"}}, True),
@@ -146,15 +146,17 @@ async def test_an_account_that_can_not_be_looked_at_just_now_hinders_no_change(
         ({"api_key_hash": "other", "cert_timeout": 7.0}, False),
     ],
 )
-async def test_only_what_an_issuer_is_made_of_has_it_opened_anew(settings: dict[str, Any], *, anew: bool) -> None:
+async def test_issuer_is_reopened_only_for_relevant_settings(settings: dict[str, Any], *, reopened: bool) -> None:
     async with stage() as here:
         await here.keeper.start(config("a"))
         old = here.issuers.get("a")
         await here.change(config("a"), config("a", **settings))
-        assert here.issuers.is_current("a", old) is not anew
+        assert here.issuers.is_current("a", old) is not reopened
 
 
-async def test_one_that_can_not_be_opened_leaves_everything_as_it_was(autojump_clock: trio.testing.MockClock) -> None:
+async def test_issuer_that_fails_to_open_leaves_the_configuration_unchanged(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with stage() as here:
         await here.keeper.start(config("a", "b"))
         a = here.issuers.get("a")

@@ -1,4 +1,4 @@
-"""Stores as solvers: whose traces they take, what they refuse, and what their servers say."""
+"""Challenge solvers: record ownership, input validation and error messages of the HTTP stores."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def challenge(token: str = "token") -> Challenge:
 
 @asynccontextmanager
 async def server(answer: bytes) -> AsyncIterator[tuple[int, list[bytes]]]:
-    """Answers whatever it is sent with the same; yields its port, and what it was sent."""
+    """Run a server with a fixed response. Yields its port and the received requests."""
     sent: list[bytes] = []
 
     async def talk(stream: trio.SocketStream) -> None:
@@ -62,7 +62,7 @@ async def server(answer: bytes) -> AsyncIterator[tuple[int, list[bytes]]]:
 
 
 @pytest.mark.parametrize("token", ["../../etc/passwd", "a/b", ".hidden", "", "a b", "a\r\nflush_all", "x" * 201])
-async def test_a_token_that_is_none_is_refused_before_anything_is_written(tmp_path: Path, token: str) -> None:
+async def test_invalid_token_is_refused_before_anything_is_written(tmp_path: Path, token: str) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
     with pytest.raises(ChallengeFailed, match="token"):
         await store.plan_records([challenge(token)])
@@ -72,7 +72,7 @@ async def test_a_token_that_is_none_is_refused_before_anything_is_written(tmp_pa
     assert not (tmp_path / ".well-known").exists()
 
 
-async def test_what_was_put_is_removed_from_there_also_when_another_store_is_configured(tmp_path: Path) -> None:
+async def test_response_is_removed_from_its_original_store_after_reconfiguration(tmp_path: Path) -> None:
     before = solver("webroot", WebrootConfig(roots=(tmp_path / "old",)))
     file = tmp_path / "old/.well-known/acme-challenge/token"
     file.parent.mkdir(parents=True)
@@ -93,9 +93,7 @@ async def test_what_was_put_is_removed_from_there_also_when_another_store_is_con
         {"type": "http-01", "store": "memcached", "token": "token", "servers": ""},
     ],
 )
-async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(
-    tmp_path: Path, trace: ChallengeRecord
-) -> None:
+async def test_foreign_records_are_refused_and_own_records_are_removed(tmp_path: Path, trace: ChallengeRecord) -> None:
     store = solver("webroot", WebrootConfig(roots=(tmp_path,)))
     async with store.present(own := await store.plan_records([challenge()])):
         with pytest.raises(ChallengeFailed, match="can't clean up"):
@@ -103,7 +101,7 @@ async def test_traces_of_others_are_refused_and_the_own_ones_are_seen_to(
         assert not (tmp_path / ".well-known/acme-challenge/token").exists()
 
 
-async def test_one_memcached_server_is_enough_and_none_is_not() -> None:
+async def test_at_least_one_memcached_server_must_be_reachable() -> None:
     async with server(b"STORED\r\n") as (good, sent), server(b"SERVER_ERROR out of memory\r\n") as (bad, _):
         both = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", bad), ("127.0.0.1", good))))
         async with both.present(await both.plan_records([challenge()])):
@@ -117,15 +115,15 @@ async def test_one_memcached_server_is_enough_and_none_is_not() -> None:
                 pytest.fail("it began")
 
 
-@pytest.mark.parametrize(("answer", "said"), [(b"", "closed"), (b"x" * 5000, "x"), (b"ERROR\r\n", "ERROR")])
-async def test_what_is_no_memcached_server_is_told(answer: bytes, said: str) -> None:
+@pytest.mark.parametrize(("answer", "message"), [(b"", "closed"), (b"x" * 5000, "x"), (b"ERROR\r\n", "ERROR")])
+async def test_non_memcached_server_is_reported(answer: bytes, message: str) -> None:
     async with server(answer) as (port, _):
         store = solver("memcached", MemcachedConfig(servers=(("127.0.0.1", port),)))
-        with pytest.raises(ChallengeFailed, match=rf"memcached server 127\.0\.0\.1:{port}: .*{said}"):
+        with pytest.raises(ChallengeFailed, match=rf"memcached server 127\.0\.0\.1:{port}: .*{message}"):
             await store.remove_records(await store.plan_records([challenge()]))
 
 
-async def test_what_s3_says_is_told_without_the_secret(tmp_path: Path) -> None:
+async def test_s3_error_is_reported_without_the_secret(tmp_path: Path) -> None:
     body = b"<Error><Code>AccessDenied</Code><Message>No.</Message><StringToSign>x</StringToSign></Error>"
     async with server(b"HTTP/1.1 403 Forbidden\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)) as (port, sent):
         store = solver("s3", S3Config(bucket="answers", endpoint=f"http://127.0.0.1:{port}", acl="public-read"))
@@ -146,7 +144,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
         "AWS_SECRET_ACCESS_KEY_FILE": str(tmp_path / "secret"),
         "AWS_SESSION_TOKEN": "wrapped by\n base64",
     }
-    wrong = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY_FILE": str(tmp_path / "gone")}
+    invalid_environ = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY_FILE": str(tmp_path / "gone")}
     async with server(b"HTTP/1.1 204 No Content\r\n\r\n") as (port, sent):
         config = S3Config(bucket="answers", endpoint=f"http://127.0.0.1:{port}")
         store = solver("s3", config, files)
@@ -154,7 +152,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
         assert b"Credential=id/" in sent[0]
         assert b"x-amz-security-token: wrappedbybase64\r\n" in sent[0]
         for environ, message in (
-            (wrong, "AWS_SECRET_ACCESS_KEY_FILE can't be read"),
+            (invalid_environ, "AWS_SECRET_ACCESS_KEY_FILE can't be read"),
             ({}, "set AWS_ACCESS_KEY_ID"),
             (
                 {**files, "AWS_SESSION_TOKEN": "\u201ctoken\u201d"},
@@ -192,7 +190,7 @@ async def test_credentials_come_from_files_too_and_their_absence_is_named(tmp_pa
         ),
     ],
 )
-def test_objects_have_the_urls_that_s3_knows(config: S3Config, environ: dict[str, str], url: str) -> None:
+def test_s3_object_urls_are_built_correctly(config: S3Config, environ: dict[str, str], url: str) -> None:
     assert "".join(build_challenge_object_url(apply_s3_defaults(config, environ), "t")) == url
 
 
@@ -221,7 +219,7 @@ async def test_orders_for_one_name_take_turns_and_none_waits_for_ever(autojump_c
     assert not tls._name_locks._locks  # nothing grows with the names that were ever proved
 
 
-async def test_what_another_order_has_put_there_since_stays() -> None:
+async def test_response_replaced_by_another_order_is_not_removed() -> None:
     tls = TlsAlpnSolver(shared := SingleNode(), lambda: True)
     async with tls.present([trace("a.test", "new")]):
         await tls.remove_records([trace("a.test", "old")])
@@ -231,7 +229,7 @@ async def test_what_another_order_has_put_there_since_stays() -> None:
 @pytest.mark.parametrize(
     "others", [[{"token": "t", "answer": "a"}], [{"type": "http-01", "store": "s3", "token": "t"}]]
 )
-async def test_what_was_presented_in_another_way_is_told(others: Sequence[ChallengeRecord]) -> None:
+async def test_record_of_another_challenge_type_is_reported(others: Sequence[ChallengeRecord]) -> None:
     tls = TlsAlpnSolver(shared := SingleNode(), lambda: True)
     async with tls.present([trace("a.test", "a")]):
         with pytest.raises(ChallengeFailed, match="with another method"):
@@ -239,20 +237,20 @@ async def test_what_was_presented_in_another_way_is_told(others: Sequence[Challe
         assert list(shared.items("")) == []
 
 
-async def test_an_answer_on_its_way_to_a_follower_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
+async def test_follower_waits_for_a_replicating_response(autojump_clock: trio.testing.MockClock) -> None:
     shared = SingleNode()
     leader, follower = TlsAlpnSolver(shared, lambda: True), TlsAlpnSolver(shared, lambda: False)
-    shown: list[bytes] = []
+    responses: list[bytes] = []
 
     async def ask() -> None:
-        shown.append(await follower.get_validation_certificate("A.test"))
+        responses.append(await follower.get_validation_certificate("A.test"))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask)
         await trio.sleep(1)
         async with leader.present([trace("a.test", "a.thumbprint")]):
             await trio.testing.wait_all_tasks_blocked()
-    assert shown[0].count(b"BEGIN") == 2
+    assert responses[0].count(b"BEGIN") == 2
     with pytest.raises(ChallengeNotFound):
         await leader.get_validation_certificate("a.test")
 
@@ -260,7 +258,7 @@ async def test_an_answer_on_its_way_to_a_follower_is_waited_for(autojump_clock: 
 TRACE = {"token": "tok", "answer": "tok.thumb"}
 
 
-async def test_an_answer_that_is_on_its_way_is_waited_for(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lookup_waits_for_a_pending_response(autojump_clock: trio.testing.MockClock) -> None:
     shared = SingleNode()
     leader, follower = BuiltinHttpSolver(shared, lambda: True), BuiltinHttpSolver(shared, lambda: False)
     async with trio.open_nursery() as nursery:
@@ -272,21 +270,21 @@ async def test_an_answer_that_is_on_its_way_is_waited_for(autojump_clock: trio.t
                 await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_an_answer_that_nobody_has_is_not_waited_for_long(autojump_clock: trio.testing.MockClock) -> None:
+async def test_lookup_of_an_unknown_response_times_out_quickly(autojump_clock: trio.testing.MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(ChallengeNotFound):
         await BuiltinHttpSolver(SingleNode(), lambda: False).get_key_authorization("tok")
     assert trio.current_time() - began == pytest.approx(2)
 
 
-async def test_the_leader_knows_at_once_what_there_is_not(autojump_clock: trio.testing.MockClock) -> None:
+async def test_leader_rejects_an_unknown_token_immediately(autojump_clock: trio.testing.MockClock) -> None:
     began = trio.current_time()
     with pytest.raises(ChallengeNotFound):
         await BuiltinHttpSolver(SingleNode(), lambda: True).get_key_authorization("tok")
     assert trio.current_time() == began
 
 
-async def test_whoever_tries_many_tokens_out_is_soon_answered_at_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_flood_of_unknown_tokens_is_rejected_without_waiting(autojump_clock: trio.testing.MockClock) -> None:
     follower = BuiltinHttpSolver(SingleNode(), lambda: False)
 
     async def ask() -> None:
@@ -316,13 +314,13 @@ def methods(*, experimental: bool) -> DnsChallengeMethods:
 
 
 @pytest.mark.parametrize("name", ["dns-persist-01", "dns-account-01/plain"])
-def test_an_experiment_has_to_be_allowed(name: str) -> None:
+def test_experimental_challenge_must_be_enabled(name: str) -> None:
     with pytest.raises(InvalidRequest, match=r"experiment.*common\.experimental"):
         methods(experimental=False).create_solver(name, "alice")
     assert methods(experimental=True).create_solver(name, "alice").type == name.partition("/")[0]
 
 
-def test_dns_01_and_unknown_providers_are_as_ever() -> None:
+def test_dns_01_and_unknown_providers_are_unaffected() -> None:
     assert methods(experimental=False).create_solver("plain", "alice").type == "dns-01"
     for name in ("none", "dns-account-01/none", "dns-account-01"):
         with pytest.raises(InvalidRequest, match=name.rpartition("/")[2]):
@@ -339,10 +337,12 @@ async def look(**changes: Any) -> AsyncIterator[list[PreflightResult]]:
         yield await preflight(world, ways.dns, issuers=issuers).check_request(ALICE, wish(**changes))
 
 
-async def test_a_look_ahead_shows_the_record_to_create() -> None:
+async def test_preflight_shows_the_record_to_create() -> None:
     names = {"domain": "example.com", "san": "*.example.com,www.example.com"}
-    async with look(**names, dns_challenge="dns-persist-01") as found:
-        assert [(one.ok, one.detail, one.remedy) for one in found if one.check == "dns-persist-01"] == [
+    async with look(**names, dns_challenge="dns-persist-01") as results:
+        assert [
+            (result.ok, result.detail, result.remedy) for result in results if result.check == "dns-persist-01"
+        ] == [
             (True, "example.com: a TXT record authorizes the issuer's ACME account", ""),
             (
                 False,
@@ -356,12 +356,12 @@ async def test_a_look_ahead_shows_the_record_to_create() -> None:
                 f'create this DNS record: _validation-persist.www.example.com. IN TXT "ca.test; accounturi={ACCOUNT}"',
             ),
         ]
-        (challenge,) = [one for one in found if one.check == "challenge"]
+        (challenge,) = [result for result in results if result.check == "challenge"]
         assert (challenge.ok, challenge.detail) == (True, "dns-persist-01 with 'dns-persist-01'")
 
 
-async def test_a_look_ahead_follows_the_name_that_is_our_account_s_own() -> None:
-    async with look(domain="example.com", dns_challenge="dns-account-01/plain") as found:
-        (challenge,) = [one for one in found if one.check == "challenge"]
+async def test_preflight_follows_the_account_specific_name() -> None:
+    async with look(domain="example.com", dns_challenge="dns-account-01/plain") as results:
+        (challenge,) = [result for result in results if result.check == "challenge"]
         assert (challenge.ok, challenge.detail) == (True, "dns-account-01 with 'plain'")
-        assert [one for one in found if one.check == "dns-01"]
+        assert [result for result in results if result.check == "dns-01"]

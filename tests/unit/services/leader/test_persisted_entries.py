@@ -41,10 +41,10 @@ def storage() -> MemoryStorage:
     return MemoryStorage(FixedClock())
 
 
-async def test_a_new_cluster_goes_on_with_what_the_last_one_knew(storage: MemoryStorage) -> None:
-    one = node(storage, alice="3", bob="ü")
-    one.deps.ring.put("other/x", b"not kept")
-    await one.save_if_changed()
+async def test_restarted_cluster_loads_the_persisted_entries(storage: MemoryStorage) -> None:
+    instance = node(storage, alice="3", bob="ü")
+    instance.deps.ring.put("other/x", b"not kept")
+    await instance.save_if_changed()
     later = node(storage, alice="4")
     await later.restore_from_storage()
     assert dict(later.deps.ring.items("")) == {"limit/alice": b"4", "limit/bob": "ü".encode()}
@@ -53,24 +53,24 @@ async def test_a_new_cluster_goes_on_with_what_the_last_one_knew(storage: Memory
 async def test_only_changes_are_written_and_the_last_ones_when_the_node_stops(
     storage: MemoryStorage, autojump_clock: MockClock
 ) -> None:
-    one = node(storage, alice="1")
+    instance = node(storage, alice="1")
 
     async def saving() -> None:
         while True:
-            await one.save_if_changed()
+            await instance.save_if_changed()
             await trio.sleep(30)
 
-    async with run_in_background(lambda: one.run_with_final_save(saving)):
+    async with run_in_background(lambda: instance.run_with_final_save(saving)):
         await trio.sleep(3600)
         assert len(storage._histories[WHERE]) == 1
-        one.deps.ring.put("limit/alice", b"2")
+        instance.deps.ring.put("limit/alice", b"2")
     assert len(storage._histories[WHERE]) == 2
     later = node(storage)
     await later.restore_from_storage()
     assert later.deps.ring.get("limit/alice") == b"2"
 
 
-async def test_orders_wait_until_storage_has_told_the_limits(storage: MemoryStorage, autojump_clock: MockClock) -> None:
+async def test_orders_wait_until_rate_limits_are_loaded(storage: MemoryStorage, autojump_clock: MockClock) -> None:
     await node(storage, alice="1").save_if_changed()
     storage.fail_next = [StorageUnavailable("sealed")] * 5
     later, began = node(storage), trio.current_time()
@@ -81,14 +81,14 @@ async def test_orders_wait_until_storage_has_told_the_limits(storage: MemoryStor
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"other/x": "1", "limit/a": 5}', 7])
-async def test_what_somebody_has_edited_does_no_harm(storage: MemoryStorage, text: object) -> None:
+async def test_manually_edited_record_is_tolerated(storage: MemoryStorage, text: object) -> None:
     await storage.put(WHERE, {"entries": text}, expected=0)
-    one = node(storage)
-    await one.restore_from_storage()
-    assert dict(one.deps.ring.items("")) == {}
+    instance = node(storage)
+    await instance.restore_from_storage()
+    assert dict(instance.deps.ring.items("")) == {}
 
 
-async def test_what_does_not_fit_into_a_secret_is_left_out(
+async def test_entries_beyond_the_record_size_limit_are_skipped(
     storage: MemoryStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(persisted_entries, "_MAX_RECORD_BYTES", 60)

@@ -38,7 +38,10 @@ async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock:
         with trio.fail_after(20), capture_logs() as logs:
             await preload(late).run_until_loaded()
         assert [str(line["error"]) for line in logs if "error" in line] == ["not yet"]
-        assert {one.name for one in late.certificates.list(CertificateAccessFilter("alice"))} == {"", "gone"}
+        assert {certificate.name for certificate in late.certificates.list(CertificateAccessFilter("alice"))} == {
+            "",
+            "gone",
+        }
         assert late.tokens.authenticate(bearer).username == "bob"
         assert await late.state.check_loaded() is None
 
@@ -47,10 +50,10 @@ async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock:
         await late.reconciler.resync()
         assert [key for key, _ in cluster.items("certificate/")] == ["certificate/alice/test/example.com"]
         assert len(list(cluster.items("token/"))) == 1
-        assert [one.name for one in late.certificates.list(CertificateAccessFilter("alice"))] == [""]
+        assert [certificate.name for certificate in late.certificates.list(CertificateAccessFilter("alice"))] == [""]
 
 
-async def test_what_another_leader_does_not_find_is_dropped() -> None:
+async def test_preloaded_entries_missing_from_the_leader_are_dropped() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.tokens.create_token(token_wish())

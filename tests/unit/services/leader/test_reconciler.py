@@ -39,11 +39,13 @@ GO_SECRET = {
 GO_TOKEN = {"id": "t-go", "token": "dC1nbzpz", "tokenHash": "0" * 64, "scope": ["read"], "username": "carol"}
 
 
-async def test_what_the_go_program_wrote_is_loaded() -> None:
+async def test_records_of_the_go_program_are_loaded() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("certificates/alice/web", GO_SECRET, expected=0)
     async with open_world(storage) as world:
-        assert [one.serial for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["3f"]
+        assert [certificate.serial for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+            "3f"
+        ]
         stored = await world.certificates.get(world.certificates.list(CertificateAccessFilter("alice"))[0].id)
         assert (stored.cert, stored.url) == ("PEM", "https://ca.test/1")
 
@@ -52,16 +54,22 @@ async def test_named_certificates_move_from_their_old_path() -> None:
     storage = MemoryStorage(FixedClock())
     await storage.put("certificates/alice/test/web/www.example.com", GO_SECRET, expected=0)
     async with open_world(storage) as world:
-        assert [one.name for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["web"]
+        assert [certificate.name for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+            "web"
+        ]
     assert (await storage.get("certificates/alice/web")).value == GO_SECRET
     assert (await storage.get("certificates/alice/test/web/www.example.com")).value is None
 
 
-async def test_what_is_no_certificate_of_ours_is_left_alone() -> None:
+async def test_foreign_secrets_are_ignored() -> None:
     storage = MemoryStorage(FixedClock())
     strangers: dict[str, dict[str, str]] = {
         "certificates/alice/test/a.example": {"cert": "C", "key": "K"},  # an agent's backup
-        "certificates/alice/test/b.example": {"domain": "a.example", "owner": "alice", "cert": "C"},  # lies elsewhere
+        "certificates/alice/test/b.example": {
+            "domain": "a.example",
+            "owner": "alice",
+            "cert": "C",
+        },  # stored at another path
         "certificates/x": {"cert": "C", "days": "many"},
         "certificates/alice/notes": {"text": "hello"},
     }
@@ -118,16 +126,16 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
     with capture_logs() as logs:
         async with open_world(world.storage) as following:
             await trio.testing.wait_all_tasks_blocked()
-            assert [one.domain for one in following.certificates.list(CertificateAccessFilter("alice"))] == [
-                "example.com"
-            ]
-    ignored = [one["key"] for one in logs if "order in storage can't be read" in one["event"]]
+            assert [
+                certificate.domain for certificate in following.certificates.list(CertificateAccessFilter("alice"))
+            ] == ["example.com"]
+    ignored = [entry["key"] for entry in logs if "order in storage can't be read" in entry["event"]]
     assert ignored == [f"{orders}/{name}" for name in ("days", "expected", "key", "text", "traces")]
 
 
-async def test_the_map_is_corrected_by_what_storage_says() -> None:
+async def test_map_is_corrected_from_storage() -> None:
     async with open_world() as world:
-        kept = await world.certificates.request(ALICE, wish())
+        remaining = await world.certificates.request(ALICE, wish())
         gone = await world.certificates.request(ALICE, wish(name="gone"))
         deleted = await world.certificates.request(ALICE, wish(name="deleted"))
         await world.storage.purge("certificates/alice/gone")
@@ -139,15 +147,17 @@ async def test_the_map_is_corrected_by_what_storage_says() -> None:
 
         await world.reconciler.resync()
 
-        assert [one.serial for one in world.certificates.list(CertificateAccessFilter("alice"))] == ["77"]
-        assert (await world.certificates.get(kept.certificate.id)).cert == "PEM"
+        assert [certificate.serial for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
+            "77"
+        ]
+        assert (await world.certificates.get(remaining.certificate.id)).cert == "PEM"
         for lost in (gone, deleted):
             with pytest.raises(CertificateNotFound):
                 await world.certificates.get(lost.certificate.id)
         assert world.tokens.list_tokens() == []
 
 
-async def test_what_is_being_worked_on_is_left_to_the_work() -> None:
+async def test_certificate_with_a_running_job_is_skipped() -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
         go = trio.Event()
@@ -162,14 +172,14 @@ async def test_what_is_being_worked_on_is_left_to_the_work() -> None:
         go.set()
 
 
-async def test_a_node_that_does_not_lead_takes_no_work(autojump_clock: trio.testing.MockClock) -> None:
+async def test_follower_accepts_no_jobs(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
         pass
     with pytest.raises(NotLeader):
         await world.certificates.request(ALICE, wish())
 
 
-async def test_a_look_says_what_it_found_and_a_second_one_finds_nothing() -> None:
+async def test_resync_reports_differences_and_a_second_resync_finds_none() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         await world.certificates.request(ALICE, wish(name="gone"))
@@ -192,13 +202,13 @@ async def test_a_look_says_what_it_found_and_a_second_one_finds_nothing() -> Non
         assert world.registry.get_sample_value("acme_manager_storage_resync_secrets", {"kind": "certificate"}) == 2
 
 
-async def test_who_asks_during_a_gentle_comparison_waits_for_a_quick_one_that_serves_everybody(
+async def test_request_during_a_throttled_resync_waits_for_one_shared_fast_resync(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with open_world() as world:
         for number in range(30):
             await world.certificates.request(ALICE, wish(name=f"n{number:02}"))
-        get, read, found = world.storage.get, list[str](), list[StorageResyncResult]()
+        get, read, results = world.storage.get, list[str](), list[StorageResyncResult]()
 
         async def slowly(key: str, version: int | None = None) -> VersionedValue:
             read.append(key)
@@ -206,7 +216,7 @@ async def test_who_asks_during_a_gentle_comparison_waits_for_a_quick_one_that_se
             return await get(key, version)
 
         async def compare(*, gently: bool = False) -> None:
-            found.append(await world.reconciler.resync(throttled=gently))
+            results.append(await world.reconciler.resync(throttled=gently))
 
         monkeypatch.setattr(world.storage, "get", slowly)
         async with trio.open_nursery() as nursery:
@@ -222,10 +232,12 @@ async def test_who_asks_during_a_gentle_comparison_waits_for_a_quick_one_that_se
                 nursery.start_soon(compare)
         assert trio.current_time() - began < 10
         assert len(read) <= 7 + 30
-        assert [one.certificates_gone for one in found] == [[read[0].removeprefix("certificates/")]] * 4
+        assert [resync_result.certificates_gone for resync_result in results] == [
+            [read[0].removeprefix("certificates/")]
+        ] * 4
 
 
-async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_day() -> None:
+async def test_differences_after_a_storage_rollback_are_reported_on_every_node_for_a_day() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         went_back, agreed = [True], []
@@ -250,16 +262,21 @@ async def test_what_differs_after_storage_went_back_is_told_by_every_node_for_a_
             await world.reconciler.resync()
         assert agreed == [True]
         assert await world.services.teams.read_stored_teams() == {"alice": Team(guards=("pay.example",))}
-        said = (await world.services.health.check_optional_components())["restored"]
-        assert said == (
+        message = (await world.services.health.check_optional_components())["restored"]
+        assert message == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "
             "certificates that reappeared after deletion or revocation: 1 (alice/revoked); "
             "certificates reverted to an older version: 1 (alice/older); certificates lost: 1 (alice/lost); "
             f"tokens that reappeared after deletion or revocation: 1 (t-go); tokens lost: 1 ({token.id}). "
             "This notice is shown until 2026-11-25 12:00 UTC"
         )
-        told = {(one["key"], one["change"]) for one in logs if one["event"].startswith("record changed")}
-        assert told >= {("alice/revoked", "back"), ("alice/older", "older"), ("alice/lost", "lost"), ("t-go", "back")}
+        changes = {(entry["key"], entry["change"]) for entry in logs if entry["event"].startswith("record changed")}
+        assert changes >= {
+            ("alice/revoked", "back"),
+            ("alice/older", "older"),
+            ("alice/lost", "lost"),
+            ("t-go", "back"),
+        }
         assert world.registry.get_sample_value("acme_manager_storage_setbacks_total") == 1
         clock.at += timedelta(days=1)
         assert "restored" not in await world.services.health.check_optional_components()
@@ -280,7 +297,7 @@ async def test_of_two_secrets_of_one_token_the_newer_one_counts() -> None:
     await storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
     async with open_world(storage) as world:
         for _ in range(2):
-            assert [one.username for one in world.tokens.list_tokens()] == ["carol"]
+            assert [token.username for token in world.tokens.list_tokens()] == ["carol"]
             assert (await world.reconciler.resync()).tokens_changed == []
 
 
@@ -311,7 +328,7 @@ async def test_a_policy_without_deletion_keeps_no_leader_from_starting(monkeypat
     clock.at += timedelta(seconds=1)
     await storage.put("tokens/carol/t-go", GO_TOKEN, expected=0)
     async with open_world(storage) as world:
-        assert [one.username for one in world.tokens.list_tokens()] == ["carol"]
+        assert [token.username for token in world.tokens.list_tokens()] == ["carol"]
 
 
 async def test_a_secret_in_the_wrong_place_replaces_no_other() -> None:
@@ -324,7 +341,7 @@ async def test_a_secret_in_the_wrong_place_replaces_no_other() -> None:
         assert (await storage.get("tokens/carol/t-go")).value == GO_TOKEN
 
 
-async def test_a_secret_that_can_not_be_shared_hinders_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unpublishable_secret_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = MemoryStorage(FixedClock())
     for name in ("big", "small"):
         await storage.put(f"certificates/alice/{name}", {**GO_SECRET, "name": name}, expected=0)

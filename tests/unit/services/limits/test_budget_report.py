@@ -6,7 +6,7 @@ from acme_manager.services.limits.budgets import BudgetCollector, report_issuer_
 from tests.unit.services.limits.test_budgets import HOUR, LAG, failed, limited, open_node, order
 
 
-def test_a_node_shows_what_is_left_without_anything_spent() -> None:
+def test_report_shows_full_budgets_before_any_order() -> None:
     with open_node() as node:
         registry = CollectorRegistry()
         registry.register(BudgetCollector(node.budgets))
@@ -32,21 +32,21 @@ def test_a_node_shows_what_is_left_without_anything_spent() -> None:
         assert paused() == 0
 
 
-def test_only_what_is_low_is_shown_in_full_the_emptiest_first() -> None:
+def test_only_low_budgets_are_detailed_lowest_first() -> None:
     with open_node() as node:
         for number in range(150):
             names = (f"{number}.example", f"www.{number}.example")
             node.orders(4 if number % 2 else 5, *names)
-        found = report_issuer_budgets(node.budgets)["le"]
-        account, *low = found.levels
+        report = report_issuer_budgets(node.budgets)["le"]
+        account, *low = report.levels
         assert (account.kind, account.about) == ("new_orders", "")
         assert len(low) == 100
-        assert [one.left for one in low] == sorted(one.left for one in low)
-        assert all(one.about.endswith(".example and 1 more") for one in low)
-        assert {one.kind for one in low} == {"certificates_per_set"}
+        assert [budget.left for budget in low] == sorted(budget.left for budget in low)
+        assert all(budget.about.endswith(".example and 1 more") for budget in low)
+        assert {budget.kind for budget in low} == {"certificates_per_set"}
 
 
-def test_a_set_of_names_is_shown_without_what_tells_it_from_others() -> None:
+def test_name_set_is_shown_without_its_distinguishing_suffix() -> None:
     with open_node() as node:
         text = "too many certificates (5) already issued for this exact set of identifiers"
         node.refused("b.example", "a.example", error=limited(text, HOUR))

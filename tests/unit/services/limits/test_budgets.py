@@ -49,14 +49,14 @@ class Node:
     settings: Settings
 
     def wait(self, *names: str, renewal: bool = False, ari: bool = False, urgent: bool = False) -> tuple[float, str]:
-        patient = renewal and not urgent
-        return self.budgets.delay_for_order("le", order(*names, renewal=renewal, ari=ari, can_wait=patient))
+        can_wait = renewal and not urgent
+        return self.budgets.delay_for_order("le", order(*names, renewal=renewal, ari=ari, can_wait=can_wait))
 
     def order(self, *names: str, renewal: bool = False, ari: bool = False) -> None:
         self.budgets.admit_order("le", order(*names, renewal=renewal, ari=ari))
 
     def orders(self, number: int, *names: str, renewal: bool = False) -> None:
-        """So many in a row, each as soon as there is room."""
+        """Place this many orders in a row, each as soon as the budget allows."""
         for _ in range(number):
             self.clock.forward(self.wait(*names, renewal=renewal)[0])
             self.order(*names, renewal=renewal)
@@ -129,10 +129,10 @@ def test_a_registered_domain_has_a_budget_of_its_own(node: Node) -> None:
         node.order("a.example.co.uk", "b.other.co.uk")
 
 
-@pytest.mark.parametrize(("one", "other"), [("2001:db8::1", "2001:db8::ffff"), ("192.0.2.1", "192.0.2.1")])
-def test_addresses_are_counted_like_domains(one: str, other: str) -> None:
+@pytest.mark.parametrize(("first", "other"), [("2001:db8::1", "2001:db8::ffff"), ("192.0.2.1", "192.0.2.1")])
+def test_addresses_are_counted_like_domains(first: str, other: str) -> None:
     with open_node(CaRateLimits(preset="none", certificates_per_domain=TokenBucketLimit(1, HOUR))) as node:
-        node.order(one)
+        node.order(first)
         assert node.wait(other)[0] == HOUR + HOUR / 20
         assert node.wait("2001:db8:0:1::1", "192.0.2.2") == (0.0, "")
 
@@ -167,7 +167,7 @@ def test_certificates_that_the_ca_does_not_hold_back_count_for_the_set_of_their_
     assert "this exact set of names" in node.wait("a.example", renewal=True)[1]
 
 
-def test_the_last_tenth_of_the_orders_is_for_people_and_for_what_is_urgent() -> None:
+def test_last_tenth_of_orders_is_reserved_for_manual_and_urgent_requests() -> None:
     with open_node(CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 100 * HOUR))) as node:
         for number in range(89):
             node.order(f"{number}.example")
@@ -211,13 +211,13 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
         (BudgetSpent("ours", retry_after=60.0), False),
     ],
 )
-def test_only_what_a_ca_has_found_out_about_a_name_counts(error: IssuanceFailed, counts: bool) -> None:
+def test_only_validation_failures_reported_by_the_ca_count(error: IssuanceFailed, counts: bool) -> None:
     with open_node(CaRateLimits(preset="none", failed_authorizations=TokenBucketLimit(1, HOUR))) as node:
         node.refused("a.example", error=error)
         assert bool(node.wait("a.example")[0]) == counts
 
 
-def test_a_success_ends_a_row_of_failures_and_no_other_budget() -> None:
+def test_success_resets_only_the_consecutive_failure_budget() -> None:
     limits = CaRateLimits(
         preset="none",
         consecutive_failures=TokenBucketLimit(2, 2 * DAY),
@@ -264,7 +264,7 @@ def test_a_success_ends_a_row_of_failures_and_no_other_budget() -> None:
         ("busy", {"identifier": "a.example.com"}, ["a.example.com"], ["b.example.com", "a.example.org"]),
     ],
 )
-def test_the_cas_own_word_counts_for_what_it_is_about(
+def test_ca_rate_limit_error_applies_to_its_scope(
     node: Node, detail: str, problem: dict[str, object], stopped: list[str], goes_on: list[str]
 ) -> None:
     node.refused("a.example.com", "a.example.org", error=limited(detail, 1234.5, **problem))
@@ -277,17 +277,17 @@ def test_the_cas_own_word_counts_for_what_it_is_about(
     assert node.wait(*stopped[0].split(",")) == (0.0, "")
 
 
-def test_a_word_about_all_orders_counts_for_exempt_renewals_and_without_any_limit_of_ours() -> None:
+def test_account_wide_ca_limit_applies_to_exempt_renewals_and_without_presets() -> None:
     with open_node(RATE_LIMIT_PRESETS["none"]) as node:
         node.refused("a.example", error=limited("slow down", 60.0))
         assert node.wait("b.example", renewal=True, ari=True)[0] == 60.0
 
 
-@pytest.mark.parametrize(("said", "believed"), [(None, 900.0), (10.0**9, 7 * DAY)])
-def test_a_word_without_a_time_or_with_an_impossible_one_has_an_end_which_who_asked_is_told(
-    node: Node, said: float | None, believed: float
+@pytest.mark.parametrize(("retry_after", "believed"), [(None, 900.0), (10.0**9, 7 * DAY)])
+def test_ca_limit_with_missing_or_invalid_retry_time_gets_a_bounded_reported_delay(
+    node: Node, retry_after: float | None, believed: float
 ) -> None:
-    error = limited("slow down", said)
+    error = limited("slow down", retry_after)
     node.refused("a.example", error=error)
     assert node.wait("a.example")[0] == error.retry_after == believed
 
@@ -301,7 +301,7 @@ def test_the_next_leader_goes_on_with_the_same_budgets(node: Node) -> None:
         assert next_leader.wait("b.example") == node.wait("b.example") != (0.0, "")
 
 
-def test_who_does_not_lead_can_not_spend_but_reports_what_the_ca_said_without_another_error(node: Node) -> None:
+def test_follower_cannot_spend_but_records_ca_errors_without_raising(node: Node) -> None:
     node.shared.leading = False
     with pytest.raises(NotLeader):
         node.order("a.example")
@@ -310,7 +310,7 @@ def test_who_does_not_lead_can_not_spend_but_reports_what_the_ca_said_without_an
     assert node.wait("a.example") == (0.0, "")
 
 
-def test_entries_go_once_they_say_nothing_any_more(node: Node) -> None:
+def test_refilled_entries_are_removed(node: Node) -> None:
     node.order("a.example")
     node.refused("a.example", error=limited("busy", 60.0))
     assert len(list(node.shared.items("budget/le/"))) == 5
@@ -324,7 +324,7 @@ def test_entries_go_once_they_say_nothing_any_more(node: Node) -> None:
     assert len(node.budgets.get_ledger("le")) == 3
 
 
-def test_entries_of_an_issuer_that_is_configured_no_more_go(node: Node) -> None:
+def test_entries_of_a_removed_issuer_are_removed(node: Node) -> None:
     node.order("a.example")
     other = attrs.evolve(node.settings.config.issuers["le"], name="other")
     node.settings.apply_config(attrs.evolve(node.settings.config, issuers={"other": other}))
@@ -334,7 +334,7 @@ def test_entries_of_an_issuer_that_is_configured_no_more_go(node: Node) -> None:
     assert list(node.shared.items("budget/le/")) == []
 
 
-def test_what_a_ca_has_said_does_not_hold_for_the_next_one_under_its_name(node: Node) -> None:
+def test_ca_pause_does_not_apply_to_another_ca_under_the_same_issuer_name(node: Node) -> None:
     node.refused("a.example", error=IssuerRateLimited("too many", retry_after=DAY))
     assert node.wait("a.example")[0] > HOUR
     new = attrs.evolve(node.settings.issuers["le"], ca_dir_url="https://other.example/dir")
@@ -343,7 +343,7 @@ def test_what_a_ca_has_said_does_not_hold_for_the_next_one_under_its_name(node: 
         assert (node.wait("a.example")[0] > HOUR) is (config is node.settings.config)
 
 
-def test_what_says_least_goes_when_there_is_too_much(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_significant_entries_are_evicted_first(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(3, "first.example")
     for number in range(20):
@@ -354,9 +354,7 @@ def test_what_says_least_goes_when_there_is_too_much(node: Node, monkeypatch: py
     assert any("certificates_per_set/first.example" in key for key in node.budgets.get_ledger("le"))
 
 
-def test_a_fleet_that_is_renewed_makes_us_forget_neither_a_pause_nor_what_the_account_has_used(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(100, *(f"{number}.example" for number in range(2)))
     node.refused("a.example", error=limited("slow down", 600.0))
@@ -373,13 +371,13 @@ def test_a_fleet_that_is_renewed_makes_us_forget_neither_a_pause_nor_what_the_ac
 
 
 @pytest.mark.parametrize("value", [b"tomorrow", b"\xff", b"9999-12-31T23:59:59", b"2027-11-24T12:00:00"])
-def test_an_entry_that_nobody_can_read_or_believe_stops_nobody_for_long(node: Node, value: bytes) -> None:
+def test_unreadable_or_implausible_entry_does_not_block_orders_for_long(node: Node, value: bytes) -> None:
     node.shared.put("budget/le/new_orders/", value)
     assert node.wait("a.example")[0] <= 36 + LAG
 
 
 def test_orders_that_fail_leave_the_limits_on_certificates_as_they_were(node: Node) -> None:
-    """Also renewals: five that failed once left "0 of 5 certificates" to somebody who wanted the first one."""
+    """Includes renewals: five failed renewals must not leave "0 of 5 certificates" for a first request."""
     for _ in range(7):
         with (
             pytest.raises(IssuanceFailed),
@@ -396,7 +394,7 @@ def test_orders_that_fail_leave_the_limits_on_certificates_as_they_were(node: No
         node.order("a.example")
 
 
-def test_names_that_the_ca_has_paused_can_be_ordered_as_soon_as_somebody_has_followed_the_link(node: Node) -> None:
+def test_paused_names_can_be_ordered_right_after_unpausing(node: Node) -> None:
     link = "https://portal.letsencrypt.org/sfe/v1/unpause?jwt=x"
     for _ in range(1152):
         node.refused("a.example", error=failed("unauthorized", "a.example"))
@@ -407,9 +405,7 @@ def test_names_that_the_ca_has_paused_can_be_ordered_as_soon_as_somebody_has_fol
 
 
 @pytest.mark.parametrize("hours", [4, 10, 24 * 365])
-def test_an_order_that_was_placed_by_a_clock_far_ahead_counts_no_longer_once_it_is_right(
-    node: Node, hours: int
-) -> None:
+def test_order_recorded_with_a_future_time_is_dropped_after_clock_correction(node: Node, hours: int) -> None:
     began = node.clock.at
     node.clock.forward(hours * HOUR)
     node.orders(3, "a.example")
@@ -422,7 +418,7 @@ def test_an_order_that_was_placed_by_a_clock_far_ahead_counts_no_longer_once_it_
 
 
 @pytest.mark.parametrize("ahead", [3 * DAY, 365 * DAY])
-def test_a_pause_that_a_ca_asked_for_by_a_clock_that_was_ahead_is_over_with_it(node: Node, ahead: float) -> None:
+def test_pause_recorded_with_a_future_time_ends_after_clock_correction(node: Node, ahead: float) -> None:
     began = node.clock.at
     node.clock.forward(ahead)
     node.refused("a.example", error=limited("slow down", HOUR))
@@ -441,7 +437,7 @@ def test_a_clock_that_is_ahead_for_a_minute_ends_no_pause(node: Node) -> None:
     assert node.wait("a.example")[0] == HOUR
 
 
-def test_a_pause_of_an_earlier_version_which_has_no_date_of_its_own_counts_as_before(node: Node) -> None:
+def test_undated_pause_from_an_earlier_version_still_applies(node: Node) -> None:
     until = node.clock.at + timedelta(hours=2)
     node.shared.put("budget/le/paused/new_orders/", until.isoformat().encode())
     assert node.wait("a.example")[0] == 2 * HOUR

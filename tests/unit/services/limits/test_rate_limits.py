@@ -79,13 +79,13 @@ async def test_nothing_is_counted_while_limits_are_off() -> None:
 
 async def test_other_certificates_and_other_owners_have_counts_of_their_own() -> None:
     async with _setting() as at:
-        for wanted in (
+        for certificate in (
             WANTED,
             replace(WANTED, name="n"),
             replace(WANTED, domain="b.example"),
             replace(WANTED, owner="bob"),
         ):
-            at.order(wanted)
+            at.order(certificate)
         assert at.counts() == [1, 1, 1, 1]
         assert len(at.limits.list(CertificateAccessFilter("alice"))) == 3
         with pytest.raises(RateLimited):
@@ -93,18 +93,18 @@ async def test_other_certificates_and_other_owners_have_counts_of_their_own() ->
 
 
 @pytest.mark.parametrize(
-    "why", [StorageUnavailable("sealed"), CertificateExists("x"), IssuerUnavailable("away"), IssuanceFailed("budget")]
+    "error", [StorageUnavailable("sealed"), CertificateExists("x"), IssuerUnavailable("away"), IssuanceFailed("budget")]
 )
-async def test_what_fails_before_a_ca_was_asked_costs_nothing(why: Exception) -> None:
+async def test_failure_before_contacting_the_ca_is_not_counted(error: Exception) -> None:
     async with _setting() as at:
-        with pytest.raises(type(why)):
-            at.order(fails=why, placed=False)
+        with pytest.raises(type(error)):
+            at.order(fails=error, placed=False)
         assert at.counts() == []
         at.order()
 
 
 @pytest.mark.parametrize(
-    ("why", "placed"),
+    ("error", "placed"),
     [
         (IssuerUnavailable("no certificate yet"), True),
         (IssuanceFailed("invalid"), True),
@@ -112,16 +112,16 @@ async def test_what_fails_before_a_ca_was_asked_costs_nothing(why: Exception) ->
         (IssuerRateLimited("too many", SAID_NO, 60), False),
     ],
 )
-async def test_what_a_ca_was_asked_counts_whatever_came_of_it(why: Exception, placed: bool) -> None:
+async def test_order_sent_to_the_ca_is_counted_regardless_of_outcome(error: Exception, placed: bool) -> None:
     async with _setting() as at:
-        with pytest.raises(type(why)):
-            at.order(fails=why, placed=placed)
+        with pytest.raises(type(error)):
+            at.order(fails=error, placed=placed)
         assert at.counts() == [1]
         with pytest.raises(RateLimited):
             at.order()
 
 
-async def test_two_at_once_can_not_both_take_the_last_place() -> None:
+async def test_concurrent_requests_cannot_both_take_the_last_slot() -> None:
     async with _setting() as at, _never_placed(at):
         with pytest.raises(RateLimited):
             at.order()
@@ -134,7 +134,7 @@ async def _never_placed(at: _Setting) -> AsyncIterator[None]:
         yield
 
 
-async def test_a_place_that_is_given_back_leaves_those_of_others_and_of_later_windows() -> None:
+async def test_released_slot_does_not_affect_other_requests_or_later_windows() -> None:
     async with _setting(attrs.evolve(LIMITED, rate_limit_max_requests=2)) as at:
         at.order()
         async with _never_placed(at):
@@ -160,14 +160,14 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
             pass
 
 
-async def test_a_node_that_stops_leading_meanwhile_leaves_the_place_taken() -> None:
+async def test_slot_stays_taken_if_the_node_loses_leadership() -> None:
     async with _setting() as at:
         async with _never_placed(at):
             at.world.cluster.leading = False
         assert at.counts() == [1]
 
 
-async def test_counts_go_when_no_token_of_their_owner_can_run_into_them_any_more() -> None:
+async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
     async with _setting() as at:
         at.world.state.tokens.publish("slow", attrs.evolve(ALICE, id="slow", rate_limit_window="24h"))
         at.world.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
@@ -182,7 +182,7 @@ async def test_counts_go_when_no_token_of_their_owner_can_run_into_them_any_more
 
 
 @pytest.mark.parametrize("value", [b"{", b"[]", b"7", b'{"owner":"alice"}'])
-async def test_a_count_that_can_not_be_read_counts_nothing(value: bytes) -> None:
+async def test_unreadable_count_is_ignored(value: bytes) -> None:
     async with _setting() as at:
         at.world.cluster.put("ratelimit/alice/test/example.com", value)
         assert at.counts() == []

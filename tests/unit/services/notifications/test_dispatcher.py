@@ -1,4 +1,4 @@
-"""What the nodes tell people, with a webhook of the test's own."""
+"""Notification delivery, tested with the test's own webhook."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KEY = "certificates/.acme-manager/notifications"
 
 
 def teller(world: World, log: Callable[[Notification], None] = lambda _: None) -> NotificationDispatcher:
-    """A node that has just started, or begins to lead."""
+    """Create the dispatcher of a node that has just started or become leader."""
     services = world.services
     return NotificationDispatcher(
         alerts=services.alerts,
@@ -55,7 +55,7 @@ class Scene:
         return [title for title, _ in self.box.posts]
 
     async def after(self, node: NotificationDispatcher, **time: float) -> list[str]:
-        """Let time pass until a node looks again; the titles that arrive."""
+        """Advance time, run the dispatcher, and return the titles of the delivered notifications."""
         before = len(self.box.posts)
         self.clock.at += timedelta(**time)
         await node.send_due_notifications()
@@ -66,8 +66,10 @@ class Scene:
 async def scene(**receiver: Any) -> AsyncIterator[Scene]:
     clock = MovableClock()
     async with mailbox() as box:
-        one = NotificationReceiver(**{"name": "hook", "to": box.hook, "signing_secret": SECRET, **receiver})
-        async with open_world(common=CommonConfig(notifications=(one,)), clock=clock, cluster=Ring()) as world:
+        receiver_config = NotificationReceiver(**{"name": "hook", "to": box.hook, "signing_secret": SECRET, **receiver})
+        async with open_world(
+            common=CommonConfig(notifications=(receiver_config,)), clock=clock, cluster=Ring()
+        ) as world:
             with world.services.catalogue.watch_state(), world.services.reports.subscribed():
                 yield Scene(world=world, box=box, clock=clock)
 
@@ -80,7 +82,10 @@ class Ring(SingleNode):
     elsewhere: str | None = None
 
     def describe_members(self) -> Sequence[Mapping[str, Any]]:
-        return [{"name": self.name, "state": "ACTIVE"}, *({"name": one, "state": self.state} for one in self.others)]
+        return [
+            {"name": self.name, "state": "ACTIVE"},
+            *({"name": member, "state": self.state} for member in self.others),
+        ]
 
     def explain_why_not_writable(self) -> NoQuorum:
         return NoQuorum("1 of 3 voters is reachable")
@@ -92,19 +97,21 @@ class Ring(SingleNode):
         return {**super().get_statistics(), "leader_since": NOW, "leader_elsewhere": self.elsewhere}
 
 
-async def test_a_cause_has_one_message_and_one_when_it_is_over_through_a_killed_leader() -> None:
+async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash() -> None:
     async with scene() as now:
         first = teller(now.world)
         assert await now.after(first) == []
-        failed = [one for family in now.world.services.notifier.failed.collect() for one in family.samples]
-        assert ({"receiver": "hook"}, 0) in [(one.labels, one.value) for one in failed]
+        failed = [
+            family_sample for family in now.world.services.notifier.failed.collect() for family_sample in family.samples
+        ]
+        assert ({"receiver": "hook"}, 0) in [(sample.labels, sample.value) for sample in failed]
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         assert await now.after(first, minutes=1) == []
         now.box.unheard = "Issuer"
         assert await now.after(first, minutes=15) == ["Issuer test is unavailable"]
         now.box.unheard = "-"
         now.world.services.notifier.last.clear()
-        second = teller(now.world)  # the first was killed before it heard that the message has arrived
+        second = teller(now.world)  # the first leader was killed before the delivery was confirmed
         assert await now.after(second, minutes=1) == ["Issuer test is unavailable"]
         assert len(set(now.box.posts)) == 1
         assert await now.after(second, days=1) == []
@@ -115,7 +122,7 @@ async def test_a_cause_has_one_message_and_one_when_it_is_over_through_a_killed_
         assert await now.after(third, days=3) == []
 
 
-async def test_without_receivers_the_log_has_what_began_and_ended_once_whoever_leads() -> None:
+async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_world(clock=clock) as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
@@ -129,28 +136,28 @@ async def test_without_receivers_the_log_has_what_began_and_ended_once_whoever_l
                     clock.at += timedelta(hours=1)
                     world.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
                     await teller(world, noted.append).send_due_notifications()  # each time another one
-                assert [one.title for one in noted] == titles
+                assert [notification.title for notification in noted] == titles
                 noted.clear()
 
 
-async def test_without_a_leader_one_node_tells_and_the_next_leader_says_that_it_is_over() -> None:
+async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_resolution() -> None:
     async with scene() as now:
         now.world.cluster.leading = False
-        one, other = teller(now.world), teller(now.world)
-        assert await now.after(one) == await now.after(other) == []
-        assert await now.after(one, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
+        first, other = teller(now.world), teller(now.world)
+        assert await now.after(first) == await now.after(other) == []
+        assert await now.after(first, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, minutes=1) == []
         now.world.cluster.leading = True
         assert await now.after(other, minutes=1) == []
         assert await now.after(other, minutes=15) == ["Resolved: Quorum lost: a majority of the nodes is unreachable"]
-        assert await now.after(other, hours=1) == await now.after(one) == await now.after(one, minutes=15) == []
+        assert await now.after(other, hours=1) == await now.after(first) == await now.after(first, minutes=15) == []
         now.world.cluster.leading = False
-        assert await now.after(one) == await now.after(other) == []
+        assert await now.after(first) == await now.after(other) == []
         assert await now.after(other, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
-        assert await now.after(one, minutes=1) == []
+        assert await now.after(first, minutes=1) == []
 
 
-async def test_what_a_node_lacks_stays_one_problem_when_another_one_leads_or_lacks_it_too() -> None:
+async def test_node_failure_stays_one_alert_across_leaders_and_nodes() -> None:
     async def lacking() -> HealthResults:
         return {"dns route53": "lego is not installed"}
 
@@ -165,7 +172,7 @@ async def test_what_a_node_lacks_stays_one_problem_when_another_one_leads_or_lac
         assert await now.after(teller(now.world), hours=1) == []
 
 
-async def test_a_node_that_can_not_reach_the_leader_leaves_it_to_that_to_tell() -> None:
+async def test_node_cut_off_from_the_leader_leaves_notifying_to_the_leader() -> None:
     async with scene() as now:
         ring = now.world.cluster
         ring.leading, ring.elsewhere = False, "b"
@@ -177,23 +184,23 @@ async def test_a_node_that_can_not_reach_the_leader_leaves_it_to_that_to_tell() 
         assert await now.after(node, minutes=15) == ["This node can't reach the leader (c)"]
 
 
-async def test_what_a_node_lacks_is_not_solved_when_that_node_dies() -> None:
+async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
     async with scene() as now:
         ring, node = now.world.cluster, teller(now.world)
         ring.others = ["b"]
         ring.put("member/b/troubles", msgspec.json.encode([build_runbook_alert("restart", "restart")]))
         assert await now.after(node) == []
-        (told,) = await now.after(node, minutes=15)
+        (title,) = await now.after(node, minutes=15)
         ring.state = "Unhealthy"
         assert await now.after(node) == []
         assert await now.after(node, hours=1) == ["No contact with b"]
         ring.state = "ACTIVE"
         ring.put("member/b/troubles", b"[]")
         assert await now.after(node) == []
-        assert f"Resolved: {told}" in await now.after(node, hours=1)
+        assert f"Resolved: {title}" in await now.after(node, hours=1)
 
 
-async def test_nobody_is_disturbed_in_quiet_hours_or_by_what_is_over_by_then() -> None:
+async def test_quiet_hours_defer_notifications_and_drop_resolved_alerts() -> None:
     async with scene(quiet_hours=("12:00-14:00",)) as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         now.world.findings.record_check("bare", NoQuorum("connection refused"))
@@ -204,11 +211,13 @@ async def test_nobody_is_disturbed_in_quiet_hours_or_by_what_is_over_by_then() -
         assert await now.after(node, hours=1) == ["Issuer test is unavailable"]
 
 
-async def test_a_host_that_was_dismissed_is_not_called_solved() -> None:
+async def test_dismissed_host_is_not_reported_as_resolved() -> None:
     async with scene() as now:
         services, node = now.world.services, teller(now.world)
-        known = (await now.world.certificates.request(ALICE, wish())).certificate
-        has = InstalledCertificate(issuer=known.issuer, domain=known.domain, fingerprint=known.fingerprint)
+        certificate = (await now.world.certificates.request(ALICE, wish())).certificate
+        has = InstalledCertificate(
+            issuer=certificate.issuer, domain=certificate.domain, fingerprint=certificate.fingerprint
+        )
         services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
         now.clock.at += timedelta(days=8)
         services.reports.mark_offline_hosts()
@@ -218,7 +227,7 @@ async def test_a_host_that_was_dismissed_is_not_called_solved() -> None:
         assert await now.after(node, minutes=16) == ["Dismissed: web-1 stopped reporting"]
 
 
-async def test_owners_hear_only_of_what_is_theirs_and_in_time() -> None:
+async def test_owners_are_notified_in_time_of_their_own_alerts_only() -> None:
     async with scene(owners=("bob",)) as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
@@ -230,7 +239,7 @@ async def test_owners_hear_only_of_what_is_theirs_and_in_time() -> None:
         assert await now.after(node, minutes=15) == ["A token of bob expires on 4 Dec 2026"]
 
 
-async def test_who_lacks_a_message_gets_it_from_the_next_leader_and_others_only_once(
+async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notification(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     failed, got = {"joe": RecipientDeliveryFailure("joe@x.example", "451 greylisted")}, list[str]()
@@ -252,7 +261,7 @@ async def test_who_lacks_a_message_gets_it_from_the_next_leader_and_others_only_
         assert json.loads(stored["ledgers"])["hook"].keys() == {"problems", "digest"}  # nodes of version 11 may lead
         assert now.world.services.notifier.last["hook"].warning == "joe@x.example: 451 greylisted"
         failed.clear()
-        await now.after(first, seconds=1)  # too early, but all nodes can read who lacks what
+        await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
         assert got == ["all"]
         await now.after(teller(now.world), minutes=1)
         await now.after(teller(now.world), hours=2)
@@ -260,11 +269,11 @@ async def test_who_lacks_a_message_gets_it_from_the_next_leader_and_others_only_
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_who_does_not_answer_is_left_alone_ever_longer_until_a_test_arrives(leads: bool) -> None:
+async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeeds(leads: bool) -> None:
     async with scene() as now:
         now.world.cluster.leading = leads
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node, now.box.unheard = teller(now.world), ""  # everything arrives, and nobody hears of that
+        node, now.box.unheard = teller(now.world), ""  # every notification arrives, but no delivery is confirmed
         await now.after(node)
         got = [len(await now.after(node, minutes=minutes)) for minutes in (15, *[1] * 9)]
         assert got == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0]
@@ -280,14 +289,14 @@ async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_pa
     async with scene(**{key: SecretSource(str(file))}) as now:
         file.write_text(now.box.hook if key == "to" else SECRET)
         await now.world.services.notifier.send_test_message("hook", "Somebody")
-        file.write_text("")  # whoever replaces it has just begun, or has no space
+        file.write_text("")  # the file is being replaced, or the disk is full
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         node = teller(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
 
 
-async def test_whoever_is_at_a_new_address_hears_of_what_is_wrong_already(tmp_path: Path) -> None:
+async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
     file = tmp_path / "address"
     async with mailbox() as new, scene(to=SecretSource(str(file))) as now:
         file.write_text(now.box.hook)
@@ -301,13 +310,13 @@ async def test_whoever_is_at_a_new_address_hears_of_what_is_wrong_already(tmp_pa
         assert [title for title, _ in new.posts] == ["Issuer test is unavailable"]
 
 
-async def test_a_receiver_with_another_name_goes_on_with_what_it_knows() -> None:
+async def test_renamed_receiver_keeps_its_delivery_state() -> None:
     async with scene() as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         node, settings = teller(now.world), now.world.base.context.settings
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
-        [other] = (attrs.evolve(one, name="on-call") for one in settings.common.notifications)
+        [other] = (attrs.evolve(receiver, name="on-call") for receiver in settings.common.notifications)
         settings.apply_config(
             attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
         )
@@ -316,36 +325,36 @@ async def test_a_receiver_with_another_name_goes_on_with_what_it_knows() -> None
         assert [*await now.after(node), *await now.after(node, minutes=16)] == ["Resolved: Issuer test is unavailable"]
 
 
-async def test_who_is_no_receiver_any_more_is_no_trouble_once_others_have_a_message() -> None:
+async def test_removed_receiver_causes_no_alert_once_others_are_notified() -> None:
     async with scene(name="left") as now:
         notifier, settings = now.world.services.notifier, now.world.base.context.settings
         now.box.refused = ""
         assert (await notifier.send_test_message("left", "Somebody")).error
         now.box.refused = "-"
-        [other] = (attrs.evolve(one, name="on-call") for one in settings.common.notifications)
+        [other] = (attrs.evolve(receiver, name="on-call") for receiver in settings.common.notifications)
         settings.apply_config(
             attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
         )
         with capture_logs() as logs:
             await notifier.send_test_message("on-call", "Somebody")
-        assert [one["resolved"] for one in logs if one["event"] == "notification sent"] == [True]
+        assert [entry["resolved"] for entry in logs if entry["event"] == "notification sent"] == [True]
 
 
-async def test_what_a_receiver_hears_of_no_more_is_not_called_solved() -> None:
+async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved() -> None:
     async with scene(owners=("bob",)) as now:
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         now.world.state.tokens.put("b", Token(id="b", token_hash="-", username="bob", expires=ends))
         node, settings = teller(now.world), now.world.base.context.settings
         await now.after(node)
         assert len(await now.after(node, minutes=15)) == 1
-        [other] = (attrs.evolve(one, owners=("alice",)) for one in settings.common.notifications)
+        [other] = (attrs.evolve(receiver, owners=("alice",)) for receiver in settings.common.notifications)
         settings.apply_config(
             attrs.evolve(settings.config, common=attrs.evolve(settings.common, notifications=(other,)))
         )
         assert [*await now.after(node), *await now.after(node, minutes=16)] == []
 
 
-async def test_a_message_that_is_refused_keeps_none_behind_it() -> None:
+async def test_rejected_notification_does_not_block_later_notifications() -> None:
     async with scene() as now:
         for name in ("test", "bare"):
             now.world.findings.record_check(name, NoQuorum("connection refused"))
@@ -356,11 +365,15 @@ async def test_a_message_that_is_refused_keeps_none_behind_it() -> None:
         assert await now.after(node, minutes=1) == ["Issuer bare is unavailable"]
 
 
-async def test_what_the_last_release_has_told_is_not_told_again() -> None:
-    told = {"id": "5f1d0c7ab4e2936d", "title": "Issuer test is unavailable", "since": NOW.timestamp() - 9999}
-    told |= {"tried": NOW.timestamp() - 9000, "told": NOW.timestamp() - 9000}
+async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
+    old_notification = {
+        "id": "5f1d0c7ab4e2936d",
+        "title": "Issuer test is unavailable",
+        "since": NOW.timestamp() - 9999,
+    }
+    old_notification |= {"tried": NOW.timestamp() - 9000, "told": NOW.timestamp() - 9000}
     async with scene() as now:
-        ledgers = {"hook": {"problems": {"issuer test": told}, "digest": "2026-10"}}
+        ledgers = {"hook": {"problems": {"issuer test": old_notification}, "digest": "2026-10"}}
         await now.world.storage.put(KEY, {"owner": "acme-server", "ledgers": json.dumps(ledgers)}, expected=0)
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         node = teller(now.world)
@@ -371,7 +384,7 @@ async def test_what_the_last_release_has_told_is_not_told_again() -> None:
         assert now.box.posts[-1][1] == "5f1d0c7ab4e2936d-over"
 
 
-async def test_a_month_is_summed_up_once() -> None:
+async def test_monthly_summary_is_sent_once() -> None:
     async with scene(digest=True, timezone="Europe/Berlin") as now:
         await now.world.certificates.request(ALICE, wish())
         node = teller(now.world)
@@ -380,7 +393,7 @@ async def test_a_month_is_summed_up_once() -> None:
         assert await now.after(node, days=1) == await now.after(teller(now.world), days=20) == []
 
 
-async def test_all_days_are_those_of_the_receiver() -> None:
+async def test_dates_use_the_receivers_time_zone() -> None:
     kiritimati = ZoneInfo("Pacific/Kiritimati")  # 14 hours ahead of UTC
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, wish())

@@ -1,4 +1,4 @@
-"""Where budgets meet orders: what is ordered, what is not, and what is learnt from the CA's answer."""
+"""Orders under CA rate limit budgets: which are placed, and how CA responses update the budgets."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from tests.unit.services.world import ALICE, NOW, World, open_world, wish, with_
 
 
 def left(world: World) -> dict[str, int]:
-    """By kind, of the buckets that somebody has drawn on."""
+    """Return the remaining tokens of each used bucket, by kind."""
     at, limits = world.base.clock.now(), world.budgets.get_limits("test")
-    found = {}
+    remaining = {}
     for key, full_at in world.budgets.get_ledger("test").items():
         kind = key.partition("/")[0]
         limit = getattr(limits, kind)
-        found[kind] = limit.count_available_tokens(full_at - limit.lag, at)
-    return found
+        remaining[kind] = limit.count_available_tokens(full_at - limit.lag, at)
+    return remaining
 
 
 async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
@@ -47,7 +47,7 @@ async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
         assert left(world) == {"new_orders": 296, "certificates_per_domain": 46, "certificates_per_set": 1}
 
 
-async def test_a_renewal_costs_what_the_ca_counts() -> None:
+async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
         await world.certificates.request(ALICE, wish())
@@ -56,7 +56,7 @@ async def test_a_renewal_costs_what_the_ca_counts() -> None:
         assert left(world) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
 
 
-async def test_only_what_the_ca_exempts_goes_beyond_its_limits() -> None:
+async def test_only_exempt_renewals_may_exceed_ca_limits() -> None:
     """Let's Encrypt exempts renewals in the window that it suggests, and others if the names are the same."""
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
@@ -101,13 +101,13 @@ async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
                 "consecutive_failures": 1151,
             },
         ),
-        (  # it may still come to something
+        (  # the order may still succeed
             IssuerUnavailable("away"),
             {"new_orders": 299, "certificates_per_domain": 49, "certificates_per_set": 4},
         ),
     ],
 )
-async def test_an_order_that_comes_to_nothing_costs_no_certificate(error: Exception, costs: dict[str, int]) -> None:
+async def test_failed_order_uses_no_certificate_budget(error: Exception, costs: dict[str, int]) -> None:
     async def fail(step: str) -> None:
         if step == "validate":
             raise error
@@ -119,7 +119,7 @@ async def test_an_order_that_comes_to_nothing_costs_no_certificate(error: Except
         assert left(world) == costs
 
 
-async def test_an_order_that_is_taken_up_again_costs_nothing_more() -> None:
+async def test_resumed_order_is_not_counted_again() -> None:
     down = [True]
 
     async def away(step: str) -> None:
@@ -135,7 +135,7 @@ async def test_an_order_that_is_taken_up_again_costs_nothing_more() -> None:
         assert (len(world.ca.resumed), left(world)) == (1, before)
 
 
-async def test_the_ca_is_left_alone_for_as_long_as_it_says() -> None:
+async def test_ca_retry_after_is_respected() -> None:
     async def refuse(step: str) -> None:
         if step == "order":
             raise IssuerRateLimited("slow down", AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited"), 60.0)
@@ -158,8 +158,8 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
         world.ca.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:
             for number in range(4):
-                wanted = wish(domain=f"{number}.example.com")
-                nursery.start_soon(world.certificates.request, ALICE, wanted)
+                params = wish(domain=f"{number}.example.com")
+                nursery.start_soon(world.certificates.request, ALICE, params)
             await trio.sleep(60)
             spent = [key for key, _ in world.cluster.items("budget/") if "certificates_per_set" in key]
             assert len(spent) == 2
@@ -169,15 +169,15 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
 async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configured_by_then(
     autojump_clock: MockClock,
 ) -> None:
-    async def look(_step: str) -> None:
+    async def before_step(_step: str) -> None:
         held.add(world.ca.slots.borrowed_tokens)
 
     held = set[int]()
     async with open_world() as world:
-        issuers, later = world.base.issuers, MemoryCa(look)
+        issuers, later = world.base.issuers, MemoryCa(before_step)
         present = {name: issuers.get(name) for name in issuers.names()}
         config = world.base.context.settings.issuers["test"]
-        await world.ca.slots.acquire_on_behalf_of(one := object())
+        await world.ca.slots.acquire_on_behalf_of(borrower := object())
         world.ca.slots.total_tokens = 1
         errors = []
 
@@ -191,14 +191,14 @@ async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configure
             nursery.start_soon(request, "a.example.com")
             await trio.sleep(1)
             issuers.replace_all({"test": ConfiguredIssuer(config, later)})
-            world.ca.slots.release_on_behalf_of(one)
+            world.ca.slots.release_on_behalf_of(borrower)
         assert (len(world.ca.placed), len(later.placed), errors, held) == (0, 1, [], {0})
-        await later.slots.acquire_on_behalf_of(one)
+        await later.slots.acquire_on_behalf_of(borrower)
         later.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:
             nursery.start_soon(request, "b.example.com")
             await trio.sleep(1)
             issuers.replace_all({"bare": ConfiguredIssuer(config, present["bare"])})
-            later.slots.release_on_behalf_of(one)
+            later.slots.release_on_behalf_of(borrower)
         assert len(later.placed) == 1
         assert "invalid issuer 'test'" in errors[0]

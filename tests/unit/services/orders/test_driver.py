@@ -25,7 +25,7 @@ class Slow(MemorySolver):
 
 
 @pytest.mark.parametrize(("takes", "in_time"), [(5, True), (3600, False)])
-async def test_what_an_earlier_process_left_visible_goes_even_if_the_order_is_cancelled(
+async def test_leftover_challenge_is_removed_even_if_the_order_is_cancelled(
     autojump_clock: MockClock, takes: float, in_time: bool
 ) -> None:
     async def hang(_step: str) -> None:
@@ -36,10 +36,12 @@ async def test_what_an_earlier_process_left_visible_goes_even_if_the_order_is_ca
     with capture_logs() as logs, trio.fail_after(60), trio.move_on_after(1):
         await issue(MemoryCa(hang), solver=solver, resume=PlacedOrder("https://ca.test/order/1", (old,)))  # type: ignore[arg-type]
     assert solver.visible == ([] if in_time else [old])
-    assert [one["issuer"] for one in logs] == ([] if in_time else ["ca"])
+    assert [entry["issuer"] for entry in logs] == ([] if in_time else ["ca"])
 
 
-async def test_a_name_that_the_ca_refuses_is_given_up_even_if_the_order_is_cancelled(autojump_clock: MockClock) -> None:
+async def test_challenge_for_a_refused_name_is_abandoned_even_if_the_order_is_cancelled(
+    autojump_clock: MockClock,
+) -> None:
     given_up = []
 
     class Refusing(MemoryCa):

@@ -39,14 +39,14 @@ ID = CertificateId("alice", "test", "example.com")
 
 
 async def settled(world: World) -> None:
-    """Return once what was taken up is done: who asks for the same waits for it, or is told that it is there."""
+    """Wait for the resumed order: an identical request joins it, or fails because the certificate exists."""
     with suppress(CertificateExists):
         await world.certificates.request(ALICE, wish())
     await world.certificates.wait_for_order(ID)
 
 
 def failing(*errors: AcmeManagerError, at: str = "order") -> Callable[[str], Awaitable[None]]:
-    """These errors at one step, one after the other, then none."""
+    """Return a hook that raises these errors at one step, one after the other, and then succeeds."""
     left = list(errors)
 
     async def before(step: str) -> None:
@@ -83,7 +83,7 @@ NOT_CURABLE: Mapping[str, AcmeManagerError] = {
 
 
 @pytest.mark.parametrize("error", CURABLE.values(), ids=CURABLE)
-async def test_a_second_ca_stands_in_for_what_another_ca_can_cure(error: AcmeManagerError) -> None:
+async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerError) -> None:
     second = second_ca()
     async with open_world(before=failing(error), fallback={"second": second}) as world:
         stored = await world.certificates.request(ALICE, wish())
@@ -94,12 +94,12 @@ async def test_a_second_ca_stands_in_for_what_another_ca_can_cure(error: AcmeMan
         assert world.services.attempts.latest_attempts(ID)[0]["issuer"] == "second"
         assert world.issuing.open_orders.records == {}
         await world.removal.delete(certificate.id, revoke=True)
-        assert len(second.revoked) == 1  # who has issued it revokes it
+        assert len(second.revoked) == 1  # the issuing CA revokes it
         assert world.ca.revoked == []
 
 
 @pytest.mark.parametrize("error", NOT_CURABLE.values(), ids=NOT_CURABLE)
-async def test_what_another_ca_can_not_cure_is_raised(error: AcmeManagerError) -> None:
+async def test_error_that_a_fallback_cannot_fix_is_raised(error: AcmeManagerError) -> None:
     second = second_ca()
     async with open_world(before=failing(error), fallback={"second": second}) as world:
         with pytest.raises(type(error), match=str(error)):
@@ -108,7 +108,7 @@ async def test_what_another_ca_can_not_cure_is_raised(error: AcmeManagerError) -
         assert world.services.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
 
 
-async def test_what_the_first_order_has_left_in_dns_is_removed_before_the_second_is_placed(
+async def test_dns_records_of_the_first_order_are_removed_before_the_fallback_order(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Sticky(MemorySolver):
@@ -117,17 +117,17 @@ async def test_what_the_first_order_has_left_in_dns_is_removed_before_the_second
             self.visible += records
             yield ()
 
-    async def look(step: str) -> None:
+    async def before_step(step: str) -> None:
         seen.append((step, len(solver.visible)))
 
     solver, seen, away = Sticky(), list[tuple[str, int]](), failing(IssuerUnavailable("away"), at="finalize")
-    async with open_world(before=away, fallback={"second": second_ca(look)}) as world:
+    async with open_world(before=away, fallback={"second": second_ca(before_step)}) as world:
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
         await world.certificates.request(ALICE, wish(dns_challenge="any"))
     assert ("order", 0) in seen
 
 
-async def test_whoever_sent_a_csr_hears_that_the_ca_refuses_it() -> None:
+async def test_csr_rejection_is_returned_to_the_requester() -> None:
     second, csr = second_ca(), build_base64_csr(key_to_pem(generate_private_key(KeyType.EC256)), "example.com", "")
     async with open_world(before=failing(BAD_CSR), fallback={"second": second}) as world:
         with pytest.raises(IssuanceFailed, match="no country"):
@@ -146,7 +146,7 @@ async def test_whoever_sent_a_csr_hears_that_the_ca_refuses_it() -> None:
         (('0 issue "second.test; accounturi=https://second.test/acct/8"',), False),
     ],
 )
-async def test_caa_records_have_to_let_it(caa: tuple[str, ...], stands_in: bool) -> None:
+async def test_caa_records_must_allow_the_fallback_ca(caa: tuple[str, ...], stands_in: bool) -> None:
     second, lookup = second_ca(), MemoryLookup({"example.com CAA": caa})
     away = failing(IssuerUnavailable("away"))
     async with open_world(before=away, fallback={"second": second}, lookup=lookup) as world:
@@ -158,7 +158,7 @@ async def test_caa_records_have_to_let_it(caa: tuple[str, ...], stands_in: bool)
         assert len(second.placed) == stands_in
 
 
-async def test_caa_records_that_can_not_be_looked_up_let_nobody_stand_in(
+async def test_failed_caa_lookup_prevents_fallback(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     second, lookup = second_ca(), MemoryLookup({})
@@ -170,7 +170,7 @@ async def test_caa_records_that_can_not_be_looked_up_let_nobody_stand_in(
         assert second.placed == []
 
 
-async def test_they_are_tried_in_their_order_and_the_first_error_is_raised_when_all_fail() -> None:
+async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all_fail() -> None:
     mute = second_ca(failing(IssuerUnavailable("no facts"), at="facts"))
     slow = second_ca(failing(IssuerUnavailable("slow")))
     good = second_ca()
@@ -181,7 +181,9 @@ async def test_they_are_tried_in_their_order_and_the_first_error_is_raised_when_
             assert (await world.certificates.request(ALICE, wish())).certificate.issued_by == "good"
         assert mute.placed == []
         assert [
-            (one["issuer"], one.get("reason") or one["error"]) for one in logs if "fallback CA" in one["event"]
+            (entry["issuer"], entry.get("reason") or entry["error"])
+            for entry in logs
+            if "fallback CA" in entry["event"]
         ] == [
             ("mute", "no facts"),
             ("slow", "away"),
@@ -193,7 +195,7 @@ async def test_they_are_tried_in_their_order_and_the_first_error_is_raised_when_
             await world.certificates.request(ALICE, wish())
 
 
-async def test_the_next_renewal_asks_the_own_issuer_first_and_it_takes_over_again() -> None:
+async def test_next_renewal_returns_to_the_primary_issuer() -> None:
     second = second_ca()
     async with open_world(before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
         first = await world.certificates.request(ALICE, wish())
@@ -204,7 +206,7 @@ async def test_the_next_renewal_asks_the_own_issuer_first_and_it_takes_over_agai
         assert len(second.revoked) == 1  # the old one, by the CA that issued it
 
 
-async def test_what_belongs_to_another_ca_is_not_asked_of_the_stand_in() -> None:
+async def test_ca_specific_options_are_not_sent_to_the_fallback() -> None:
     seen = []
 
     class Noting(MemoryCa):
@@ -217,14 +219,17 @@ async def test_what_belongs_to_another_ca_is_not_asked_of_the_stand_in() -> None
     away = [IssuerUnavailable("away")] * 3
     async with open_world(before=failing(*away), fallback={"second": second}) as world:
         stored = await world.certificates.request(ALICE, wish(profile="own", days=60))
-        assert (stored.certificate.profile, stored.certificate.days) == ("own", 60)  # the wish stays what it was
+        assert (stored.certificate.profile, stored.certificate.days) == (
+            "own",
+            60,
+        )  # the requested settings are unchanged
         await world.certificates.request(ALICE, wish(profile="shared", name="other"))
         second.said = SECOND
         await world.certificates.request(ALICE, wish(days=60, name="third"))
     assert seen == [("", 0, ""), ("shared", 0, ""), ("", 60, "")]
 
 
-async def test_an_order_of_a_stand_in_is_taken_up_by_the_next_leader_where_it_was_placed() -> None:
+async def test_next_leader_resumes_a_fallback_order_at_the_fallback_ca() -> None:
     storage, reached = MemoryStorage(FixedClock()), trio.Event()
 
     async def hang(step: str) -> None:
@@ -245,14 +250,14 @@ async def test_an_order_of_a_stand_in_is_taken_up_by_the_next_leader_where_it_wa
     async with open_world(storage, fallback={"second": second}) as world:
         await settled(world)
         assert second.resumed == second.placed
-        assert {one.replaces for one in second.requests} == {""}  # it does not know what is to be replaced
+        assert {request.replaces for request in second.requests} == {""}  # it does not know what is to be replaced
         assert world.ca.placed == world.ca.resumed == []
         assert (await world.certificates.get(ID)).certificate.issued_by == "second"
         assert world.issuing.open_orders.records == {}
         assert await world.issuing.open_orders.order_records.read_all() == []
 
 
-async def test_an_order_that_the_stand_in_can_not_finish_goes_back_to_the_own_issuer() -> None:
+async def test_failed_fallback_order_returns_to_the_primary_issuer() -> None:
     storage = MemoryStorage(FixedClock())
     second = second_ca(failing(*[IssuerUnavailable("gone, too")] * 2, at="finalize"))
     async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
@@ -260,13 +265,13 @@ async def test_an_order_that_the_stand_in_can_not_finish_goes_back_to_the_own_is
             await world.certificates.request(ALICE, wish(profile="own"))
     async with open_world(storage, fallback={"second": second}) as world:
         await world.certificates.wait_for_order(ID)
-        assert [one.profile for one in world.ca.requests] == ["own"]
+        assert [request.profile for request in world.ca.requests] == ["own"]
         assert len(second.resumed) == 1
         assert (await world.certificates.get(ID)).certificate.issued_by == ""
         assert len(world.ca.placed) == 1
 
 
-async def test_an_order_at_a_stand_in_that_is_configured_no_more_is_given_up() -> None:
+async def test_order_at_a_removed_fallback_is_abandoned() -> None:
     storage = MemoryStorage(FixedClock())
     second = second_ca(failing(IssuerUnavailable("gone, too"), at="finalize"))
     async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
@@ -282,13 +287,13 @@ async def test_an_order_at_a_stand_in_that_is_configured_no_more_is_given_up() -
         assert await world.issuing.open_orders.order_records.read_all() == []
 
 
-async def test_an_issuer_that_is_configured_no_more_has_no_stand_in() -> None:
+async def test_removed_issuer_has_no_fallback() -> None:
     async with open_world() as world:
         left = Certificate(owner="alice", issuer="gone", domain="example.com")
         assert await world.issuing.fallback.next_fallback_request(IssuerUnavailable("away"), left, {"gone"}) is None
 
 
-async def test_a_timeout_of_the_own_issuer_leaves_time_for_the_stand_in(
+async def test_primary_issuer_timeout_leaves_time_for_the_fallback(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def hang(step: str) -> None:
@@ -317,7 +322,7 @@ def refusing(problem: AcmeProblemDocument) -> Callable[[str], Awaitable[None]]:
 
 
 async def refused(record: str, *, silent: bool = False) -> str:
-    """What a caller is told whose CA has refused because of CAA records."""
+    """Return the error that a caller gets when the CA refuses because of CAA records."""
     lookup = MemoryLookup({"example.com CAA": [record]})
     lookup.silent |= {"example.com"} if silent else set()
     ca = MemoryCa(refusing(forbidden := AcmeProblemDocument("urn:ietf:params:acme:error:caa", CAS_WORDS)))
@@ -330,7 +335,7 @@ async def refused(record: str, *, silent: bool = False) -> str:
 
 
 @pytest.mark.parametrize(
-    ("parameter", "why", "better"),
+    ("parameter", "reason", "better"),
     [
         (
             "accounturi=https://ca.test/acct/6",
@@ -340,15 +345,13 @@ async def refused(record: str, *, silent: bool = False) -> str:
         ("validationmethods=dns-01", "does not allow the validation method http-01", "validationmethods=http-01"),
     ],
 )
-async def test_the_record_that_forbids_it_is_named_with_one_that_would_not(
-    parameter: str, why: str, better: str
-) -> None:
-    told = await refused(f'0 issue "ca.test; {parameter}"')
-    assert f'{parameter}" at example.com {why}; add the record: example.com. CAA 0 issue "ca.test; ' in told
-    assert told.endswith(f'{better}"')
+async def test_caa_error_names_the_blocking_record_and_suggests_a_fix(parameter: str, reason: str, better: str) -> None:
+    message = await refused(f'0 issue "ca.test; {parameter}"')
+    assert f'{parameter}" at example.com {reason}; add the record: example.com. CAA 0 issue "ca.test; ' in message
+    assert message.endswith(f'{better}"')
 
 
-async def test_the_ca_s_words_stay_where_we_see_nothing_wrong_or_nothing_at_all(
+async def test_ca_error_is_unchanged_if_own_caa_check_finds_nothing(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     assert await refused('0 issue "ca.test"') == CAS_WORDS
@@ -356,31 +359,31 @@ async def test_the_ca_s_words_stay_where_we_see_nothing_wrong_or_nothing_at_all(
 
 
 @pytest.mark.parametrize(("challenge", "about_firewalls"), [("http_challenge", True), ("dns_challenge", False)])
-async def test_a_firewall_may_let_in_only_some_of_those_who_ask_for_a_ca(challenge: str, about_firewalls: bool) -> None:
-    said = "During secondary validation: 192.0.2.1: Timeout during connect (likely firewall problem)"
-    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:connection", said)))
+async def test_error_suggests_a_firewall_that_blocks_some_ca_validators(challenge: str, about_firewalls: bool) -> None:
+    message = "During secondary validation: 192.0.2.1: Timeout during connect (likely firewall problem)"
+    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:connection", message)))
     async with open_world(ca=ca) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish(**{challenge: "kvring"}))
-    assert said in str(caught.value)
+    assert message in str(caught.value)
     assert ("no firewall or geo-blocking" in str(caught.value)) is about_firewalls
 
 
-@pytest.mark.parametrize(("left", "asked", "told"), [(8, True, True), (7, True, False), (8, False, False)])
-async def test_old_records_may_hide_ours(left: int, asked: bool, told: bool) -> None:
-    said = "Incorrect TXT record (and more) found at _acme-challenge.example.com"
-    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", said)))
+@pytest.mark.parametrize(("left", "asked", "expected"), [(8, True, True), (7, True, False), (8, False, False)])
+async def test_error_suggests_stale_dns_records(left: int, asked: bool, expected: bool) -> None:
+    message = "Incorrect TXT record (and more) found at _acme-challenge.example.com"
+    ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", message)))
     lookup = MemoryLookup({"_acme-challenge.example.com TXT": [f'"{number}"' for number in range(left)]})
     lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=asked)  # type: ignore[method-assign]
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, wish(dns_challenge="kvring"))
-    assert str(caught.value).endswith(said) is not told
-    found = re.findall(r"_acme-challenge.example.com has (\d+) other TXT records", str(caught.value))
-    assert found == (["8"] if told else [])
+    assert str(caught.value).endswith(message) is not expected
+    counts = re.findall(r"_acme-challenge.example.com has (\d+) other TXT records", str(caught.value))
+    assert counts == (["8"] if expected else [])
 
 
-async def test_a_renewal_that_is_taken_up_again_still_says_what_it_replaces() -> None:
+async def test_resumed_renewal_still_names_the_replaced_certificate() -> None:
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if away and step == "finalize":
@@ -394,7 +397,7 @@ async def test_a_renewal_that_is_taken_up_again_still_says_what_it_replaces() ->
             await world.certificates.renew(ID, "due")
         away = False
         await world.certificates.renew(ID, "due")
-    assert [one.replaces for one in ca.requests] == ["", first.cert, first.cert]
+    assert [request.replaces for request in ca.requests] == ["", first.cert, first.cert]
     assert len(ca.resumed) == 1
 
 

@@ -1,4 +1,4 @@
-"""Records that a provider does not let an order remove go later, whoever leads by then."""
+"""DNS records that an order could not remove are removed later, across leader changes."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ def site() -> Site:
 
 
 async def leave(leader: OrphanedTxtRecords, provider: MemoryProvider, *values: str) -> None:
-    """An order whose records the provider does not remove."""
+    """Run an order whose records the provider does not remove."""
     provider.failing |= {("remove", value) for value in values}
     async with leader.solvers.create_solver("memory").present(traces(*values)):
         pass
 
 
-async def test_the_next_leader_removes_what_the_last_one_could_not(site: Site, autojump_clock: MockClock) -> None:
+async def test_next_leader_removes_leftover_records(site: Site, autojump_clock: MockClock) -> None:
     first = site.leader()
     await leave(first, site.provider, *"abcdefg")
     assert await first.run_once() == {"removed": 0, "left": 7}
@@ -72,15 +72,13 @@ async def test_the_next_leader_removes_what_the_last_one_could_not(site: Site, a
     with capture_logs() as logs:
         assert await second.run_once() == {"removed": 7, "left": 0}
     removed = ("leftover challenge TXT record removed on retry", "memory")
-    assert [(one["event"], one["provider"]) for one in logs[-7:]] == [removed] * 7
+    assert [(entry["event"], entry["provider"]) for entry in logs[-7:]] == [removed] * 7
     assert (site.provider.records, site.provider.busiest) == (set(), 4)
     assert await site.storage.list(LEFT) == []
     assert site.registry.get_sample_value("acme_manager_dns_records_removed_later_total", {"provider": "memory"}) == 7
 
 
-async def test_it_is_tried_again_at_longer_and_longer_intervals_until_it_succeeds(
-    site: Site, autojump_clock: MockClock
-) -> None:
+async def test_removal_is_retried_with_backoff_until_it_succeeds(site: Site, autojump_clock: MockClock) -> None:
     leader = site.leader()
     await leave(leader, site.provider, "a")
     tried: list[int] = []
@@ -90,7 +88,7 @@ async def test_it_is_tried_again_at_longer_and_longer_intervals_until_it_succeed
         tried += [minute] * (len(site.provider.calls) - before)
         await trio.sleep(60)
     assert tried[:5] == [0, 1, 3, 7, 15]
-    assert max(after - one for one, after in pairwise(tried)) == 60
+    assert max(after - earlier for earlier, after in pairwise(tried)) == 60
 
     site.provider.failing.clear()
     await trio.sleep(3600)
@@ -98,8 +96,8 @@ async def test_it_is_tried_again_at_longer_and_longer_intervals_until_it_succeed
     assert await leader.run_once() == {"removed": 0, "left": 0}
 
 
-async def test_what_dns_no_longer_shows_is_gone_even_if_the_provider_refuses_to_remove_it(site: Site) -> None:
-    """NS1 and others remove all records of a name with the first, and know nothing of the second."""
+async def test_record_absent_from_dns_counts_as_removed_despite_a_provider_error(site: Site) -> None:
+    """NS1 and others remove all records of a name with the first, and then don't find the second."""
     await leave(leader := site.leader(), site.provider, "a", "b")
     leader.solvers.lookup = ServedLookup(
         {"a.test": "_acme-challenge 5 IN TXT other", "b.test": "_acme-challenge TXT b"}
@@ -114,7 +112,7 @@ async def test_what_dns_no_longer_shows_is_gone_even_if_the_provider_refuses_to_
     assert await successor.run_once() == {"removed": 1, "left": 1}
 
 
-async def test_a_defect_in_a_provider_is_an_error_like_others(site: Site) -> None:
+async def test_provider_bug_is_handled_like_other_errors(site: Site) -> None:
     await leave(leader := site.leader(), site.provider, "a")
     site.provider.broken = True
     with capture_logs() as logs:
@@ -124,7 +122,7 @@ async def test_a_defect_in_a_provider_is_an_error_like_others(site: Site) -> Non
     assert ("removal will be retried" in still["event"], still["next_in"]) == (True, 60)
 
 
-async def test_what_nobody_could_remove_for_a_month_is_given_up(site: Site) -> None:
+async def test_removal_is_abandoned_after_a_month(site: Site) -> None:
     await leave(first := site.leader(), site.provider, "a")
     await first.run_once()
     site.clock.at += timedelta(days=31)
@@ -134,7 +132,7 @@ async def test_what_nobody_could_remove_for_a_month_is_given_up(site: Site) -> N
     assert await site.storage.list(LEFT) == []
 
 
-async def test_a_record_that_another_order_needs_stays_and_goes_with_it(site: Site) -> None:
+async def test_record_needed_by_another_order_is_removed_with_that_order(site: Site) -> None:
     leader = site.leader()
     await leave(leader, site.provider, "a")
     site.provider.failing.clear()
@@ -144,7 +142,7 @@ async def test_a_record_that_another_order_needs_stays_and_goes_with_it(site: Si
     assert site.provider.records == set()
 
 
-async def test_what_an_earlier_process_left_and_nobody_could_remove_is_not_forgotten_either(site: Site) -> None:
+async def test_unremovable_records_of_an_earlier_process_are_tracked(site: Site) -> None:
     leader = site.leader()
     site.provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed):
@@ -152,7 +150,7 @@ async def test_what_an_earlier_process_left_and_nobody_could_remove_is_not_forgo
     assert await leader.run_once() == {"removed": 0, "left": 1}
 
 
-async def test_they_are_in_storage_before_the_record_of_their_order_goes() -> None:
+async def test_leftover_records_are_stored_before_the_order_record_is_removed() -> None:
     async with open_world() as world:
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
         left = orders.orphaned_txt_records.solvers.record_state.leftover_records

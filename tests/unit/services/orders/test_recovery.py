@@ -13,28 +13,28 @@ LEFT = OrderRecord(certificate=WANTED, csr=b"csr", expected=3, order=PlacedOrder
 
 
 @pytest.mark.parametrize(
-    ("changes", "version", "gone", "expected"),
+    ("changes", "version", "deleted", "expected"),
     [
         ({}, 3, False, RecoveryAction.RESUME),
         ({"labels": "env=prod"}, 3, False, RecoveryAction.RESUME),
         ({"san": "www.example.com"}, 3, False, RecoveryAction.ABANDON),
         ({}, 4, False, RecoveryAction.FINISH),
         ({"san": "www.example.com"}, 4, False, RecoveryAction.FINISH),
-        ({}, 4, True, RecoveryAction.RESUME),  # its certificate was deleted, and is wanted again
+        ({}, 4, True, RecoveryAction.RESUME),  # its certificate was deleted and requested again
         ({}, 2, False, RecoveryAction.ABANDON),  # storage has been restored from before the order
     ],
 )
-def test_an_order_that_was_left_goes_on_only_for_what_it_was_placed(
-    changes: dict[str, str], version: int, gone: bool, expected: RecoveryAction
+def test_leftover_order_is_resumed_only_for_its_original_request(
+    changes: dict[str, str], version: int, deleted: bool, expected: RecoveryAction
 ) -> None:
-    assert choose_recovery_action(LEFT, replace(WANTED, **changes), version, is_deleted=gone) is expected
+    assert choose_recovery_action(LEFT, replace(WANTED, **changes), version, is_deleted=deleted) is expected
 
 
 @pytest.mark.parametrize(
     ("changes", "replaces"),
     [({}, True), ({"san": "b.example"}, True), ({"moved_to": "other"}, False), ({"domain": "b.example"}, False)],
 )
-def test_a_ca_is_told_that_its_own_certificate_for_one_of_the_names_is_replaced(
+def test_replaces_is_sent_for_a_certificate_of_the_same_ca_with_a_shared_name(
     changes: dict[str, str], replaces: bool
 ) -> None:
     leaf, issuer = ("-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----\n" for _ in range(2))

@@ -1,4 +1,4 @@
-"""CAs that take longer than callers wait: the order goes on without them, once, whoever leads."""
+"""Slow CAs: an order continues in the background, exactly once, across leader changes."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ EXAMPLE = CertificateId("alice", "test", "example.com")
 
 
 def counted(ca: FakeCa) -> tuple[int, int]:
-    """Orders and CSRs."""
+    """Return the numbers of orders and CSRs."""
     return len(ca.placed), sum(path.startswith("/finalize") for _, path in ca.requests)
 
 
 def responses(world: World) -> list[str]:
-    """What is in place for the CA to find."""
+    """Return the challenge responses that are currently published."""
     return [key for key, _ in world.cluster.items("challenge/")]
 
 
@@ -60,7 +60,7 @@ async def told(world: World, within: float = 31) -> float:
     return caught.value.retry_after
 
 
-async def test_callers_are_told_in_time_and_the_same_request_joins_the_order(
+async def test_callers_get_a_timely_response_and_an_identical_request_joins_the_order(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca = FakeCa(habits=Habits(processing=100))
@@ -101,7 +101,7 @@ async def test_an_agent_that_signs_its_csr_again_joins_its_order_too(autojump_cl
     assert counted(ca) == (1, 1)
 
 
-async def test_whoever_joins_does_not_wait_if_the_ca_wants_to_be_left_alone(autojump_clock: MockClock) -> None:
+async def test_joining_caller_does_not_wait_during_ca_retry_after(autojump_clock: MockClock) -> None:
     ca = FakeCa(habits=Habits(processing=3000), order_headers={"Retry-After": "1800"})
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         await told(world)
@@ -130,7 +130,7 @@ async def test_an_order_under_way_goes_on_under_the_next_leader(
     assert counted(ca) == (1, 1)
 
 
-async def test_a_validation_that_takes_hours_goes_on_too_with_its_response_in_place(autojump_clock: MockClock) -> None:
+async def test_validation_lasting_hours_continues_with_its_response_published(autojump_clock: MockClock) -> None:
     ca, storage = FakeCa(habits=Habits(validating=5 * HOUR, processing=HOUR)), MemoryStorage(FixedClock())
     async with opened(ca, max_orders=1) as issuer:
         async with open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
@@ -197,28 +197,32 @@ class Careless(MemoryCa):
         self.solver = OneByOne()
 
     def lacks(self, name: str) -> str:
-        """Return what keeps a name from being valid."""
-        told = self.told.get(name, [])
-        return "a word" if len(told) < 2 else "time" if trio.current_time() < told[1] + self.takes else ""
+        """Return the reason why a name is not valid yet."""
+        answer_times = self.told.get(name, [])
+        return (
+            "a word" if len(answer_times) < 2 else "time" if trio.current_time() < answer_times[1] + self.takes else ""
+        )
 
     async def place_order(self, request: OrderRequest, deadline: float) -> CaOrder:
-        names = tuple(one.value for one in request.identifiers)
+        names = tuple(identifier.value for identifier in request.identifiers)
         return replace(await super().place_order(request, deadline), authorizations=names)
 
     async def get_pending_challenges(
         self, order: CaOrder, request: OrderRequest, challenge_type: str, deadline: float
     ) -> Sequence[Challenge]:
-        found = await super().get_pending_challenges(order, request, challenge_type, deadline)
+        pending = await super().get_pending_challenges(order, request, challenge_type, deadline)
         return [
-            attrs.evolve(one, authorization=name, problem=AcmeProblemDocument("dns") if lack == "a word" else None)
-            for one in found
-            if (name := one.identifier.value) in order.authorizations and (lack := self.lacks(name))
+            attrs.evolve(
+                challenge, authorization=name, problem=AcmeProblemDocument("dns") if lack == "a word" else None
+            )
+            for challenge in pending
+            if (name := challenge.identifier.value) in order.authorizations and (lack := self.lacks(name))
         ]
 
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
-        for one in challenges:
-            assert one.authorization in {trace["name"] for trace in self.solver.visible}
-            self.told.setdefault(one.authorization, []).append(trio.current_time())
+        for challenge in challenges:
+            assert challenge.authorization in {trace["name"] for trace in self.solver.visible}
+            self.told.setdefault(challenge.authorization, []).append(trio.current_time())
         return replace(order, answered=True)
 
     async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
@@ -227,7 +231,7 @@ class Careless(MemoryCa):
 
 
 @pytest.mark.parametrize("takes", [30, 600])
-async def test_challenges_that_can_not_be_there_at_once_are_there_one_after_the_other(
+async def test_conflicting_challenges_are_presented_sequentially(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, takes: float
 ) -> None:
     ca = Careless(takes)
@@ -237,7 +241,7 @@ async def test_challenges_that_can_not_be_there_at_once_are_there_one_after_the_
             await world.certificates.request(ALICE, wish(dns_challenge="slow", san="a.example"))
         await world.certificates.wait_for_order(EXAMPLE)
         assert world.certificates.get_metadata(EXAMPLE).serial
-    assert {name: len(told) for name, told in ca.told.items()} == {"example.com": 2, "a.example": 2}
+    assert {name: len(answer_times) for name, answer_times in ca.told.items()} == {"example.com": 2, "a.example": 2}
     assert 2 * (15 + takes) <= elapsed() < 2.3 * (20 + takes)
 
 
@@ -253,7 +257,9 @@ async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(auto
         assert world.certificates.get_metadata(EXAMPLE).serial
 
 
-async def test_a_dns_provider_gets_its_time_too(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_dns_provider_continues_in_the_background(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ca, solver = FakeCa(habits=Habits(validating=HOUR)), SlowSolver()
     async with opened(ca, max_orders=1) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
@@ -269,7 +275,7 @@ async def test_a_dns_provider_gets_its_time_too(autojump_clock: MockClock, monke
     assert counted(ca) == (1, 1)
 
 
-async def test_callers_are_told_in_time_even_if_dns_leaves_only_seconds_for_the_ca(
+async def test_callers_get_a_timely_response_even_if_dns_leaves_only_seconds_for_the_ca(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ca, solver = FakeCa(habits=Habits(validating=HOUR), order_headers={"Retry-After": "86400"}), SlowSolver()
@@ -280,13 +286,13 @@ async def test_callers_are_told_in_time_even_if_dns_leaves_only_seconds_for_the_
             await world.certificates.request(ALICE, wish(dns_challenge="slow"))
 
 
-async def test_a_ca_that_is_away_for_a_while_costs_no_order_that_it_validates(autojump_clock: MockClock) -> None:
+async def test_temporary_ca_outage_does_not_lose_an_order_in_validation(autojump_clock: MockClock) -> None:
     ca = FakeCa(habits=Habits(validating=2 * HOUR))
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         await told(world, within=240)
         ca.always, before = (lambda _: httpx.Response(503, headers={"Retry-After": "1200"})), len(ca.requests)
         await trio.sleep(HOUR / 2)
-        assert len(ca.requests) - before <= 3  # as it wishes
+        assert len(ca.requests) - before <= 3  # as the CA requested
         ca.always = lambda _: None
         await trio.sleep(2 * HOUR)
         assert (await world.certificates.get(EXAMPLE)).certificate.id == EXAMPLE
@@ -302,7 +308,7 @@ async def test_a_fallback_takes_over_from_a_ca_that_validates_too_slowly(autojum
     assert 230 < elapsed() < 300
 
 
-async def test_whoever_joins_while_the_certificate_is_being_stored_learns_what_holds_it_up(
+async def test_caller_joining_while_the_certificate_is_stored_gets_the_storage_error(
     autojump_clock: MockClock,
 ) -> None:
     async with opened(FakeCa(habits=Habits(processing=60))) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
@@ -316,7 +322,7 @@ async def test_whoever_joins_while_the_certificate_is_being_stored_learns_what_h
         assert (await world.certificates.get(EXAMPLE)).certificate.id == EXAMPLE
 
 
-async def test_a_slow_ca_is_no_failure_of_a_renewal_and_holds_up_no_other(autojump_clock: MockClock) -> None:
+async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with (
         opened(ca, max_orders=1) as issuer,
@@ -334,13 +340,13 @@ async def test_a_slow_ca_is_no_failure_of_a_renewal_and_holds_up_no_other(autoju
         assert not list(renewing.world.state.renewals.items())
         await trio.sleep(5 * HOUR)
         assert renewing.counted("acme_manager_renewals_total", issuer="test") == 4
-        assert {one.renewal_count for _, one in renewing.world.state.certificates.items()} == {1}
+        assert {certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()} == {1}
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("left", "longest"), [(None, 14), (10, 5), (0.1, 1)])  # days
+@pytest.mark.parametrize(("left", "max_wait"), [(None, 14), (10, 5), (0.1, 1)])  # days
 async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
-    autojump_clock: MockClock, left: float | None, longest: float
+    autojump_clock: MockClock, left: float | None, max_wait: float
 ) -> None:
     ca = FakeCa(today=NOW - timedelta(days=90 - (left or 90)))
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
@@ -351,7 +357,7 @@ async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
             await (world.certificates.request(ALICE, wish()) if left is None else world.certificates.renew(EXAMPLE, ""))
         with pytest.raises(IssuerUnavailable, match="the order timed out"):
             await world.certificates.wait_for_order(EXAMPLE)
-        assert elapsed() == pytest.approx(longest * DAY, abs=HOUR)
+        assert elapsed() == pytest.approx(max_wait * DAY, abs=HOUR)
         ca.habits, before = Habits(), counted(ca)
         await (world.certificates.request(ALICE, wish()) if left is None else world.certificates.renew(EXAMPLE, ""))
         assert counted(ca) == (before[0] + 1, before[1] + 1)
@@ -371,7 +377,7 @@ async def test_a_ca_that_has_lost_the_csr_gets_it_again_with_the_next_attempt(au
     assert counted(ca) == (1, 2)
 
 
-async def test_people_get_another_order_for_one_that_its_ca_has_had_for_an_hour(autojump_clock: MockClock) -> None:
+async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with opened(ca) as issuer, open_world(ca=issuer) as world:  # type: ignore[arg-type]
         first = await world.certificates.request(ALICE, wish())
@@ -401,7 +407,7 @@ async def test_labels_can_be_changed_while_an_order_is_under_way(
             await world.certificates.renew(EXAMPLE, "test")
         await world.certificates.update(ALICE, wish(labels="env=prod", renewal_days="20"))
         assert world.certificates.get_metadata(EXAMPLE).labels == "env=prod"
-        if deleted:  # by somebody in Vault
+        if deleted:  # edited directly in Vault
             await world.storage.delete(f"certificates/{EXAMPLE.key}")
         await trio.sleep(2 * HOUR)
         present = world.certificates.get_metadata(EXAMPLE)

@@ -12,7 +12,7 @@ from acme_manager.services.orders.records import CertificateSpool
 @pytest.mark.parametrize(
     "id", [CertificateId("o" * 300, name="n" * 140), CertificateId("o", "test", "example.".rjust(253, "x"))]
 )
-def test_a_safety_copy_is_kept_and_removed_whatever_the_length_of_its_names(tmp_path: Path, id: CertificateId) -> None:
+def test_spooled_copy_is_written_and_removed_for_names_of_any_length(tmp_path: Path, id: CertificateId) -> None:
     spool = CertificateSpool(tmp_path)
     with capture_logs() as logs:
         for chain in ("chain", "another"):
@@ -26,6 +26,6 @@ def test_a_safety_copy_is_kept_and_removed_whatever_the_length_of_its_names(tmp_
     assert not logs
 
 
-def test_a_safety_copy_that_can_not_be_removed_is_no_reason_to_fail(tmp_path: Path) -> None:
+def test_failure_to_remove_a_spooled_copy_is_tolerated(tmp_path: Path) -> None:
     (tmp_path / "alice").write_text("a file where the folder should be")
     CertificateSpool(tmp_path).remove(CertificateId("alice", "test", "example.com"))

@@ -53,14 +53,14 @@ RECORDS = {
 
 
 class ZonedProvider(MemoryProvider):
-    """One that knows that it serves auth.test and nothing else."""
+    """A provider that reports that it serves only auth.test."""
 
     async def find_hosted_zone(self, name: str) -> str:
         await trio.lowlevel.checkpoint()
         if name.endswith("auth.test"):
             return "auth.test"
-        told = f"name server 192.0.2.53:53 is not authoritative for any zone that contains {name}"
-        raise DnsFailed(told, cause="zone")
+        message = f"name server 192.0.2.53:53 is not authoritative for any zone that contains {name}"
+        raise DnsFailed(message, cause="zone")
 
 
 def _broken(_name: str, _environ: Mapping[str, str], _lookup: DnsLookup) -> DnsProviderWithTiming:
@@ -86,11 +86,11 @@ class Look:
         return await self.ready.check_request(caller, wish(**changes))
 
     async def about(self, check: str, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
-        return [one for one in await self.found(caller=caller, **changes) if one.check == check]
+        return [result for result in await self.found(caller=caller, **changes) if result.check == check]
 
     async def only(self, check: str, **changes: Any) -> PreflightResult:
-        (found,) = await self.about(check, **changes)
-        return found
+        (result,) = await self.about(check, **changes)
+        return result
 
 
 @asynccontextmanager
@@ -114,9 +114,9 @@ async def look() -> AsyncIterator[Look]:
         yield opened
 
 
-async def test_a_request_without_fault_gets_a_yes_from_every_check(look: Look) -> None:
-    found = await look.found(domain="www.open.test", dns_challenge="zoned")
-    verdicts = {one.check: one.ok for one in found}
+async def test_valid_request_passes_every_check(look: Look) -> None:
+    results = await look.found(domain="www.open.test", dns_challenge="zoned")
+    verdicts = {result.check: result.ok for result in results}
     assert verdicts.pop("dns-01") is False  # www.open.test is in no zone of the provider
     assert set(verdicts) == {
         "names", "request", "key", "allowed", "issuer", "profile", "lifetime", "challenge", "caa", "budget",
@@ -125,81 +125,83 @@ async def test_a_request_without_fault_gets_a_yes_from_every_check(look: Look) -
     assert set(verdicts.values()) == {True}
 
 
-async def test_names_whose_signatures_are_wrong_are_told_once_with_what_to_do(look: Look) -> None:
+async def test_dnssec_failure_is_reported_once_with_advice(look: Look) -> None:
     assert await look.about("dnssec") == []
     look.lookup.bogus = {"example.com", "www.example.com"}
-    found = await look.only("dnssec", san="www.example.com, *.example.com, example.org")
-    assert (found.ok, found.detail) == (
+    result = await look.only("dnssec", san="www.example.com, *.example.com, example.org")
+    assert (result.ok, result.detail) == (
         False,
         "example.com, www.example.com: the resolver rejects the DNSSEC signatures",
     )
-    assert "correct the DS record" in found.remedy
+    assert "correct the DS record" in result.remedy
 
 
-async def test_one_bad_name_hides_nothing_about_the_others(look: Look) -> None:
-    found = await look.found(
+async def test_one_invalid_name_does_not_hide_results_of_others(look: Look) -> None:
+    results = await look.found(
         domain="example.com", san="no..name, also_bad-, www.example.com", labels="1x=1", name="../x"
     )
-    wrong = [one.detail for one in found if one.check == "names"]
-    assert len(wrong) == 2
-    assert all("invalid 'san' parameter" in one for one in wrong)
-    assert [one.ok for one in found if one.check == "request"] == [False, False]
-    assert [one.ok for one in found if one.check == "http-01"] == [True, True]
-    assert [one.ok for one in found if one.check == "caa"] == [False]
+    details = [result.detail for result in results if result.check == "names"]
+    assert len(details) == 2
+    assert all("invalid 'san' parameter" in detail for detail in details)
+    assert [result.ok for result in results if result.check == "request"] == [False, False]
+    assert [result.ok for result in results if result.check == "http-01"] == [True, True]
+    assert [result.ok for result in results if result.check == "caa"] == [False]
 
 
-async def test_a_name_in_a_new_domain_that_is_nearly_a_known_one_is_questioned(look: Look) -> None:
-    wrong = {"domain": "www.exmaple.com", "san": "192.0.2.1 a.test"}
-    assert [one.ok for one in await look.about("names", **wrong)] == [True]
+async def test_likely_typo_of_an_existing_domain_is_flagged(look: Look) -> None:
+    result = {"domain": "www.exmaple.com", "san": "192.0.2.1 a.test"}
+    assert [result.ok for result in await look.about("names", **result)] == [True]
     await look.world.certificates.request(ALICE, wish(domain="shop.example.com"))
-    _, doubt = await look.about("names", **wrong)
+    _, doubt = await look.about("names", **result)
     assert (doubt.ok, doubt.detail) == (
         None,
         "you have no certificates in the domain of www.exmaple.com yet: did you mean www.example.com?",
     )
     assert [one.ok for one in await look.about("names", domain="new.example.com")] == [True]
     bob = attrs.evolve(ALICE, username="bob")
-    assert len(await look.about("names", caller=bob, **wrong)) == 1, "others' domains are not shown"
+    assert len(await look.about("names", caller=bob, **result)) == 1, "others' domains are not shown"
 
 
-async def test_the_tokens_lists_are_held_against_issuer_and_names_separately(look: Look) -> None:
+async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(look: Look) -> None:
     narrow = attrs.evolve(ALICE, issuers=("other",), domains=("*.example.org",))
-    found = await look.about("allowed", caller=narrow)
-    assert [one.ok for one in found] == [False, False]
-    assert "issuer 'test'" in found[0].detail
-    assert "example.com" in found[1].detail
+    results = await look.about("allowed", caller=narrow)
+    assert [result.ok for result in results] == [False, False]
+    assert "issuer 'test'" in results[0].detail
+    assert "example.com" in results[1].detail
 
 
-async def test_an_issuer_whose_account_is_deactivated_is_told_with_the_setting_that_does_it(look: Look) -> None:
+async def test_deactivated_account_is_reported_with_the_responsible_setting(look: Look) -> None:
     look.ca.said = IssuerMetadata(account="")
     found = await look.only("issuer")
     assert found.ok is False
     assert "unregister" in found.remedy
 
 
-async def test_an_issuer_that_is_not_configured_is_one_no(look: Look) -> None:
-    found = await look.found(issuer="nobody", http_challenge="kvring")
-    assert [one.check for one in found if one.ok is False] == ["issuer"]
-    assert {one.ok for one in found if one.check in {"profile", "caa", "budget"}} == {None}
+async def test_unconfigured_issuer_is_a_single_failure(look: Look) -> None:
+    results = await look.found(issuer="nobody", http_challenge="kvring")
+    assert [result.check for result in results if result.ok is False] == ["issuer"]
+    assert {result.ok for result in results if result.check in {"profile", "caa", "budget"}} == {None}
 
 
-async def test_a_ca_that_does_not_answer_is_asked_once_and_is_one_no(look: Look) -> None:
-    asked = []
+async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: Look) -> None:
+    steps = []
 
     async def away(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        asked.append(step)
+        steps.append(step)
         raise IssuerUnavailable("the CA can't be reached")
 
     look.ca._before = away
-    found = await look.found()
-    assert asked == ["facts"]
-    assert [(one.check, one.detail) for one in found if one.ok is False] == [("issuer", "the CA can't be reached")]
+    results = await look.found()
+    assert steps == ["facts"]
+    assert [(result.check, result.detail) for result in results if result.ok is False] == [
+        ("issuer", "the CA can't be reached")
+    ]
 
 
 async def test_caa_is_judged_for_each_name_with_account_and_method(look: Look) -> None:
-    found = await look.about("caa", domain="example.com", san="*.example.com,www.open.test,192.0.2.9")
-    by_names = {one.detail.partition(": ")[0]: one for one in found}
+    results = await look.about("caa", domain="example.com", san="*.example.com,www.open.test,192.0.2.9")
+    by_names = {result.detail.partition(": ")[0]: result for result in results}
     assert by_names["example.com, *.example.com"].ok is False
     assert by_names["example.com, *.example.com"].remedy == (
         'add the record: example.com. CAA 0 issue "letsencrypt.org; validationmethods=http-01"'
@@ -208,17 +210,17 @@ async def test_caa_is_judged_for_each_name_with_account_and_method(look: Look) -
     assert (await look.only("caa", dns_challenge="zoned")).ok is True
 
 
-async def test_names_with_a_parent_in_common_have_it_asked_once(look: Look) -> None:
+async def test_common_parent_domain_is_queried_once(look: Look) -> None:
     await look.about("caa", san=",".join(f"h{number}.open.test" for number in range(30)))
     assert look.lookup.asked.count("open.test CAA") == 1
 
 
-async def test_caa_records_that_can_not_be_looked_up_are_an_unknown_of_that_name_only(look: Look) -> None:
+async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: Look) -> None:
     look.lookup.failing.add("lost.test")
-    found = {one.ok: one for one in await look.about("caa", domain="open.test", san="lost.test,a.lost.test")}
-    assert found[True].detail.startswith("open.test: ")
-    assert found[None].detail.startswith("lost.test, a.lost.test: lost.test can't be looked up")
-    assert "a CA does not issue while CAA queries fail" in found[None].remedy
+    results = {result.ok: result for result in await look.about("caa", domain="open.test", san="lost.test,a.lost.test")}
+    assert results[True].detail.startswith("open.test: ")
+    assert results[None].detail.startswith("lost.test, a.lost.test: lost.test can't be looked up")
+    assert "a CA does not issue while CAA queries fail" in results[None].remedy
 
 
 @pytest.mark.parametrize(
@@ -241,34 +243,34 @@ async def test_caa_records_that_can_not_be_looked_up_are_an_unknown_of_that_name
         ("plain", "example.com", None, "the DNS provider's write access is not tested until the order is placed"),
     ],
 )
-async def test_where_a_record_goes_and_who_is_in_charge_there_is_shown(
+async def test_record_target_and_responsible_zone_are_shown(
     look: Look, provider: str, name: str, ok: bool | None, words: str
 ) -> None:
-    found = await look.only("dns-01", domain=name, dns_challenge=provider)
-    assert found.ok is ok
-    assert words in found.detail
+    result = await look.only("dns-01", domain=name, dns_challenge=provider)
+    assert result.ok is ok
+    assert words in result.detail
     if ok is False:
-        assert "add a CNAME record from _acme-challenge.example.com to a zone that it hosts" in found.remedy
+        assert "add a CNAME record from _acme-challenge.example.com to a zone that it hosts" in result.remedy
 
 
-async def test_a_zone_that_only_the_provider_sees_is_an_unknown() -> None:
+async def test_zone_visible_only_to_the_provider_is_inconclusive() -> None:
     async with open_look() as look:
         look.lookup.zones = ("test",)
-        found = await look.only("dns-01", domain="auth.test", dns_challenge="zoned")
-        assert found.ok is None
-        assert "would write to its zone auth.test" in found.detail
+        result = await look.only("dns-01", domain="auth.test", dns_challenge="zoned")
+        assert result.ok is None
+        assert "would write to its zone auth.test" in result.detail
 
 
 @pytest.mark.parametrize(("provider", "words"), [("nobody", "does not exist"), ("broken", "BROKEN_KEY: is missing")])
-async def test_a_provider_that_is_not_there_is_a_no(look: Look, provider: str, words: str) -> None:
-    found = await look.only("challenge", dns_challenge=provider)
-    assert found.ok is False
-    assert words in found.detail
+async def test_unknown_provider_fails_the_check(look: Look, provider: str, words: str) -> None:
+    result = await look.only("challenge", dns_challenge=provider)
+    assert result.ok is False
+    assert words in result.detail
 
 
-async def test_http_01_shows_the_addresses_that_the_ca_is_going_to_ask(look: Look) -> None:
-    found = await look.about("http-01", domain="example.com", san="www.example.com,nowhere.test,192.0.2.7")
-    assert [(one.ok, one.detail) for one in found] == [
+async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: Look) -> None:
+    results = await look.about("http-01", domain="example.com", san="www.example.com,nowhere.test,192.0.2.7")
+    assert [(result.ok, result.detail) for result in results] == [
         (
             True,
             "example.com: the CA connects to 2001:db8::1, 192.0.2.1 on port 80 "
@@ -280,15 +282,15 @@ async def test_http_01_shows_the_addresses_that_the_ca_is_going_to_ask(look: Loo
     ]
 
 
-async def test_an_address_is_missing_where_an_alias_leads(look: Look) -> None:
+async def test_missing_address_is_reported_at_the_cname_target(look: Look) -> None:
     look.lookup.records_of["alias.test CNAME"] = ["gone.test"]
     assert "record for gone.test with" in (await look.only("http-01", domain="alias.test")).remedy
 
 
-async def test_servers_are_asked_only_about_names_that_the_token_may_have(look: Look) -> None:
+async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: Look) -> None:
     for domains, answer in (("example.com", "; 192.0.2.1 leads to this server"), ("other.test", "")):
-        found = await look.about("http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com")
-        assert [one.detail.partition(" the same server)")[2] for one in found] == [answer]
+        results = await look.about("http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com")
+        assert [result.detail.partition(" the same server)")[2] for result in results] == [answer]
 
 
 @pytest.mark.parametrize(
@@ -317,7 +319,7 @@ async def test_only_shortlived_is_for_ip_addresses(look: Look, profile: str, ok:
     assert (await look.only("profile", profile=profile, san="192.0.2.1")).ok is ok
 
 
-async def test_of_a_ca_whose_limits_nobody_knows_nothing_is_claimed(look: Look) -> None:
+async def test_no_budget_is_reported_for_a_ca_with_unknown_limits(look: Look) -> None:
     look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", profiles={"mine": ""})
     assert (await look.only("profile")).ok is True
     assert (await look.only("profile", profile="mine")).ok is True
@@ -352,9 +354,9 @@ async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: Look) -
 async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(look: Look, ca: str, ok: bool) -> None:
     look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", caa_identities=(ca,))
     csr = base64.b64encode(for_clients().public_bytes(Encoding.PEM)).decode()
-    found = (await look.about("key", csr=csr))[-1]
-    assert found.ok is ok
-    assert ("clientAuth" in found.detail) is (ok is not True)
+    result = (await look.about("key", csr=csr))[-1]
+    assert result.ok is ok
+    assert ("clientAuth" in result.detail) is (ok is not True)
 
 
 def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
@@ -364,15 +366,15 @@ def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
     return base64.b64encode(pem.encode()).decode()
 
 
-async def test_a_certificate_that_is_kept_makes_it_an_update(look: Look) -> None:
+async def test_existing_certificate_makes_the_request_an_update(look: Look) -> None:
     assert "request it with POST" in (await look.only("certificate")).detail
     await look.world.certificates.request(ALICE, wish())
-    found = await look.only("certificate")
-    assert found.ok is True
-    assert "PUT" in found.remedy
+    result = await look.only("certificate")
+    assert result.ok is True
+    assert "PUT" in result.remedy
 
 
-async def test_an_operation_in_progress_is_a_no_which_only_the_leader_can_give(look: Look) -> None:
+async def test_running_operation_fails_the_check_only_on_the_leader(look: Look) -> None:
     going, done = trio.Event(), trio.Event()
 
     async def work(_flight: object) -> None:
@@ -384,20 +386,20 @@ async def test_an_operation_in_progress_is_a_no_which_only_the_leader_can_give(l
     assert (await look.only("operation")).ok is False
     done.set()
     elsewhere = attrs.evolve(look.ready, deps=attrs.evolve(look.ready.deps, ring=Follower("http://192.0.2.1")))
-    (found,) = [one for one in await elsewhere.check_request(ALICE, wish()) if one.check == "operation"]
-    assert found.ok is None
-    assert "node-b" in found.detail
+    (result,) = [result for result in await elsewhere.check_request(ALICE, wish()) if result.check == "operation"]
+    assert result.ok is None
+    assert "node-b" in result.detail
 
 
-async def test_a_budget_that_is_used_up_is_a_no_with_the_time_to_wait(look: Look) -> None:
+async def test_exhausted_budget_fails_the_check_with_the_wait_time(look: Look) -> None:
     with_limits(look.world.base.context.settings, "letsencrypt")
     assert (await look.only("budget")).ok is True
     for _ in range(5):
         look.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
-    found = await look.only("budget")
-    assert found.ok is False
-    assert "5 certificates per 7d for this exact set of names" in found.detail
-    assert found.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
+    result = await look.only("budget")
+    assert result.ok is False
+    assert "5 certificates per 7d for this exact set of names" in result.detail
+    assert result.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
     assert (await look.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
     look.world.state.publish_certificate(present)
@@ -407,7 +409,7 @@ async def test_a_budget_that_is_used_up_is_a_no_with_the_time_to_wait(look: Look
     assert (await look.only("budget")).ok is True  # the CA wants it replaced at this time
 
 
-async def test_a_check_that_hangs_or_breaks_is_an_unknown_and_hides_nothing(
+async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_look() as look:
@@ -419,23 +421,23 @@ async def test_a_check_that_hangs_or_breaks_is_an_unknown_and_hides_nothing(
 
         monkeypatch.setattr(look.ca, "fetch_metadata", defect)
         began = trio.current_time()
-        found = {one.check: one for one in await look.found()}
+        results = {result.check: result for result in await look.found()}
         assert trio.current_time() - began < 10
-        assert found["challenge"].ok is None
-        assert "within" in found["challenge"].detail
-        assert found["issuer"].ok is None
-        assert "see the server log on node alone" in found["issuer"].detail
-        assert found["operation"].ok is True
+        assert results["challenge"].ok is None
+        assert "within" in results["challenge"].detail
+        assert results["issuer"].ok is None
+        assert "see the server log on node alone" in results["issuer"].detail
+        assert results["operation"].ok is True
 
 
-async def test_more_names_than_anybody_takes_are_not_all_looked_up(look: Look) -> None:
+async def test_lookups_are_bounded_for_too_many_names(look: Look) -> None:
     san = ",".join(f"h{number}.open.test" for number in range(300))
-    found = await look.about("challenge", san=san)
-    assert "only the first 100 names" in found[1].detail
-    assert len([one for one in look.lookup.asked if one.endswith(" A")]) == 100
+    results = await look.about("challenge", san=san)
+    assert "only the first 100 names" in results[1].detail
+    assert len([query for query in look.lookup.asked if query.endswith(" A")]) == 100
 
 
-async def test_a_new_name_that_tokens_of_hosts_lack_is_told_with_their_number(look: Look) -> None:
+async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: Look) -> None:
     await look.world.certificates.request(ALICE, wish())
     by_name = {"domains": ("example.com",), "limits_reading": True}
     for id, facts in {
@@ -446,15 +448,15 @@ async def test_a_new_name_that_tokens_of_hosts_lack_is_told_with_their_number(lo
         "writes": {**by_name, "scope": (Scope.CREATE,)},
     }.items():
         look.world.state.tokens.put(id, attrs.evolve(ALICE, id=id, **{"scope": (Scope.READ,), **facts}))
-    assert [one.ok for one in await look.about("certificate")] == [True]
-    _, told = await look.about("certificate", san="new.example.com")
-    assert (told.ok, told.detail) == (
+    assert [result.ok for result in await look.about("certificate")] == [True]
+    _, warning = await look.about("certificate", san="new.example.com")
+    assert (warning.ok, warning.detail) == (
         None,
         "1 of the 3 tokens that can read this certificate are not allowed all of its new names",
     )
 
 
-async def test_a_challenge_that_the_ca_did_not_ask_for_is_tried_before_it_does_again() -> None:
+async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
     async with open_look() as look:
         world = look.world
         ahead = SkippedChallengeMonitor(deps=look.ready.deps, attempts=world.services.attempts, dns=look.dns)
@@ -467,11 +469,14 @@ async def test_a_challenge_that_the_ca_did_not_ask_for_is_tried_before_it_does_a
             ),  # in a zone that the provider does not serve
             ("open.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED)),
         ):
-            one = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
-            world.state.certificates.put(one.id.key, one)
-            with world.services.attempts.subscribed(), world.services.attempts.record_attempt(one.id, "renewal"):
+            certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
+            world.state.certificates.put(certificate.id.key, certificate)
+            with (
+                world.services.attempts.subscribed(),
+                world.services.attempts.record_attempt(certificate.id, "renewal"),
+            ):
                 for step in steps:
-                    world.progress.publish_step(one.id, step)
+                    world.progress.publish_step(certificate.id, step)
         with capture_logs() as logs:
             for _ in range(2):
                 assert await ahead.check_skipped_challenges() == {"checked": 2, "failing": 1}
@@ -491,12 +496,14 @@ PRIVATE = {
 }
 
 
-async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
+async def test_addresses_unreachable_for_a_public_ca_are_reported() -> None:
     async with open_look() as look:
         look.lookup.records_of |= PRIVATE
         names = {"domain": "inside.test", "san": "both.test,outside.test,nowhere.test,10.2.0.46,192.0.2.7"}
-        told = [(one.ok, one.detail) for one in await look.about("http-01", **names) if "private" in one.detail]
-        assert told == [
+        private_results = [
+            (result.ok, result.detail) for result in await look.about("http-01", **names) if "private" in result.detail
+        ]
+        assert private_results == [
             (
                 None,
                 "inside.test: the name resolves only to private addresses (10.2.0.46), which a public CA can't reach",
@@ -509,12 +516,16 @@ async def test_addresses_that_a_public_ca_can_not_reach_are_told() -> None:
             (False, "10.2.0.46: public CAs do not issue certificates for private IP addresses"),
         ]
         over_tls = await look.about("tls-alpn-01", **names, http_challenge="tls-alpn-01")
-        assert [one.detail for one in over_tls if "private" in one.detail] == [detail for _, detail in told]
-        assert not [
-            one for one in await look.found(**names, dns_challenge="plain") if "private addresses" in one.detail
+        assert [result.detail for result in over_tls if "private" in result.detail] == [
+            detail for _, detail in private_results
         ]
-        look.ca.said = IssuerMetadata()  # a CA of one's own
-        assert not [one for one in await look.found(**names) if "private addresses" in one.detail]
+        assert not [
+            result
+            for result in await look.found(**names, dns_challenge="plain")
+            if "private addresses" in result.detail
+        ]
+        look.ca.said = IssuerMetadata()  # a private CA
+        assert not [result for result in await look.found(**names) if "private addresses" in result.detail]
 
 
 async def test_wildcard_gets_no_http_challenge_advice(look):

@@ -18,7 +18,7 @@ from tests.unit.services.world import ALICE, FixedClock, World, open_world, wish
 
 
 class Notes:
-    """Hooks that note what they are told, and that they were asked before any order."""
+    """Validation hooks that record their input, and that they ran before any order."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.file = folder, folder / "notes"
@@ -44,22 +44,22 @@ async def world_with(*plugins: Plugin, **options: object) -> AsyncIterator[World
         yield world
 
 
-async def test_hooks_are_asked_in_order_before_each_order_with_names_issuer_and_challenge(notes: Notes) -> None:
+async def test_hooks_run_in_order_before_each_order_with_names_issuer_and_challenge(notes: Notes) -> None:
     dns = plugin(notes.folder, "exit 1", "dns")
     async with world_with(notes.hook("first"), dns, notes.hook("second")) as world:
         first = await world.certificates.request(ALICE, wish(san="*.b.example.com", dns_challenge="any"))
-        told = "3 example.com,*.b.example.com test dns"
-        assert notes.lines == [f"first {told}", f"second {told}"]
+        expected_call = "3 example.com,*.b.example.com test dns"
+        assert notes.lines == [f"first {expected_call}", f"second {expected_call}"]
         await world.certificates.renew(first.certificate.id, "it is time")
         await world.certificates.update(ALICE, wish(san="c.example.com", http_challenge="kvring"))
-        assert notes.lines[2::2] == [f"first {told}", "first 3 example.com,c.example.com test http"]
-        asked = len(notes.lines)
+        assert notes.lines[2::2] == [f"first {expected_call}", "first 3 example.com,c.example.com test http"]
+        call_count = len(notes.lines)
         await world.certificates.update(ALICE, wish(san="c.example.com", http_challenge="kvring", labels="a=b"))
         await world.removal.delete(first.certificate.id, revoke=True)
-        assert len(notes.lines) == asked
+        assert len(notes.lines) == call_count
 
 
-async def test_a_hook_that_refuses_ends_it_before_anything_is_spent_or_written(notes: Notes) -> None:
+async def test_hook_refusal_stops_the_request_before_anything_is_spent_or_written(notes: Notes) -> None:
     refusing = notes.hook("no", 'echo "out planted"; echo "planted: not on a friday" >&2; exit 4')
     async with world_with(refusing, notes.hook("later")) as world:
         with capture_logs() as logs, pytest.raises(OrderRejectedByHook) as caught:
@@ -77,7 +77,7 @@ async def test_a_hook_that_refuses_ends_it_before_anything_is_spent_or_written(n
         assert "planted" not in str(logs)
 
 
-async def test_a_hook_that_can_t_be_asked_refuses_too(notes: Notes) -> None:
+async def test_unavailable_hook_refuses_the_request(notes: Notes) -> None:
     hook = notes.hook("changed")
     hook.path.write_text("#!/bin/sh\n# another\n")
     async with world_with(hook) as world:
@@ -86,7 +86,7 @@ async def test_a_hook_that_can_t_be_asked_refuses_too(notes: Notes) -> None:
         assert world.ca.requests == []
 
 
-async def test_an_order_that_is_taken_up_again_is_not_asked_about_again(notes: Notes) -> None:
+async def test_resumed_order_is_not_validated_again(notes: Notes) -> None:
     storage, common = MemoryStorage(FixedClock()), CommonConfig(plugins=(notes.hook("first"),))
 
     async def away(step: str) -> None:
@@ -102,7 +102,7 @@ async def test_an_order_that_is_taken_up_again_is_not_asked_about_again(notes: N
         assert (len(world.ca.issued), len(notes.lines)) == (1, 1)
 
 
-async def test_a_stand_in_is_asked_about_by_its_own_name(notes: Notes) -> None:
+async def test_fallback_issuer_is_validated_under_its_own_name(notes: Notes) -> None:
     async def away(step: str) -> None:
         raise IssuerUnavailable("the CA answers 503")
 
@@ -111,6 +111,6 @@ async def test_a_stand_in_is_asked_about_by_its_own_name(notes: Notes) -> None:
     assert [line.split()[3] for line in notes.lines] == ["test", "second"]
 
 
-def test_only_a_person_can_cure_a_refusal() -> None:
+def test_hook_refusal_requires_manual_action() -> None:
     cause = classify_issuance_error(OrderRejectedByHook("not ordered: plugin 'no' rejected it with exit code 4"))
     assert (cause.name, cause.cure, cause.counted) == ("hook", FailureRecovery.PERSON, True)

@@ -1,4 +1,4 @@
-"""What a root elsewhere has revoked: its list comes from people, and ends."""
+"""The CRL of an external root is uploaded manually, and expires."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from tests.unit.domain.test_private_ca import new_root, revoked_by
 from tests.unit.services.world import NOW, MovableClock, open_world
 
 
-async def test_people_hear_of_a_list_that_ends_until_they_bring_another() -> None:
+async def test_expiring_root_crl_alerts_until_a_new_one_is_uploaded() -> None:
     clock, (root, key) = MovableClock(), new_root()
     async with open_world(clock=clock) as world:
         settings, base = world.base.context.settings, world.base
-        house = attrs.evolve(settings.issuers["test"], type=VAULT_PKI)
-        settings.apply_config(attrs.evolve(settings.config, issuers={"house": house}))
+        private_ca = attrs.evolve(settings.issuers["test"], type=VAULT_PKI)
+        settings.apply_config(attrs.evolve(settings.config, issuers={"house": private_ca}))
         await import_from_offline_root(base.storage, base.certificate_prefix, revoked_by(root, key, NOW), NOW)
         assert await check_offline_root_crl_expiry(base) == {}
         for days in (1085, 1100):

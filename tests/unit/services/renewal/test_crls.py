@@ -26,7 +26,7 @@ URL = "http://ca.test/crl"
 
 
 def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) -> CrlRevocationChecker:
-    """The worker of a node, and what it gets for a CRL."""
+    """Create a node's CRL worker, with the response that it gets for a CRL."""
 
     async def fetch(url: str, config: IssuerConfig, _environ: Mapping[str, str]) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -43,13 +43,13 @@ def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) 
     )
 
 
-async def test_what_its_ca_has_revoked_is_renewed_within_a_day_and_nothing_else(
+async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing:
         certificates, ca, fetched, revoked = renewing.world.certificates, renewing.ca, list[str](), list[str]()
         ca.crl_url = URL
-        first, second = [await certificates.request(ALICE, wish(domain=f"{one}.example")) for one in "ab"]
+        first, second = [await certificates.request(ALICE, wish(domain=f"{label}.example")) for label in "ab"]
         crls = worker(renewing, lambda: ca.crl(*revoked), fetched)
         async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
@@ -65,26 +65,28 @@ async def test_what_its_ca_has_revoked_is_renewed_within_a_day_and_nothing_else(
         assert renewing.counted("acme_manager_crl_lookups_total", issuer="test", result="revoked") == 1
 
 
-async def test_people_are_told_why_it_is_renewed() -> None:
+async def test_renewal_reports_revocation_as_its_reason() -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url = URL
         stored = await renewing.world.certificates.request(ALICE, wish())
         crls = worker(renewing, lambda: renewing.ca.crl(stored.cert), [])
         assert await crls.run_once() == {"good": 0, "revoked": 1, "unknown": 0}
-        said = renewing.plans.describe_renewal(stored.certificate)
-        assert said["reason"] == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
-        assert "ari" not in said
+        description = renewing.plans.describe_renewal(stored.certificate)
+        assert description["reason"] == "the CA revoked the certificate at 2026-11-24 12:00 UTC"
+        assert "ari" not in description
 
 
-async def test_what_a_ca_of_the_house_has_revoked_is_noticed_without_an_address_of_its_list() -> None:
+async def test_private_ca_revocation_is_detected_without_a_crl_url() -> None:
     async with open_renewing() as renewing:
         settings = renewing.world.base.context.settings
-        stored, other = [await renewing.world.certificates.request(ALICE, wish(domain=f"{one}.test")) for one in "ab"]
+        stored, other = [
+            await renewing.world.certificates.request(ALICE, wish(domain=f"{label}.test")) for label in "ab"
+        ]
         crls = worker(renewing, _away, [])
         await renewing.ca.revoke_certificate(stored.cert)
         assert await crls.run_once() == {"good": 0, "revoked": 0, "unknown": 0}
-        house = attrs.evolve(settings.issuers["test"], type=VAULT_PKI, role="clients")
-        settings.apply_config(attrs.evolve(settings.config, issuers={"test": house}))
+        private_ca = attrs.evolve(settings.issuers["test"], type=VAULT_PKI, role="clients")
+        settings.apply_config(attrs.evolve(settings.config, issuers={"test": private_ca}))
         assert await crls.run_once() == {"good": 1, "revoked": 1, "unknown": 0}
         assert (
             renewing.plans.describe_renewal(stored.certificate)["reason"]
@@ -117,8 +119,8 @@ def _away() -> bytes:
     raise IssuerUnavailable("away", 1)
 
 
-@pytest.mark.parametrize("wrong", ["away", "expired", "of another CA", "no CRL"])
-async def test_a_crl_that_says_nothing_is_no_alarm(wrong: str) -> None:
+@pytest.mark.parametrize("defect", ["away", "expired", "of another CA", "no CRL"])
+async def test_unusable_crl_raises_no_alert(defect: str) -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url, ca = URL, renewing.ca
         stored = await renewing.world.certificates.request(ALICE, wish())
@@ -128,12 +130,12 @@ async def test_a_crl_that_says_nothing_is_no_alarm(wrong: str) -> None:
             "of another CA": lambda: MemoryCa().crl(stored.cert),
             "no CRL": lambda: b"<html>",
         }
-        crls = worker(renewing, answers[wrong], [])
+        crls = worker(renewing, answers[defect], [])
         assert await crls.run_once() == {"good": 0, "revoked": 0, "unknown": 1}
         assert renewing.world.state.renewals.get(stored.certificate.key) is None
 
 
-async def test_nobody_looks_where_the_ca_tells_itself_or_who_revoked_it_has_told_its_owner() -> None:
+async def test_crl_is_skipped_with_ari_or_for_an_already_reported_revocation() -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url, fetched = URL, list[str]()
         stored = await renewing.world.certificates.request(ALICE, wish())

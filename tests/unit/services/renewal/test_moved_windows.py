@@ -1,4 +1,4 @@
-"""A CA that wants many certificates replaced at once is an alarm. Ordinary renewals are none."""
+"""A CA that moves many renewal windows at once raises an alert. Ordinary renewals do not."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ MOVED = 500
 
 
 async def tell(renewing: Renewing, told: list[Notification]) -> None:
-    """Look every 30 s, as a node does."""
+    """Run the dispatcher every 30 s, as a node does."""
     services = renewing.world.services
-    teller = NotificationDispatcher(
+    dispatcher = NotificationDispatcher(
         alerts=services.alerts,
         plans=services.plans,
         notifier=services.notifier,
@@ -34,63 +34,65 @@ async def tell(renewing: Renewing, told: list[Notification]) -> None:
         record_in_audit_log=told.append,
     )
     while True:
-        await teller.send_due_notifications()
+        await dispatcher.send_due_notifications()
         await trio.sleep(30)
 
 
-async def test_a_ca_that_moves_500_windows_causes_one_message_within_15_minutes(
+async def test_moving_500_windows_causes_one_notification_within_15_minutes(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    told, random = list[Notification](), Random(1)
+    notifications, random = list[Notification](), Random(1)
     async with open_renewing(ari=True) as renewing:
         world, ca = renewing.world, renewing.ca
         made = (await world.certificates.request(ALICE, wish())).certificate
         now = world.base.clock.now()
         before = AriRenewalWindow(start=now + timedelta(days=59), end=now + timedelta(days=61))
-        for number in range(1, MOVED + 1):  # the CA is asked about each every six hours
-            one = replace(made, domain=f"{number}.example", serial=f"{number:x}", fingerprint=str(number))
+        for number in range(1, MOVED + 1):  # each certificate is polled every six hours
+            certificate = replace(made, domain=f"{number}.example", serial=f"{number:x}", fingerprint=str(number))
             ask_at, id = (
                 now + timedelta(seconds=random.uniform(0, 6 * HOUR)),
                 f"{encode_base64url(b'ca')}.{encode_base64url(encode_der_integer(number))}",
             )
-            world.state.publish_certificate(one)
-            known = RenewalState(leaf=str(number), ari_id=id, ari=before, ask_at=ask_at, noted_at=now)
-            world.state.publish_renewal_state(one.key, known)
-            ca.windows[one.serial] = RenewalInfo(
+            world.state.publish_certificate(certificate)
+            renewal_state = RenewalState(leaf=str(number), ari_id=id, ari=before, ask_at=ask_at, noted_at=now)
+            world.state.publish_renewal_state(certificate.key, renewal_state)
+            ca.windows[certificate.serial] = RenewalInfo(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
-            async with run_in_background(renewing.run, partial(tell, renewing, told)):
+            async with run_in_background(renewing.run, partial(tell, renewing, notifications)):
                 await trio.sleep(15 * 60)
-                assert [one.title for one in told] == ["Issuer test asks for early renewal of many certificates"]
-                trouble = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)[
+                assert [notification.title for notification in notifications] == [
+                    "Issuer test asks for early renewal of many certificates"
+                ]
+                alert = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)[
                     "windows of test"
                 ]
-                assert (trouble.link, trouble.page) == (
+                assert (alert.link, alert.page) == (
                     "Replace now",
                     "operation-new?kind=replace&ari=on&issuers=test",
                 )
-                seen = track_active_alerts(NotificationState(), {trouble.key: trouble}, now.timestamp(), 900.0)
+                seen = track_active_alerts(NotificationState(), {alert.key: alert}, now.timestamp(), 900.0)
                 assert list_due_notifications(
-                    seen, {trouble.key: trouble}, now.timestamp(), 900.0
+                    seen, {alert.key: alert}, now.timestamp(), 900.0
                 )  # whoever waits with others gets it
                 await trio.sleep(HOUR / 2)
-                assert len(told) == 1
+                assert len(notifications) == 1
 
 
-async def test_half_a_year_of_ordinary_renewals_causes_none(autojump_clock: trio.abc.Clock) -> None:
+async def test_half_a_year_of_ordinary_renewals_causes_no_notification(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
         world, ca = renewing.world, renewing.ca
         for number in range(3):
             await world.certificates.request(ALICE, wish(domain=f"{number}.example"))
         nursery.start_soon(renewing.run)
         for _ in range(183):
-            for one in world.state.certificates.records():
+            for certificate in world.state.certificates.records():
                 start = world.base.clock.now() + timedelta(days=59)
                 info = RenewalInfo(start=start, end=start + timedelta(days=2), ask_again=DAY)
-                ca.windows.setdefault(one.serial, info)
+                ca.windows.setdefault(certificate.serial, info)
             await trio.sleep(DAY)
-        assert min(one.renewal_count for _, one in world.state.certificates.items()) >= 2
+        assert min(certificate.renewal_count for _, certificate in world.state.certificates.items()) >= 2
         assert renewing.counted("acme_manager_renewal_windows_moved_total", issuer="test") == 0
         assert dict(moved_window_entries(world.cluster).items()) == {}
         nursery.cancel_scope.cancel()

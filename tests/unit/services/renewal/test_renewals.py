@@ -31,13 +31,13 @@ ID = CertificateId("alice", "test", "example.com")
 
 
 def kept(renewing: Renewing, id: CertificateId = ID) -> Certificate:
-    found = renewing.world.state.certificates.get(id.key)
-    assert found is not None
-    return found
+    certificate = renewing.world.state.certificates.get(id.key)
+    assert certificate is not None
+    return certificate
 
 
 def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Callable[[str], Awaitable[None]]:
-    """A CA that refuses every order with an ACME problem until something is so."""
+    """Return a hook that refuses every order with an ACME problem until a condition holds."""
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
@@ -48,7 +48,7 @@ def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Cal
     return before
 
 
-async def test_the_date_in_a_record_is_the_one_that_is_planned_though_its_ca_backdates_certificates() -> None:
+async def test_stored_renewal_date_matches_the_plan_for_backdated_certificates() -> None:
     async with open_renewing() as renewing:
         renewing.ca.lifetime, renewing.ca.backdated = timedelta(days=30), timedelta(hours=1)
         stored = await renewing.world.certificates.request(ALICE, wish())
@@ -81,7 +81,7 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
 
 
 @pytest.mark.parametrize("where", ["one renewal", "a whole run"])
-async def test_a_bug_ends_no_renewal_that_follows(
+async def test_unexpected_exception_does_not_stop_later_renewals(
     where: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
 ) -> None:
     bugs, run_once = list[Exception](), RenewalScheduler.run_once
@@ -134,8 +134,8 @@ async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(minutes=minutes)
-        wishes = [wish(domain=f"{number}.example.com") for number in range(12)]
-        ids = [(await renewing.world.certificates.request(ALICE, one)).certificate.id for one in wishes]
+        all_params = [wish(domain=f"{number}.example.com") for number in range(12)]
+        ids = [(await renewing.world.certificates.request(ALICE, params)).certificate.id for params in all_params]
         await trio.sleep(1)
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * minutes - 2)
@@ -166,7 +166,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         nursery.cancel_scope.cancel()
 
 
-async def test_the_old_one_is_served_and_counts_as_due_while_the_new_one_is_made(
+async def test_old_certificate_is_served_and_stays_due_during_renewal(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     go = trio.Event()
@@ -189,7 +189,7 @@ async def test_the_old_one_is_served_and_counts_as_due_while_the_new_one_is_made
         nursery.cancel_scope.cancel()
 
 
-async def test_failures_back_off_and_what_a_person_must_cure_is_said_once(autojump_clock: trio.abc.Clock) -> None:
+async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autojump_clock: trio.abc.Clock) -> None:
     def cured() -> bool:
         return not NOW + timedelta(days=1) < renewing.ca.now() < NOW + timedelta(days=72)
 
@@ -206,12 +206,12 @@ async def test_failures_back_off_and_what_a_person_must_cure_is_said_once(autoju
             assert planned.code == "retry"
             assert planned.reason.startswith("failed 4 times, next attempt at 2027-02-0")
             await trio.sleep(3 * DAY)
-        assert [one["log_level"] for one in logs if one["event"].startswith("renewal fail")].count("error") == 1
+        assert [entry["log_level"] for entry in logs if entry["event"].startswith("renewal fail")].count("error") == 1
         assert len(renewing.ca.placed) <= 7
-        assert kept(renewing).renewal_count == 1  # the cause is gone, and so is what was known of it
+        assert kept(renewing).renewal_count == 1  # the cause is fixed, and the failure state is cleared
         assert renewing.world.state.renewals.get(ID.key) is None
         assert renewing.counted("acme_manager_renewal_failures_total", issuer="test", cause="caa") == state.failures + 1
-        assert any(one["event"] == "renewal summary" and one.get("failed_caa") for one in logs)
+        assert any(entry["event"] == "renewal summary" and entry.get("failed_caa") for entry in logs)
         nursery.cancel_scope.cancel()
 
 
@@ -254,7 +254,7 @@ async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Cl
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ca_that_wants_to_be_left_alone_for_longer_than_a_certificate_lasts_is_asked_again_in_time(
+async def test_retry_after_beyond_certificate_expiry_is_shortened(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async def before(step: str) -> None:
@@ -270,7 +270,7 @@ async def test_a_ca_that_wants_to_be_left_alone_for_longer_than_a_certificate_la
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ca_without_room_holds_its_certificates_back_and_says_which_limit(
+async def test_exhausted_budget_defers_renewals_and_names_the_limit(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
@@ -283,17 +283,17 @@ async def test_a_ca_without_room_holds_its_certificates_back_and_says_which_limi
         for key, certificate in renewing.world.state.certificates.items():
             state = renewing.world.state.get_renewal_state(certificate)
             assert (state.waits_for, state.failures) == ("300 new orders per 3h for this account", 0), key
-        asked = renewing.room.asked
+        budget_checks = renewing.room.asked
         await trio.sleep(HOUR)
-        assert renewing.room.asked == asked + 1  # one for all that wait for the same
+        assert renewing.room.asked == budget_checks + 1  # one for all renewals that wait for the same limit
         renewing.room.full = (0.0, "")
         await trio.sleep(HOUR)
-        assert {one.renewal_count for _, one in renewing.world.state.certificates.items()} == {1}
+        assert {certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()} == {1}
         assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 0
         nursery.cancel_scope.cancel()
 
 
-async def test_a_slow_ca_holds_nobody_else_up_and_the_most_urgent_goes_first(autojump_clock: trio.abc.Clock) -> None:
+async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autojump_clock: trio.abc.Clock) -> None:
     order: list[str] = []
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         world, renewing.ca.max_concurrent_orders = renewing.world, 1
@@ -311,23 +311,25 @@ async def test_a_slow_ca_holds_nobody_else_up_and_the_most_urgent_goes_first(aut
                 await trio.sleep(200 if name != "other.example" else 1)
 
         renewing.ca._before = before
-        await trio.sleep(61 * DAY)  # nobody has led for a while
+        await trio.sleep(61 * DAY)  # there was no leader for a while
         nursery.start_soon(renewing.run)
         await trio.sleep(100)
         assert sorted(order) == ["88.example", "other.example"]
         assert kept(renewing, CertificateId("alice", "bare", "other.example")).renewal_count == 1
         await trio.sleep(HOUR)
-        assert [one for one in order if one != "other.example"] == ["88.example", "89.example", "90.example"]
+        assert [name for name in order if name != "other.example"] == ["88.example", "89.example", "90.example"]
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ca_is_asked_at_once_and_by_its_own_time_and_its_window_counts(autojump_clock: trio.abc.Clock) -> None:
-    asked: list[float] = []
+async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_applies(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    request_times: list[float] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "renewal info":
-            asked.append(trio.current_time())
+            request_times.append(trio.current_time())
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         nursery.start_soon(renewing.run)
@@ -342,28 +344,30 @@ async def test_a_ca_is_asked_at_once_and_by_its_own_time_and_its_window_counts(a
         )
         renewing.ca.windows[first.certificate.serial] = window
         await trio.sleep(2 * DAY)
-        assert asked[0] - began < 5
-        pauses = [later - earlier for earlier, later in itertools.pairwise(asked)]
-        assert pauses
-        assert all(6 * HOUR <= pause <= 6.7 * HOUR for pause in pauses)
+        assert request_times[0] - began < 5
+        intervals = [later - earlier for earlier, later in itertools.pairwise(request_times)]
+        assert intervals
+        assert all(6 * HOUR <= pause <= 6.7 * HOUR for pause in intervals)
         view = renewing.plans.describe_renewal(kept(renewing))
         assert (view["code"], view["ari"]["explanation"]) == ("ari", "https://ca.test/why")
         await trio.sleep(41 * DAY)
         assert kept(renewing).renewal_count == 1
         assert kept(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
-        assert renewing.world.state.get_renewal_state(kept(renewing)).ari is None  # that was of the one before
+        assert (
+            renewing.world.state.get_renewal_state(kept(renewing)).ari is None
+        )  # that window belonged to the previous certificate
         nursery.cancel_scope.cancel()
 
 
-async def test_the_ca_s_name_for_a_certificate_is_read_from_storage_once_even_while_the_ca_is_down(
+async def test_ari_id_is_read_from_storage_once_even_while_the_ca_is_down(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked, read = [0], list[str]()
+    poll_count, read = [0], list[str]()
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        asked[0] += step == "renewal info"
-        if step == "renewal info" and asked[0] < 5:
+        poll_count[0] += step == "renewal info"
+        if step == "renewal info" and poll_count[0] < 5:
             raise IssuerUnavailable("down", 1)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing:
@@ -381,11 +385,11 @@ async def test_the_ca_s_name_for_a_certificate_is_read_from_storage_once_even_wh
         for _ in range(2):  # the second is that of another leader
             async with run_in_background(renewing.run):
                 await trio.sleep(3 * DAY)
-        assert asked[0] > 4 + 2 * 10
+        assert poll_count[0] > 4 + 2 * 10
         assert read == [f"certificates/{ID.key}"]
 
 
-async def test_a_window_that_moves_into_the_past_means_now_but_not_again_and_again(
+async def test_window_in_the_past_renews_immediately_but_not_repeatedly(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
@@ -403,12 +407,12 @@ async def test_a_window_that_moves_into_the_past_means_now_but_not_again_and_aga
         nursery.cancel_scope.cancel()
 
 
-async def test_a_ca_that_does_not_answer_questions_is_left_alone(autojump_clock: trio.abc.Clock) -> None:
-    asked: list[str] = []
+async def test_ari_polling_backs_off_for_an_unresponsive_ca(autojump_clock: trio.abc.Clock) -> None:
+    steps: list[str] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        asked.append(step)
+        steps.append(step)
         if step == "renewal info":
             raise IssuanceFailed("what?")
 
@@ -417,16 +421,16 @@ async def test_a_ca_that_does_not_answer_questions_is_left_alone(autojump_clock:
             await renewing.world.certificates.request(ALICE, wish(domain=f"{number}.example"))
         nursery.start_soon(renewing.run)
         await trio.sleep(DAY)
-        assert asked.count("facts") <= 5 + 4  # none has RFC 9773, which may change
-        assert "renewal info" not in asked
+        assert steps.count("facts") <= 5 + 4  # none has RFC 9773, which may change
+        assert "renewal info" not in steps
         assert len(renewing.world.state.renewals) == 0
         renewing.ca.said = replace(renewing.ca.said, renewal_info=True)
         await trio.sleep(2 * DAY)
-        assert 5 * 8 < asked.count("renewal info") < 5 * 24  # 1 min, 2 min, … and then each 6 hours
+        assert 5 * 8 < steps.count("renewal info") < 5 * 24  # 1 min, 2 min, … and then each 6 hours
         nursery.cancel_scope.cancel()
 
 
-async def test_a_person_s_wish_counts_at_once_and_a_forced_one_as_soon_as_there_is_room(
+async def test_manual_renewal_starts_immediately_and_forced_renewal_waits_for_budget(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     frozen = CommonConfig(renewal_freezes=("nov-jan",))
@@ -469,7 +473,7 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-async def test_an_issuer_that_is_gone_is_no_error_and_counts_again_when_it_is_back(
+async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_returns(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
@@ -539,30 +543,30 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
         nursery.cancel_scope.cancel()
 
 
-async def test_the_next_leader_goes_on_where_the_last_one_was_with_failures_and_windows(
+async def test_next_leader_keeps_failures_and_renewal_windows(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    asked: list[str] = []
+    steps: list[str] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        asked.append(step)
+        steps.append(step)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         stored = await renewing.world.certificates.request(ALICE, wish())
-        asked.clear()
-        known = RenewalState(
+        steps.clear()
+        renewal_state = RenewalState(
             leaf=stored.certificate.fingerprint,
             ari=AriRenewalWindow(start=NOW + timedelta(days=50), end=NOW + timedelta(days=51)),
             ask_at=NOW + timedelta(hours=5),
             failures=2,
             retry_at=NOW + timedelta(days=55),
         )
-        renewing.world.state.publish_renewal_state(ID.key, known)
+        renewing.world.state.publish_renewal_state(ID.key, renewal_state)
         nursery.start_soon(renewing.run)
         await trio.sleep(4 * HOUR)
-        assert asked == []
-        renewing.ca.said = IssuerMetadata()  # it does not answer any more, and what it has said still counts
+        assert steps == []
+        renewing.ca.said = IssuerMetadata()  # the CA no longer responds, and its last window still applies
         await trio.sleep(54 * DAY)
         assert kept(renewing).renewal_count == 0
         await trio.sleep(DAY)
@@ -571,13 +575,13 @@ async def test_the_next_leader_goes_on_where_the_last_one_was_with_failures_and_
 
 
 def stand_in(renewing: Renewing) -> None:
-    """Let `bare` stand in for `test`."""
+    """Configure `bare` as the fallback of `test`."""
     settings = renewing.world.base.context.settings
     issuers = {**settings.issuers, "test": attrs.evolve(settings.issuers["test"], fallback=("bare",))}
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
-async def test_what_is_urgent_is_tried_without_room_where_another_ca_stands_in(autojump_clock: trio.abc.Clock) -> None:
+async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         await renewing.world.certificates.request(ALICE, wish())
@@ -590,7 +594,7 @@ async def test_what_is_urgent_is_tried_without_room_where_another_ca_stands_in(a
         nursery.cancel_scope.cancel()
 
 
-async def test_a_wait_of_days_for_room_ends_when_the_renewal_is_urgent(autojump_clock: trio.abc.Clock) -> None:
+async def test_long_wait_for_budget_ends_when_the_renewal_becomes_urgent(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
@@ -605,7 +609,7 @@ async def test_a_wait_of_days_for_room_ends_when_the_renewal_is_urgent(autojump_
         nursery.cancel_scope.cancel()
 
 
-async def test_each_ends_its_wait_for_room_when_it_is_urgent_itself(autojump_clock: trio.abc.Clock) -> None:
+async def test_each_renewal_stops_waiting_for_budget_at_its_own_urgency(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
@@ -615,11 +619,11 @@ async def test_each_ends_its_wait_for_room_when_it_is_urgent_itself(autojump_clo
         await trio.sleep(20 * HOUR)
         await renewing.world.certificates.request(ALICE, wish(domain="later.example"))
         await trio.sleep(125 * HOUR)
-        assert [one.renewal_count for _, one in renewing.world.state.certificates.items()] == [1, 0]
+        assert [certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()] == [1, 0]
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_urgent_and_nobody_does_is_tried_again_soon(autojump_clock: trio.abc.Clock) -> None:
+async def test_urgent_renewal_that_did_not_run_is_retried_soon(autojump_clock: trio.abc.Clock) -> None:
     tries: list[float] = []
 
     async def before(step: str) -> None:
@@ -640,7 +644,7 @@ async def test_what_is_urgent_and_nobody_does_is_tried_again_soon(autojump_clock
         nursery.cancel_scope.cancel()
 
 
-async def test_a_record_that_nobody_can_order_is_a_failure_of_its_own_and_of_no_other(
+async def test_unorderable_record_fails_without_affecting_others(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
@@ -655,7 +659,7 @@ async def test_a_record_that_nobody_can_order_is_a_failure_of_its_own_and_of_no_
         nursery.cancel_scope.cancel()
 
 
-async def test_what_an_earlier_leader_s_order_has_just_replaced_is_not_ordered_again(
+async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_again(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing:

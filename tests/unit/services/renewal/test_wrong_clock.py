@@ -24,7 +24,7 @@ YEAR = timedelta(days=365)
 
 @asynccontextmanager
 async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncIterator[None]:
-    """What rings after a jump is the loop that watches the clock (services/health/monitors.py)."""
+    """Set the clock wrong for a minute, and wake the scheduler as the clock monitor does after a jump."""
     clock = renewing.world.services.clock
     clock.ahead = ahead
     renewing.renewals.wakeup.notify()
@@ -47,15 +47,15 @@ async def running(**options: Any) -> AsyncIterator[Renewing]:
 
 
 @pytest.mark.parametrize("ahead", [YEAR, timedelta(days=75), -YEAR])
-async def test_what_failed_meanwhile_is_forgotten_and_renewed_when_it_is_due(
+async def test_failure_during_clock_error_is_cleared_and_renewal_runs_when_due(
     ahead: timedelta, autojump_clock: trio.abc.Clock
 ) -> None:
-    def wrong() -> bool:
+    def is_clock_wrong() -> bool:
         return there and bool(there[0].world.services.clock.ahead)
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        if step == "order" and wrong():
+        if step == "order" and is_clock_wrong():
             raise IssuanceFailed(
                 "the name server refuses a signature of next year", AcmeProblemDocument("dns", "BADTIME")
             )
@@ -72,21 +72,23 @@ async def test_what_failed_meanwhile_is_forgotten_and_renewed_when_it_is_due(
         assert kept(renewing).renewal_count == 1
 
 
-async def test_a_failure_that_another_leader_noted_in_the_future_is_forgotten_as_well(
+async def test_future_failure_recorded_by_another_leader_is_cleared(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running() as renewing:
         certificate = kept(renewing)
-        known = renewing.world.state.get_renewal_state(certificate)
+        renewal_state = renewing.world.state.get_renewal_state(certificate)
         for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't say when it was
             later = renewing.ca.now() + YEAR + timedelta(hours=1)
-            failed = type(known)(leaf=certificate.fingerprint, failures=3, error="x", retry_at=later, noted_at=noted_at)
+            failed = type(renewal_state)(
+                leaf=certificate.fingerprint, failures=3, error="x", retry_at=later, noted_at=noted_at
+            )
             renewing.world.state.publish_renewal_state(ID.key, failed)
             await trio.sleep(1)
             assert not renewing.world.state.get_renewal_state(certificate).failures
 
 
-async def test_who_waited_for_a_limit_meanwhile_does_not_wait_until_next_year(autojump_clock: trio.abc.Clock) -> None:
+async def test_budget_wait_during_clock_error_does_not_last_a_year(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         renewing.room.full = (HOUR, "300 new orders per 3h for this account")
         async with wrong_for_a_minute(renewing, YEAR):
@@ -96,13 +98,13 @@ async def test_who_waited_for_a_limit_meanwhile_does_not_wait_until_next_year(au
         assert kept(renewing).renewal_count == 1
 
 
-async def test_a_ca_is_asked_for_its_windows_as_before(autojump_clock: trio.abc.Clock) -> None:
-    asked: list[float] = []
+async def test_ari_polling_continues_after_a_clock_error(autojump_clock: trio.abc.Clock) -> None:
+    request_times: list[float] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "renewal info":
-            asked.append(trio.current_time())
+            request_times.append(trio.current_time())
 
     async with running(ari=True, ca=MemoryCa(before)) as renewing:
         now = renewing.ca.now()
@@ -110,28 +112,28 @@ async def test_a_ca_is_asked_for_its_windows_as_before(autojump_clock: trio.abc.
         renewing.ca.windows[kept(renewing).serial] = window
         await trio.sleep(2 * DAY)
         async with wrong_for_a_minute(renewing, timedelta(days=40)):
-            asked.clear()
+            request_times.clear()
         await trio.sleep(DAY)
-        assert 3 <= len(asked) <= 5
+        assert 3 <= len(request_times) <= 5
 
 
-async def test_a_ca_without_windows_is_looked_at_again_as_before(autojump_clock: trio.abc.Clock) -> None:
-    looked: list[float] = []
+async def test_ca_without_ari_is_rechecked_after_a_clock_error(autojump_clock: trio.abc.Clock) -> None:
+    check_times: list[float] = []
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
         if step == "facts":
-            looked.append(trio.current_time())
+            check_times.append(trio.current_time())
 
     async with running(ca=MemoryCa(before)) as renewing:
         async with wrong_for_a_minute(renewing, timedelta(days=40)):
             await trio.sleep(7 * HOUR)
-        looked.clear()
+        check_times.clear()
         await trio.sleep(DAY)
-        assert len(looked) >= 3
+        assert len(check_times) >= 3
 
 
-async def test_one_that_is_issued_meanwhile_is_renewed_before_it_expires(autojump_clock: trio.abc.Clock) -> None:
+async def test_certificate_issued_during_clock_error_is_renewed_before_expiry(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         async with wrong_for_a_minute(renewing, YEAR):
             assert kept(renewing).renewal_count == 1  # not again and again, although it has expired by that clock
@@ -143,7 +145,7 @@ async def test_one_that_is_issued_meanwhile_is_renewed_before_it_expires(autojum
         assert kept(renewing).renewal_count == 2
 
 
-async def test_after_a_long_sleep_what_is_due_is_renewed_at_once(autojump_clock: trio.abc.Clock) -> None:
+async def test_due_certificates_are_renewed_immediately_after_a_long_suspend(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         renewing.ca.now = renewing.world.services.clock.now
         renewing.world.services.clock.ahead = timedelta(days=75)  # Trio's clock stood still
@@ -152,13 +154,13 @@ async def test_after_a_long_sleep_what_is_due_is_renewed_at_once(autojump_clock:
         assert kept(renewing).renewal_count == 1
 
 
-async def test_a_pause_that_a_ca_asked_for_meanwhile_ends_with_the_wrong_time(autojump_clock: trio.abc.Clock) -> None:
-    def wrong() -> bool:
+async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autojump_clock: trio.abc.Clock) -> None:
+    def is_clock_wrong() -> bool:
         return there and bool(there[0].world.services.clock.ahead)
 
     async def before(step: str) -> None:
         await trio.lowlevel.checkpoint()
-        if step == "order" and wrong():
+        if step == "order" and is_clock_wrong():
             raise IssuerRateLimited("too many orders", AcmeProblemDocument("rateLimited", "too many orders"), HOUR)
 
     there: list[Renewing] = []

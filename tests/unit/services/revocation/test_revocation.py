@@ -39,11 +39,13 @@ LEFT = "certificates/.acme-manager/unrevoked"
 async def readable(world: World) -> list[int]:
     """The versions that anyone with access to storage can still read."""
     versions = await world.storage.list_versions(KEY)
-    return [one.version for one in versions if (await world.storage.get(KEY, one.version)).value is not None]
+    return [
+        version.version for version in versions if (await world.storage.get(KEY, version.version)).value is not None
+    ]
 
 
 async def valid(world: World) -> list[int]:
-    return [one.version for one in await world.certificates.list_versions(EXAMPLE) if one.valid]
+    return [version.version for version in await world.certificates.list_versions(EXAMPLE) if version.valid]
 
 
 def unrevoked(world: World) -> UnrevokedCertificates:
@@ -64,19 +66,19 @@ async def test_a_deletion_revokes_every_version_once_and_leaves_no_key() -> None
         made = await make(world)
         assert await valid(world) == [4, 3, 2, 1]
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
-        assert {cert for cert, _ in world.ca.revoked} == {one.cert for one in made}
+        assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
         assert [reason for _, reason in world.ca.revoked] == [RevocationReason.keyCompromise] * 3
         assert (await readable(world), await valid(world)) == ([], [])
 
 
-async def test_what_was_deleted_without_revocation_can_still_be_revoked() -> None:
+async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> None:
     async with open_world() as world:
         made = await make(world)
         await world.removal.delete(EXAMPLE, revoke=False)
         assert (world.ca.revoked, await readable(world), await valid(world)) == ([], [1, 2, 3], [4, 3, 2, 1])
-        kept = [(await world.storage.get(path)).value or {} for path in await world.storage.list(LEFT)]
-        assert {one["cert"] for one in kept} == {one.cert for one in made}
-        assert not any("private_key" in one for one in kept)
+        records = [(await world.storage.get(path)).value or {} for path in await world.storage.list(LEFT)]
+        assert {one["cert"] for one in records} == {one.cert for one in made}
+        assert not any("private_key" in record for record in records)
     async with open_world(world.storage, ca=world.ca) as world:
         assert (await unrevoked(world).run_once(), unrevoked(world).unanswered_count) == ({"revoked": 0, "left": 0}, 0)
         with pytest.raises(CertificateNotFound):
@@ -85,13 +87,13 @@ async def test_what_was_deleted_without_revocation_can_still_be_revoked() -> Non
         with pytest.raises(NameNotAllowed):
             await world.removal.delete(EXAMPLE, revoke=True, caller=limited)
         await world.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
-        assert {cert for cert, _ in world.ca.revoked} == {one.cert for one in made}
+        assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
         assert (await readable(world), await valid(world), await world.storage.list(LEFT)) == ([], [], [])
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(EXAMPLE, revoke=True, caller=ALICE)
 
 
-async def test_what_was_deleted_and_requested_again_is_revoked_with_the_rest() -> None:
+async def test_deleted_version_of_a_recreated_certificate_is_revoked_too() -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, wish())
         await world.removal.delete(EXAMPLE, revoke=False)
@@ -107,9 +109,9 @@ async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(c
     async with open_world() as world:
         made = await make(world)
         updated = await world.certificates.update(ALICE, wish(**{**SAME, "revoke": True, **changes}))
-        replaced = [one.cert for one in made if one.cert != updated.cert]
+        replaced = [stored.cert for stored in made if stored.cert != updated.cert]
         assert sorted(world.ca.revoked) == sorted((cert, RevocationReason.superseded) for cert in replaced)
-        assert {one.serial for one in await world.certificates.list_versions(EXAMPLE) if one.valid} == {
+        assert {version.serial for version in await world.certificates.list_versions(EXAMPLE) if version.valid} == {
             updated.certificate.serial
         }
         assert await world.certificates.get(EXAMPLE) == updated
@@ -143,66 +145,66 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
 ) -> None:
     async with open_world() as world:
         first, *_ = await make(world)
-        revoke, known = world.ca.revoke_certificate, False
+        revoke, ca_knows_certificate = world.ca.revoke_certificate, False
 
         async def refuse(cert: str, reason: int | None = None, *, private_key: str = "", **_: object) -> None:
-            if cert == first.cert and not known:
+            if cert == first.cert and not ca_knows_certificate:
                 raise IssuanceFailed("unknown certificate", AcmeProblemDocument("urn:ietf:params:acme:error:malformed"))
             await revoke(cert, reason, private_key=private_key)
 
         world.ca.revoke_certificate = refuse  # type: ignore[method-assign]
         await world.removal.delete(EXAMPLE, revoke=True)
         assert (len(world.ca.revoked), await readable(world)) == (2, [])
-        (left,) = [one for one in await world.certificates.list_versions(EXAMPLE) if one.valid]
+        (left,) = [version for version in await world.certificates.list_versions(EXAMPLE) if version.valid]
         assert (left.version, left.serial, left.unrevoked) == (1, first.certificate.serial, "unknown certificate")
-        (kept,) = await world.storage.list(LEFT)
-        assert "private_key" not in ((await world.storage.get(kept)).value or {})
+        (path,) = await world.storage.list(LEFT)
+        assert "private_key" not in ((await world.storage.get(path)).value or {})
         assert world.registry.get_sample_value("acme_manager_certificates_unrevoked", {"state": "refused"}) == 1
     async with open_world(world.storage, ca=world.ca) as following:
         assert await unrevoked(following).run_once() == {"revoked": 0, "left": 1}
-        known = True
+        ca_knows_certificate = True
         await trio.sleep(3600)
         assert await unrevoked(following).run_once() == {"revoked": 1, "left": 0}
         assert (len(world.ca.revoked), await valid(following), await world.storage.list(LEFT)) == (3, [], [])
 
 
-async def test_a_ca_that_does_not_answer_is_asked_once_and_again_later_with_the_key(
+async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    asked = 0
+    revoke_calls = 0
 
     async def before(step: str) -> None:
-        nonlocal asked
+        nonlocal revoke_calls
         if step == "revoke":
-            asked += 1
+            revoke_calls += 1
             raise IssuerUnavailable("away")
 
     clock = MovableClock()
     async with open_world(before=before, clock=clock) as world:
         await make(world)
         await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
-        assert (asked, await readable(world), await valid(world)) == (1, [5], [5, 3, 2, 1])
-        for kept in await world.storage.list(LEFT):
-            assert "private_key" in ((await world.storage.get(kept)).value or {})
+        assert (revoke_calls, await readable(world), await valid(world)) == (1, [5], [5, 3, 2, 1])
+        for path in await world.storage.list(LEFT):
+            assert "private_key" in ((await world.storage.get(path)).value or {})
         await trio.sleep(600)
-        assert (await unrevoked(world).run_once(), asked) == ({"revoked": 0, "left": 3}, 2)
+        assert (await unrevoked(world).run_once(), revoke_calls) == ({"revoked": 0, "left": 3}, 2)
         clock.at += timedelta(days=90)
         await trio.sleep(600)
-        assert (await unrevoked(world).run_once(), asked) == ({"revoked": 0, "left": 0}, 2)
+        assert (await unrevoked(world).run_once(), revoke_calls) == ({"revoked": 0, "left": 0}, 2)
 
 
-async def test_what_somebody_revokes_during_the_further_attempts_needs_none(
+async def test_version_revoked_between_retries_needs_no_further_retry(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    away, asked = True, 0
+    away, revoke_calls = True, 0
 
     async def before(step: str) -> None:
-        nonlocal asked
+        nonlocal revoke_calls
         if step == "revoke":
             if away:
                 raise IssuerUnavailable("away")
-            asked += 1
-            if asked == 1:
+            revoke_calls += 1
+            if revoke_calls == 1:
                 await world.removal.revoke_replaced_versions(EXAMPLE)
 
     async with open_world(before=before) as world:
@@ -215,7 +217,7 @@ async def test_what_somebody_revokes_during_the_further_attempts_needs_none(
         assert (await valid(world), await world.storage.list(LEFT)) == ([5], [])
 
 
-async def test_a_key_that_did_not_help_either_is_not_kept_any_longer(autojump_clock: trio.testing.MockClock) -> None:
+async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: trio.testing.MockClock) -> None:
     answer: Exception = IssuerUnavailable("away")
 
     async def before(step: str) -> None:
@@ -229,9 +231,15 @@ async def test_a_key_that_did_not_help_either_is_not_kept_any_longer(autojump_cl
         await trio.sleep(600)
         assert await unrevoked(world).run_once() == {"revoked": 0, "left": 1}
         (path,) = await world.storage.list(LEFT)
-        kept = [(await world.storage.get(path, one.version)).value for one in await world.storage.list_versions(path)]
-        assert [sorted(one.keys() & {"private_key", "cert"}) for one in kept if one] == [["cert"]]
-        assert [one.unrevoked for one in await world.certificates.list_versions(EXAMPLE)] == ["", "unknown certificate"]
+        records = [
+            (await world.storage.get(path, version.version)).value
+            for version in await world.storage.list_versions(path)
+        ]
+        assert [sorted(record.keys() & {"private_key", "cert"}) for record in records if record] == [["cert"]]
+        assert [version.unrevoked for version in await world.certificates.list_versions(EXAMPLE)] == [
+            "",
+            "unknown certificate",
+        ]
 
 
 async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -272,7 +280,7 @@ async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_th
         )
 
 
-async def test_versions_that_vault_does_not_let_us_destroy_are_known_to_be_revoked(
+async def test_undestroyable_versions_are_marked_as_revoked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
@@ -285,7 +293,7 @@ async def test_versions_that_vault_does_not_let_us_destroy_are_known_to_be_revok
         assert (await readable(world), len(world.ca.revoked)) == ([5], 3)
 
 
-async def test_what_others_keep_in_a_version_is_not_destroyed() -> None:
+async def test_version_with_foreign_data_is_not_destroyed() -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         value = (await world.storage.get(KEY)).value or {}
@@ -303,21 +311,21 @@ async def test_everything_is_revoked_however_few_versions_storage_keeps() -> Non
         made = await make(world)
         assert len(await storage.list_versions(KEY)) == 2
         await world.removal.delete(EXAMPLE, revoke=True)
-        assert {one.cert for one in made} == {cert for cert, _ in world.ca.revoked}
+        assert {stored.cert for stored in made} == {cert for cert, _ in world.ca.revoked}
 
 
-async def test_what_had_a_pasted_key_beside_it_can_still_be_revoked() -> None:
+async def test_certificate_that_had_a_pasted_key_can_still_be_revoked() -> None:
     async with open_world() as world:
         made = await make(world)
         value = (await world.storage.get(KEY, 2)).value or {}
         pasted = "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----"
-        await world.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # as somebody restores it by hand
+        await world.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # like a manual restore
         await world.certificates.renew(EXAMPLE, "a test")
         await world.storage.destroy_versions(KEY, [2])
         await world.services.pasted_keys.run_once()
         assert 5 not in await readable(world)
         await world.removal.delete(EXAMPLE, revoke=True)
-        assert {one.cert for one in made} < {cert for cert, _ in world.ca.revoked}
+        assert {stored.cert for stored in made} < {cert for cert, _ in world.ca.revoked}
 
 
 def _failing(error: Exception) -> Callable[..., Awaitable[None]]:

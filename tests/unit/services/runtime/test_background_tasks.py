@@ -1,4 +1,4 @@
-"""What a node does by itself, as the packages of its services say it."""
+"""Background tasks that the service packages register for a node."""
 
 from __future__ import annotations
 
@@ -23,37 +23,37 @@ def none(loaded: trio.Event | None = None) -> BackgroundTasks:
     )
 
 
-async def test_what_needs_storage_waits_until_a_node_may_use_it(
+async def test_tasks_that_need_storage_wait_until_it_is_usable(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    loaded, looks = trio.Event(), list[str]()
-    duties = none(loaded)
+    loaded, checks = trio.Event(), list[str]()
+    tasks = none(loaded)
 
-    async def look() -> HealthResults:
-        looks.append("looked")
+    async def check() -> HealthResults:
+        checks.append("looked")
         return {"part": "it is broken"}
 
-    duties.add_dependency_monitor(10, "parts", look, after_state_loaded=True)
-    async with run_in_background(*duties.on_every_node.loops):
+    tasks.add_dependency_monitor(10, "parts", check, after_state_loaded=True)
+    async with run_in_background(*tasks.on_every_node.loops):
         await trio.sleep(60)
-        assert (looks, duties.dependencies.latest_results()) == ([], {})
+        assert (checks, tasks.dependencies.latest_results()) == ([], {})
         loaded.set()
         await trio.sleep(15)
-        assert (len(looks), duties.dependencies.latest_results()) == (2, {"part": "it is broken"})
+        assert (len(checks), tasks.dependencies.latest_results()) == (2, {"part": "it is broken"})
 
 
 async def test_the_leader_tidies_the_shared_map_each_hour(autojump_clock: trio.testing.MockClock) -> None:
     cluster, registry, tidied = SingleNode(), CollectorRegistry(), list[float]()
-    duties = BackgroundTasks(
+    tasks = BackgroundTasks(
         WorkerRunTracker(cluster, FixedClock(), registry), DependencyHealthTracker(registry), trio.Event()
     )
 
     async def tidy() -> None:
         tidied.append(trio.current_time())
 
-    duties.map_cleanups.append(tidy)
+    tasks.map_cleanups.append(tidy)
     began = trio.current_time()
-    async with run_in_background(*duties.on_every_node.loops):
+    async with run_in_background(*tasks.on_every_node.loops):
         await trio.sleep(3601)
         cluster.leading = False
         await trio.sleep(3600)
@@ -62,26 +62,26 @@ async def test_the_leader_tidies_the_shared_map_each_hour(autojump_clock: trio.t
     assert [round(at - began) for at in tidied] == [0, 3600, 3 * 3600]
 
 
-async def test_parts_follow_the_shared_map_in_the_order_in_which_they_were_made() -> None:
-    duties, told = none(), list[str]()
+async def test_subscriptions_start_in_creation_order() -> None:
+    tasks, events = none(), list[str]()
 
     def following(name: str) -> None:
         @contextmanager
         def follow() -> Iterator[None]:
-            told.append(f"{name} begins")
+            events.append(f"{name} begins")
             yield
-            told.append(f"{name} ends")
+            events.append(f"{name} ends")
 
-        duties.add_subscriptions(follow)
+        tasks.add_subscriptions(follow)
 
     following("state")
     following("catalogue")
-    with duties.subscribed():
-        assert told == ["state begins", "catalogue begins"]
-    assert told[2:] == ["catalogue ends", "state ends"]
+    with tasks.subscribed():
+        assert events == ["state begins", "catalogue begins"]
+    assert events[2:] == ["catalogue ends", "state ends"]
 
 
-async def test_a_round_comes_at_once_and_then_every_period(autojump_clock: trio.testing.MockClock) -> None:
+async def test_periodic_loop_runs_immediately_and_then_every_period(autojump_clock: trio.testing.MockClock) -> None:
     times: list[float] = []
 
     async def work() -> None:
@@ -93,7 +93,7 @@ async def test_a_round_comes_at_once_and_then_every_period(autojump_clock: trio.
     assert [round(time - times[0]) for time in times] == [0, 10, 20, 30]
 
 
-async def test_a_round_that_fails_is_counted_and_the_next_one_comes(autojump_clock: trio.testing.MockClock) -> None:
+async def test_failed_run_is_counted_and_the_loop_continues(autojump_clock: trio.testing.MockClock) -> None:
     registry, rounds = CollectorRegistry(), 0
 
     async def work() -> None:
@@ -109,7 +109,7 @@ async def test_a_round_that_fails_is_counted_and_the_next_one_comes(autojump_clo
     assert registry.get_sample_value("acme_manager_worker_failures_total", {"worker": "w"}) == 3
 
 
-async def test_only_a_worker_that_runs_can_be_missed(autojump_clock: trio.testing.MockClock) -> None:
+async def test_only_a_started_worker_can_be_late(autojump_clock: trio.testing.MockClock) -> None:
     registry = CollectorRegistry()
     names = ("acme_manager_worker_last_success_timestamp_seconds", "acme_manager_worker_interval_seconds")
     async with run_in_background(
@@ -122,7 +122,7 @@ async def test_only_a_worker_that_runs_can_be_missed(autojump_clock: trio.testin
     assert [registry.get_sample_value(name, {"worker": "w"}) for name in names] == [None, None]
 
 
-async def test_a_slow_round_delays_the_next_without_a_rush_afterwards(autojump_clock: trio.testing.MockClock) -> None:
+async def test_slow_run_delays_the_next_without_a_burst(autojump_clock: trio.testing.MockClock) -> None:
     times: list[float] = []
 
     async def work() -> None:
@@ -134,22 +134,22 @@ async def test_a_slow_round_delays_the_next_without_a_rush_afterwards(autojump_c
     assert [round(time - times[0]) for time in times] == [0, 25, 35, 45]
 
 
-async def test_a_round_comes_sooner_when_the_bell_rings_and_the_next_counts_from_it(
+async def test_wakeup_triggers_an_early_run_and_resets_the_period(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     times: list[float] = []
-    bell = WakeupEvent()
+    wakeup = WakeupEvent()
 
     async def work() -> None:
         times.append(trio.current_time())
         if len(times) == 2:
-            bell.notify()  # during a round: the next comes at once
+            wakeup.notify()  # during a run: the next run starts immediately
         await trio.sleep(1)
 
     async with run_in_background(
-        WorkerGroup(worker_metrics(CollectorRegistry())).make_periodic_loop(10, "w", work, bell)
+        WorkerGroup(worker_metrics(CollectorRegistry())).make_periodic_loop(10, "w", work, wakeup)
     ):
         await trio.sleep(4)
-        bell.notify()
+        wakeup.notify()
         await trio.sleep(12)
     assert [round(time - times[0]) for time in times] == [0, 4, 5, 15]

@@ -30,7 +30,7 @@ def counted(result: int, calls: list[int], go: trio.Event) -> Work:
     return work
 
 
-async def test_whoever_asks_for_the_same_joins_the_job() -> None:
+async def test_identical_request_joins_the_job() -> None:
     calls: list[int] = []
     go, results = trio.Event(), []
     jobs = JobRunner()
@@ -47,7 +47,7 @@ async def test_whoever_asks_for_the_same_joins_the_job() -> None:
     assert calls == [7]
 
 
-async def test_whoever_asks_for_something_else_is_refused() -> None:
+async def test_conflicting_request_is_refused() -> None:
     go = trio.Event()
     jobs = JobRunner()
     async with taking_orders(jobs):
@@ -104,7 +104,7 @@ async def test_waiters_may_be_answered_while_the_work_goes_on() -> None:
         await done.wait()
 
 
-async def test_the_end_cancels_what_flies_and_tells_who_waits() -> None:
+async def test_term_end_cancels_running_jobs_and_fails_waiters() -> None:
     answers: list[object] = []
 
     async def ask(jobs_run: Callable[[], Awaitable[int]]) -> None:
@@ -122,7 +122,7 @@ async def test_the_end_cancels_what_flies_and_tells_who_waits() -> None:
         await jobs.run_or_join("k", "s", counted(1, [], trio.Event()))
 
 
-async def test_requests_wait_until_what_is_unfinished_is_known_and_join_it(
+async def test_requests_wait_for_unfinished_jobs_to_load_and_join_them(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     calls: list[int] = []
@@ -143,7 +143,7 @@ async def test_requests_wait_until_what_is_unfinished_is_known_and_join_it(
     assert results == [1]
 
 
-async def test_requests_do_not_wait_for_ever_for_what_is_unfinished(autojump_clock: trio.testing.MockClock) -> None:
+async def test_wait_for_unfinished_jobs_times_out(autojump_clock: trio.testing.MockClock) -> None:
     jobs = JobRunner()
     async with jobs.open():
         with trio.fail_after(6), pytest.raises(StorageUnavailable):
@@ -206,7 +206,7 @@ async def test_an_order_that_fails_in_the_moment_in_which_the_term_ends_is_only_
         await job.wait_for_result()
 
 
-async def test_whoever_waits_for_work_of_several_tasks_learns_that_the_term_has_ended() -> None:
+async def test_waiter_of_a_multi_task_job_learns_that_the_term_has_ended() -> None:
     jobs = JobRunner()
     with trio.CancelScope() as term:
         async with taking_orders(jobs):

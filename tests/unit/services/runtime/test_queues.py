@@ -6,7 +6,7 @@ from itertools import islice
 from acme_manager.services.runtime.queues import DelayQueue, IssuerPriorityQueue, KeyBacklog
 
 
-def test_what_is_due_comes_earliest_first_and_only_once() -> None:
+def test_due_keys_are_returned_earliest_first_and_once() -> None:
     agenda = DelayQueue()
     for key, at in {"b": 2.0, "a": 1.0, "c": 3.0}.items():
         agenda.schedule(key, at)
@@ -43,7 +43,7 @@ def test_times_that_are_weeks_apart_come_in_order_whatever_changes_meanwhile() -
             del expected[key]
 
 
-def test_what_is_added_meanwhile_is_taken_too() -> None:
+def test_keys_added_during_iteration_are_returned_too() -> None:
     backlog = KeyBacklog(["a", "b", "c"])
     assert list(islice(backlog.drain(), 2)) == ["a", "b"]
     backlog.add("a")
@@ -59,11 +59,11 @@ def test_all_keys_include_those_of_an_earlier_call() -> None:
     assert sorted(backlog.drain()) == ["a", "b", "d"]
 
 
-def test_the_most_urgent_goes_first_and_what_waits_for_one_limit_waits_together() -> None:
+def test_most_urgent_goes_first_and_keys_blocked_by_one_limit_wait_together() -> None:
     queue = IssuerPriorityQueue()
     for key, urgency in {"late": 9.0, "soon": 1.0, "later": 10.0, "soon too": 2.0}.items():
         queue.add(key, urgency)
-        queue.add(key, 0.0)  # it is in there already
+        queue.add(key, 0.0)  # already queued
     assert queue.pop(0.0) == (1.0, "soon")
     queue.hold_back("soon", 1.0, "limit of a domain", until=100.0)
     assert queue.pop(0.0) == (2.0, "soon too")
@@ -77,7 +77,7 @@ def test_the_most_urgent_goes_first_and_what_waits_for_one_limit_waits_together(
     assert (queue.pop(95.0), queue.next_due_time(), len(queue)) == (None, None, 0)
 
 
-def test_who_waits_for_less_than_the_limit_is_not_made_to_wait_for_others() -> None:
+def test_shorter_wait_is_not_extended_by_other_waiters() -> None:
     queue = IssuerPriorityQueue()
     for key, urgency in {"first": 1.0, "second": 2.0}.items():
         queue.add(key, urgency)

@@ -1,4 +1,4 @@
-"""What `/ready` says of parts that work, fail, or never answer."""
+"""`/ready` with components that work, fail or never respond."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from acme_manager.services.runtime.readiness import (
 )
 
 
-async def test_a_part_that_never_answers_is_reported_as_such_and_holds_nobody_up(
+async def test_unresponsive_component_is_reported_without_blocking_others(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def never() -> str | None:
         await trio.sleep_forever()
         raise AssertionError
 
-    async def wrong() -> str | None:
+    async def failing() -> str | None:
         await trio.sleep(2.9)
         return "sealed"
 
     with trio.fail_after(3.5):
         assert await run_check_with_timeout(never) == "no response within 3 s"
-    assert await run_check_with_timeout(wrong) == "sealed"
+    assert await run_check_with_timeout(failing) == "sealed"
 
 
 async def _fine() -> str | None:
     return None
 
 
-async def test_a_look_is_kept_for_pages_and_says_whether_it_is_news() -> None:
-    wrong: list[str | None] = [None, "sealed", "sealed"]
+async def test_probe_result_is_cached_and_reports_whether_it_changed() -> None:
+    errors: list[str | None] = [None, "sealed", "sealed"]
 
     async def storage() -> HealthResults:
-        return {"storage": wrong.pop(0)}
+        return {"storage": errors.pop(0)}
 
     health = NodeHealthChecker({"state": _fine}, [storage])
     assert health.latest == {}
@@ -47,35 +47,35 @@ async def test_a_look_is_kept_for_pages_and_says_whether_it_is_news() -> None:
     assert health.latest == {"state": None, "storage": "sealed"}
 
 
-async def test_each_change_is_logged_once_and_the_metric_shows_what_does_not_work() -> None:
+async def test_each_change_is_logged_once_and_the_metric_shows_failed_components() -> None:
     registry = CollectorRegistry()
     dependencies = DependencyHealthTracker(registry)
-    found: list[HealthResults] = [
+    results: list[HealthResults] = [
         {"clock": None, "tls": "gone"},
         {"clock": None, "tls": "gone"},
         {"clock": "late", "tls": None},
         {"tls": None},
     ]
 
-    async def look() -> HealthResults:
-        return found.pop(0)
+    async def check() -> HealthResults:
+        return results.pop(0)
 
     async def elsewhere() -> HealthResults:
         return {"members": None}
 
-    def shown(part: str) -> float | None:
+    def read_metric(part: str) -> float | None:
         return registry.get_sample_value("acme_manager_dependency_error", {"part": part})
 
     with capture_logs() as logs:
         await dependencies.run_probe(elsewhere)
-        await dependencies.run_probe(look)
-        await dependencies.run_probe(look)
+        await dependencies.run_probe(check)
+        await dependencies.run_probe(check)
         assert dependencies.latest_results() == {"clock": None, "tls": "gone", "members": None}
-        assert [shown(part) for part in ("clock", "tls", "members")] == [0, 1, 0]
-        await dependencies.run_probe(look)
-        await dependencies.run_probe(look)
+        assert [read_metric(part) for part in ("clock", "tls", "members")] == [0, 1, 0]
+        await dependencies.run_probe(check)
+        await dependencies.run_probe(check)
     assert dependencies.latest_results() == {"tls": None, "members": None}
-    assert [shown(part) for part in ("clock", "tls", "members")] == [None, 0, 0]
+    assert [read_metric(part) for part in ("clock", "tls", "members")] == [None, 0, 0]
     assert [(line["log_level"], line["part"], line.get("error")) for line in logs] == [
         ("warning", "tls", "gone"),
         ("warning", "clock", "late"),

@@ -33,7 +33,10 @@ HEAD = f"{FOLDER}/head"
 
 
 class Dying(MemoryStorage):
-    """Its user dies at a write: `left` are those that still succeed, and `late` says whether the next one happens."""
+    """Storage whose client dies at a write.
+
+    `left` writes still succeed; `late` says whether the next one is applied.
+    """
 
     def __init__(self) -> None:
         super().__init__(FixedClock())
@@ -87,7 +90,7 @@ async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> Asyn
 
 
 def shown(world: World) -> dict[str, str]:
-    return {key: one.labels for key, one in world.state.certificates.items()}
+    return {key: certificate.labels for key, certificate in world.state.certificates.items()}
 
 
 def secrets_read(storage: Dying) -> set[str]:
@@ -96,7 +99,7 @@ def secrets_read(storage: Dying) -> set[str]:
 
 
 async def with_picture(names: int = 20) -> Dying:
-    """Storage with certificates `n0` and so on, and their picture."""
+    """Return storage with certificates `n0` and so on, and their index snapshot."""
     storage = Dying()
     await identify(storage)
     async with leading(storage) as world:
@@ -115,7 +118,7 @@ async def remove(world: World, name: str) -> None:
     await world.removal.delete(CertificateId("alice", name=name), revoke=False)
 
 
-async def test_a_first_node_reads_the_picture_and_what_has_changed_since() -> None:
+async def test_first_node_loads_the_snapshot_and_later_changes() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         assert (len(shown(world)), secrets_read(storage)) == (20, set())
@@ -134,12 +137,12 @@ async def test_a_first_node_reads_the_picture_and_what_has_changed_since() -> No
 
 
 @pytest.mark.parametrize("late", [False, True])
-async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
+async def test_first_node_matches_storage_after_a_leader_crash_at_any_write(
     late: bool, autojump_clock: trio.testing.MockClock, request: pytest.FixtureRequest
 ) -> None:
-    """It is killed at its writes: of certificates, notes, layers, heads, and at the removal of old ones.
+    """The leader is killed at writes of certificates, dirty log entries, layers and heads, and at their removal.
 
-    With `--long` at each of them.
+    With `--long`, it is killed at every write.
     """
     before = await with_picture()
     for writes in range(0, 200, 1 if request.config.getoption("--long") else 3):
@@ -149,7 +152,7 @@ async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
         async with leading(storage) as world:
             storage.left = writes
             with trio.move_on_after(60), suppress(StorageUnavailable):
-                for turn in range(2):  # the second picture replaces the first
+                for turn in range(2):  # the second snapshot replaces the first
                     await relabel(world, f"n{turn}", "x=y")
                     acknowledged[f"alice/n{turn}"] = "x=y"
                     await remove(world, f"n{turn + 10}")
@@ -161,8 +164,8 @@ async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
         async with leading(storage) as world:
             there = shown(world)
             assert {key: there.get(key) for key in acknowledged} == acknowledged, f"after {writes} writes"
-            found = await world.reconciler.resync()
-            assert found.figures["certificates that differed"] == 0, f"after {writes} writes: {found}"
+            resync_result = await world.reconciler.resync()
+            assert resync_result.figures["certificates that differed"] == 0, f"after {writes} writes: {resync_result}"
         if finished:
             break
     assert 20 < writes < 198
@@ -171,10 +174,10 @@ async def test_whenever_a_leader_dies_the_next_first_node_has_what_storage_has(
 async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> None:
     """Change fields of the first record below a folder, or of that record; without fields, remove it."""
     place = next(iter(await storage.list(folder)), folder)
-    found = await storage.get(place)
-    assert found.value is not None
+    record = await storage.get(place)
+    assert record.value is not None
     if fields:
-        await storage.put(place, {**found.value, **fields}, expected=found.version)
+        await storage.put(place, {**record.value, **fields}, expected=record.version)
     else:
         await storage.purge(place)
 
@@ -196,7 +199,7 @@ async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> Non
         lambda storage: identify(storage, format=formats.INDEX_SNAPSHOT - 1),
     ],
 )
-async def test_a_picture_that_can_not_be_trusted_is_replaced(
+async def test_untrustworthy_snapshot_is_replaced(
     spoil_it: Callable[[MemoryStorage], Awaitable[None]],
 ) -> None:
     storage = await with_picture()
@@ -206,7 +209,7 @@ async def test_a_picture_that_can_not_be_trusted_is_replaced(
     storage.read.clear()
     with capture_logs() as logs:
         async with leading(storage) as world:
-            assert [one["log_level"] for one in logs if one["event"].startswith("index snapshot")] == ["warning"]
+            assert [entry["log_level"] for entry in logs if entry["event"].startswith("index snapshot")] == ["warning"]
             assert len(secrets_read(storage)) == len(shown(world)) == 20
             assert shown(world)["alice/n1"] == "a=b"
             assert not ((await storage.get(HEAD)).value or {})["layers"]
@@ -221,20 +224,20 @@ async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works
     storage = await with_picture()
     async with leading(storage) as world:
         token, bearer = await world.tokens.create_token(token_wish())
-        _, kept = await world.tokens.create_token(token_wish())
+        _, valid_secret = await world.tokens.create_token(token_wish())
         await world.reconciler.snapshot.update_if_worthwhile()
-    await storage.purge(f"tokens/bob/{token.id}")  # by hand, or by an older release
+    await storage.purge(f"tokens/bob/{token.id}")  # manually, or by an older release
     async with open_world(storage, load=False) as world:
         await world.reconciler.take_over_as_leader()
         assert not world.state.loaded.is_set()
         world.state.announce_load_complete(world.cluster.get_latest_stamp())
         assert len(shown(world)) == 20
-        assert world.tokens.authenticate(kept).username == "bob"
+        assert world.tokens.authenticate(valid_secret).username == "bob"
         with pytest.raises(NotAuthenticated):
             world.tokens.authenticate(bearer)
 
 
-async def test_tokens_work_before_the_picture_is_read() -> None:
+async def test_tokens_work_before_the_snapshot_is_loaded() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         token, _ = await world.tokens.create_token(token_wish())
@@ -244,7 +247,7 @@ async def test_tokens_work_before_the_picture_is_read() -> None:
         assert (read[0], len(read)) == (f"tokens/bob/{token.id}", 2)
 
 
-async def test_what_others_have_changed_is_found_by_the_comparison_and_told() -> None:
+async def test_external_changes_are_found_and_reported_by_reconciliation() -> None:
     storage = await with_picture()
     await storage.purge("certificates/alice/n1")
     await spoil(storage, "certificates/alice/n2", labels="by=hand")
@@ -257,7 +260,7 @@ async def test_what_others_have_changed_is_found_by_the_comparison_and_told() ->
         assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
-async def test_what_somebody_has_removed_is_not_renewed() -> None:
+async def test_externally_removed_certificate_is_not_renewed() -> None:
     storage = await with_picture()
     await storage.delete("certificates/alice/n1")
     async with leading(storage) as world:
@@ -269,7 +272,7 @@ async def test_what_somebody_has_removed_is_not_renewed() -> None:
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("before", [False, True])
-async def test_what_an_earlier_leader_writes_last_hides_nothing(before: bool, made: bool) -> None:
+async def test_late_write_of_an_earlier_leader_hides_no_change(before: bool, made: bool) -> None:
     storage = await with_picture()
     if not before:
         await storage.purge(HEAD)
@@ -284,7 +287,7 @@ async def test_what_an_earlier_leader_writes_last_hides_nothing(before: bool, ma
         assert (shown(world)["alice/n1"], shown(world)["alice/n3"]) == ("a=b", "e=f")
 
 
-async def test_storage_that_went_back_in_time_has_no_picture_until_it_was_compared(
+async def test_rolled_back_storage_has_no_snapshot_until_reconciled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     storage = await with_picture()
@@ -304,7 +307,7 @@ async def test_storage_that_went_back_in_time_has_no_picture_until_it_was_compar
         assert (shown(world)["alice/n1"], shown(world)["alice/n2"]) == ("g=h", "")
 
 
-async def test_a_picture_that_came_back_with_storage_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_restored_with_storage_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await with_picture()
     earlier = copy.deepcopy(storage)
     await storage.purge(HEAD)
@@ -321,7 +324,7 @@ async def answer(value: bool) -> bool:
     return value
 
 
-async def test_a_node_without_a_leader_reads_the_picture_too() -> None:
+async def test_node_without_a_leader_loads_the_snapshot() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         await relabel(world, "n1", "a=b")
@@ -354,7 +357,7 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
         assert len(shown(world)) == 20
 
 
-async def test_while_older_releases_may_lead_there_is_neither_a_picture_nor_a_note(
+async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     storage = MemoryStorage(FixedClock())
@@ -381,7 +384,7 @@ async def test_few_changes_cost_little_however_many_certificates_there_are(monke
         assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
-async def test_the_picture_has_no_entry_that_is_too_long_or_has_a_private_key(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_excludes_oversized_entries_and_private_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         monkeypatch.setattr(module, "_MAX_ENTRY_BYTES", 500)
@@ -395,7 +398,7 @@ async def test_the_picture_has_no_entry_that_is_too_long_or_has_a_private_key(mo
         assert (len(shown(world)), len(shown(world)["alice/n1"]), shown(world)["alice/n2"]) == (20, 502, "a=b")
 
 
-async def test_what_a_comparison_has_found_is_not_forgotten_by_the_next_leader(
+async def test_reconciliation_results_survive_a_leader_change(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = await with_picture()
@@ -409,7 +412,7 @@ async def test_what_a_comparison_has_found_is_not_forgotten_by_the_next_leader(
         assert len(shown(world)) == 19
 
 
-async def test_a_policy_that_allows_no_picture_hinders_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_policy_that_denies_the_snapshot_blocks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await with_picture()
     put = storage.put
 
@@ -426,7 +429,7 @@ async def test_a_policy_that_allows_no_picture_hinders_nobody(monkeypatch: pytes
         assert shown(world)["alice/n1"] == "a=b"
 
 
-async def test_secrets_that_change_without_their_certificates_add_nothing_to_the_picture() -> None:
+async def test_secret_changes_without_certificate_changes_do_not_grow_the_snapshot() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         for number in range(5):
@@ -436,7 +439,7 @@ async def test_secrets_that_change_without_their_certificates_add_nothing_to_the
         assert await storage.list(f"{FOLDER}/changes") == []
 
 
-async def test_a_policy_that_does_not_name_the_picture_hinders_nobody_during_an_upgrade(
+async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Guarded(MemoryStorage):
@@ -455,26 +458,26 @@ async def test_a_policy_that_does_not_name_the_picture_hinders_nobody_during_an_
         with capture_logs() as logs:
             await world.reconciler.snapshot.update_if_worthwhile()
             await relabel(world, "n1", "a=b")
-        assert not [one for one in logs if one["log_level"] == "error"]
+        assert not [entry for entry in logs if entry["log_level"] == "error"]
     async with open_world(storage, load=False) as world:
         await preload(world).load_from_storage()
         assert shown(world) == {"alice/n1": "a=b"}
 
 
-async def test_a_picture_from_before_older_releases_led_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_is_discarded_after_an_older_release_has_led(monkeypatch: pytest.MonkeyPatch) -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         with monkeypatch.context() as mixed:
             mixed.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
             await world.reconciler.snapshot.begin_term()
-            await relabel(world, "n1", "a=b")  # without a note
+            await relabel(world, "n1", "a=b")  # without a dirty log entry
     storage.read.clear()
     async with leading(storage, 2) as world:
         assert len(secrets_read(storage)) == 20
         assert shown(world)["alice/n1"] == "a=b"
 
 
-async def test_a_certificate_that_could_not_be_noted_was_not_changed() -> None:
+async def test_certificate_is_unchanged_if_the_dirty_log_write_fails() -> None:
     storage = await with_picture()
     async with leading(storage) as world:
         notes = world.reconciler.snapshot.dirty_log

@@ -16,7 +16,7 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import ALICE, open_world, wish, worker_runs
 
 
-async def test_an_owner_who_was_told_to_ask_again_comes_first_from_then_on() -> None:
+async def test_owner_that_got_a_retry_response_is_loaded_first() -> None:
     state = ClusterState(SingleNode())
     [queue] = await state.load_progress.make_load_queues(["alice/a", "bob/a", "bob/b", "carol/a"])
     with pytest.raises(StillStarting):
@@ -32,7 +32,7 @@ async def test_an_owner_who_was_told_to_ask_again_comes_first_from_then_on() -> 
         state.require_loaded("carol")
 
 
-async def test_a_follower_counts_as_loaded_once_it_has_all_that_a_leader_had_found() -> None:
+async def test_follower_is_loaded_once_it_has_the_leaders_full_state() -> None:
     shared = SingleNode()
     seen = trio.Event()
 
@@ -53,7 +53,7 @@ async def test_a_follower_counts_as_loaded_once_it_has_all_that_a_leader_had_fou
         assert state.loaded.is_set()
 
 
-async def test_an_entry_that_can_not_be_read_harms_no_other() -> None:
+async def test_unreadable_entry_does_not_affect_others() -> None:
     shared = SingleNode()
     state = ClusterState(shared)
     with state.subscribed():
@@ -65,7 +65,7 @@ async def test_an_entry_that_can_not_be_read_harms_no_other() -> None:
         assert len(state.tokens) == 0
 
 
-async def test_a_term_begins_with_a_look_through_storage_and_repeats_it(autojump_clock: trio.testing.MockClock) -> None:
+async def test_term_starts_with_a_storage_scan_and_repeats_it(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, wish())
         storage = world.storage
@@ -91,7 +91,7 @@ async def test_a_term_begins_with_a_look_through_storage_and_repeats_it(autojump
         assert agreed == [5, 5, 5]
 
 
-async def test_what_is_in_storage_when_leadership_is_lost_is_not_said_to_be_undone() -> None:
+async def test_stored_change_is_not_reported_as_failed_when_leadership_is_lost() -> None:
     async with open_world() as world:
         token, _ = await world.tokens.create_token(TokenParams(username="alice", scope=("read",)))
 
@@ -104,25 +104,25 @@ async def test_what_is_in_storage_when_leadership_is_lost_is_not_said_to_be_undo
         assert (await world.storage.get(f"tokens/alice/{token.id}")).value is None
 
 
-def test_what_is_known_of_a_renewal_is_told_once_and_goes_with_its_certificate() -> None:
+def test_renewal_state_is_published_once_and_removed_with_its_certificate() -> None:
     cluster = SingleNode()
     state = ClusterState(cluster)
-    heard: list[str] = []
+    changed_keys: list[str] = []
     certificate = Certificate(owner="o", issuer="i", domain="a.example", fingerprint="new")
-    known = RenewalState(leaf="new", failures=2, error="no luck", cause="dns")
-    with state.subscribed(), state.renewals.watch_changes(heard.append):
+    renewal_state = RenewalState(leaf="new", failures=2, error="no luck", cause="dns")
+    with state.subscribed(), state.renewals.watch_changes(changed_keys.append):
         state.publish_certificate(certificate)
         for _ in range(2):
-            state.publish_renewal_state(certificate.id.key, known)
-        assert heard == [certificate.id.key]
-        assert state.get_renewal_state(certificate) == known
+            state.publish_renewal_state(certificate.id.key, renewal_state)
+        assert changed_keys == [certificate.id.key]
+        assert state.get_renewal_state(certificate) == renewal_state
         assert state.get_renewal_state(replace(certificate, fingerprint="newer")) == RenewalState(leaf="newer")
         state.unpublish_certificate(certificate.id.key)
         assert len(state.renewals) == 0
         assert list(cluster.items("renewal/")) == []
 
 
-def test_an_entry_about_a_renewal_that_can_not_be_read_is_left_out() -> None:
+def test_unreadable_renewal_state_is_skipped() -> None:
     cluster = SingleNode()
     for number, value in enumerate(
         [b"[]", b'{"failures":"x"}', b'{"ari":{"start":1}}', b'{"ari":5}', b'{"ask_at":1e99}']

@@ -23,7 +23,7 @@ def assert_in_order(table: ObservableTable[str]) -> None:
         assert table.records_of_owner(owner) == [table.get(key) for key in there if key.startswith(f"{owner}/")]
 
 
-def test_a_table_has_the_records_of_each_owner_in_the_order_of_their_keys_whatever_comes_and_goes() -> None:
+def test_table_keeps_each_owners_records_sorted_by_key() -> None:
     table, chance = ObservableTable[str](), random.Random(5)
     for _ in range(300):
         change(table, chance)
