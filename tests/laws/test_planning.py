@@ -72,7 +72,8 @@ def test_plan_is_never_late_and_within_calendar_unless_flagged(
     at = max(planned.due, now)
     assert calendar.describe_restriction_at(at) is None or planned.code == "overridden"
     if planned.code == "calendar":  # put off no further than is safe, and not behind what the CA asks for
-        unmoved, ari = plan_renewal(certificate, state, RenewalPolicy(window="20-30"), now), state.of("f").ari
+        unmoved = plan_renewal(certificate, state, RenewalPolicy(window="20-30"), now)
+        ari = state.for_fingerprint("f").ari
         assert unmoved is not None
         assert planned.due <= max(
             unmoved.due, life.calendar_deadline if ari is None else min(life.calendar_deadline, ari.end)
@@ -93,7 +94,7 @@ def test_earlier_ari_window_moves_renewal_earlier(data: st.DataObject, certifica
     planned = plan_renewal(certificate, state, RenewalPolicy(window="20-30"), life.start)
     assert planned is not None
     assert without is not None
-    ari = state.of("f").ari
+    ari = state.for_fingerprint("f").ari
     if ari is None:
         assert planned == without
     else:
