@@ -1,4 +1,4 @@
-"""What a node takes at once, and who is served when somebody holds all that they may."""
+"""Tests a node's connection limits, and which clients are served when a limit is reached."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("files", [64, 400, 1024, 4096, 65_536, 1_048_576])
-def test_a_node_keeps_files_for_itself_and_no_owner_gets_half_of_the_rest(files: int) -> None:
-    found = ConnectionLimits.from_open_file_limit(files)
-    assert files - found.max_connections - found.spare_connections >= min(900, files * 2 // 5)
-    assert found.max_requests_per_owner < found.max_connections / 2 < found.max_requests < found.max_connections
+def test_limits_reserve_file_descriptors_and_cap_owner_below_half(files: int) -> None:
+    limits = ConnectionLimits.from_open_file_limit(files)
+    assert files - limits.max_connections - limits.spare_connections >= min(900, files * 2 // 5)
+    assert limits.max_requests_per_owner < limits.max_connections / 2 < limits.max_requests < limits.max_connections
     if files >= 4096:
-        assert found.max_requests_per_owner > 1000, "hosts of one owner that all follow one node"
+        assert limits.max_requests_per_owner > 1000, "hosts of one owner that all follow one node"
 
 
 def head(path: str, headers: Mapping[str, str]) -> bytes:
@@ -41,7 +41,7 @@ def head(path: str, headers: Mapping[str, str]) -> bytes:
 
 @asynccontextmanager
 async def waiting(server: Server, headers: Mapping[str, str], count: int) -> AsyncIterator[list[trio.SocketStream]]:
-    """Connections that all wait for a change."""
+    """Open `count` connections that long-poll for a change."""
     before = server.api.served("acme_manager_http_requests_in_flight") or 0
     streams = [await server.connect() for _ in range(count)]
     for stream in streams:
@@ -52,11 +52,11 @@ async def waiting(server: Server, headers: Mapping[str, str], count: int) -> Asy
     yield streams
 
 
-async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> None:
+async def test_other_clients_are_served_when_owner_reaches_limit() -> None:
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")
         async with waiting(server, alice, SMALL.max_requests_per_owner) as streams:
-            for headers in (alice, server.api.token(Scope.READ)):  # whichever of its tokens it is
+            for headers in (alice, server.api.token(Scope.READ)):  # the limit applies to all tokens of the owner
                 refused = await client.get(WAIT, headers=headers)
                 assert (refused.status_code, refused.json()["type"]) == (503, "/problems/busy")
                 assert refused.headers["Retry-After"] == "10"
@@ -73,7 +73,7 @@ async def test_when_an_owner_has_all_that_it_may_everybody_else_is_served() -> N
                     await trio.sleep(0.01)
 
 
-async def test_a_new_connection_takes_the_place_of_the_one_that_is_idle_for_longest() -> None:
+async def test_new_connection_evicts_longest_idle_connection() -> None:
     async with open_server() as server:
         idle = [await server.connect() for _ in range(SMALL.max_connections)]
         for stream in idle:
@@ -88,7 +88,7 @@ async def test_a_new_connection_takes_the_place_of_the_one_that_is_idle_for_long
         await read_head(idle[3])
 
 
-async def test_where_all_connections_are_in_use_tokens_have_to_come_again_and_health_is_told() -> None:
+async def test_full_node_asks_tokens_to_retry_and_serves_health() -> None:
     async with open_server() as server:
         owners = [server.api.token(username=name) for name in ("alice", "bob")]
         async with waiting(server, owners[0], 4), waiting(server, owners[1], 4):
@@ -98,11 +98,11 @@ async def test_where_all_connections_are_in_use_tokens_have_to_come_again_and_he
                 ("/health", {}, b"200"),
                 ("/api/v1/token", ADMIN, b"200"),
             ):
-                one = await server.connect()
-                await one.send_all(head(path, headers))
-                answer = await closed_by_server(one)
-                assert answer.startswith(b"HTTP/1.1 " + status), answer
-                assert b"connection: close" in answer.lower()
+                connection = await server.connect()
+                await connection.send_all(head(path, headers))
+                response = await closed_by_server(connection)
+                assert response.startswith(b"HTTP/1.1 " + status), response
+                assert b"connection: close" in response.lower()
             with structlog.testing.capture_logs() as lines:
                 spare = [await server.connect() for _ in range(SMALL.spare_connections)]
                 for _ in range(2):

@@ -49,8 +49,8 @@ async def test_update_and_delete_report_certificates_still_valid() -> None:
         left = (await client.delete(f"{PATH}/test/example.com", headers=caller)).headers["Still-Valid"]
         assert left == "2 versions are still valid at the CA; the same request with revoke=true revokes them"
         await client.post(PATH, json=WISH, headers=caller)
-        gone = await client.delete(f"{PATH}/test/example.com?revoke=true", headers=caller)
-        assert (gone.status_code, "Still-Valid" in gone.headers) == (204, False)
+        deleted = await client.delete(f"{PATH}/test/example.com?revoke=true", headers=caller)
+        assert (deleted.status_code, "Still-Valid" in deleted.headers) == (204, False)
         for never in ("a.example", "a%0Ab", ".."):
             assert (await client.delete(f"{PATH}/test/{never}", headers=caller)).status_code == 404
 
@@ -89,8 +89,8 @@ async def test_a_certificate_is_created_read_changed_and_deleted() -> None:
         assert (await changed.get_json())["labels"] == "team=a"
         assert (await changed.get_json())["cert"] == record["cert"]
 
-        gone = await client.delete(f"{PATH}/test/example.com", headers=caller)
-        assert (gone.status_code, await gone.get_data()) == (204, b"")
+        deleted = await client.delete(f"{PATH}/test/example.com", headers=caller)
+        assert (deleted.status_code, await deleted.get_data()) == (204, b"")
         assert (await client.get(f"{PATH}/test/example.com", headers=caller)).status_code == 404
 
 
@@ -357,8 +357,8 @@ async def test_rejected_renewal_includes_reason(body: dict[str, str], status: in
 async def test_revocation_reason_is_sent_to_ca() -> None:
     async with open_api() as api:
         for number, reason in enumerate(("keycompromise", "4", "")):
-            wish = WISH | {"name": f"n{number}"}
-            await api.client.post(PATH, json=wish, headers=api.token())
+            params = WISH | {"name": f"n{number}"}
+            await api.client.post(PATH, json=params, headers=api.token())
             query = f"revoke=true&reason={reason}"
             assert (await api.client.delete(f"{PATH}/n{number}?{query}", headers=api.token())).status_code == 204
         assert [reason for _, reason in api.world.ca.revoked] == [1, 4, None]

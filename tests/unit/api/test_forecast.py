@@ -135,19 +135,19 @@ async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(
 async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api) -> None:
     keep(api, issued(SHOP, profile="classic", dns_challenge="route53"))
     api.world.findings.record_check("test", None, withdrawn={"classic": 1})
-    found = await forecast(api)
-    assert (found["until"], found["reason"]) == (60, "Renewals at issuer test will fail")
+    result = await forecast(api)
+    assert (result["until"], result["reason"]) == (60, "Renewals at issuer test will fail")
     api.world.findings.record_check("test", None)
     dependencies = api.services.dependencies
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
-        wrong: dict[str, str | None] = {part: "it can't be run"}
+        failures: dict[str, str | None] = {part: "it can't be run"}
 
-        async def look(found: dict[str, str | None] = wrong) -> dict[str, str | None]:
+        async def check_health(found: dict[str, str | None] = failures) -> dict[str, str | None]:
             return found
 
-        await dependencies.run_probe(look)
+        await dependencies.run_probe(check_health)
         assert (await forecast(api)).get("certificate", {}).get("domain") == certificate
-        wrong[part] = None
+        failures[part] = None
 
 
 async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(

@@ -84,13 +84,13 @@ async def test_writes_are_forwarded_and_reads_are_local() -> None:
         assert (await client.delete("/api/v1/certificate/web?revoke=true", headers=bearer)).status_code == 204
         assert len(nodes.leader.api.world.ca.revoked) == 1
 
-        made = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
-        id = made.json()["id"]
-        assert made.status_code == 201
+        token_response = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
+        id = token_response.json()["id"]
+        assert token_response.status_code == 201
         replaced = await client.put(
             "/api/v1/token", json={"id": id, "username": "bob", "scope": ["read"]}, headers=ADMIN
         )
-        assert (replaced.status_code, replaced.json()["token"] == made.json()["token"]) == (200, False)
+        assert (replaced.status_code, replaced.json()["token"] == token_response.json()["token"]) == (200, False)
         assert nodes.leader.api.world.state.tokens.get(id) is not None
         assert (await client.get(f"/api/v1/token/{id}", headers=ADMIN)).status_code == 404
         assert (await client.delete(f"/api/v1/token/{id}", headers=ADMIN)).status_code == 204
@@ -202,16 +202,16 @@ async def test_response_is_relayed_unchanged() -> None:
         return response
 
     async with serving(Recorder(give).app) as leader, follower(Follower(leader.url)) as client:
-        async with client.stream("POST", "/api/v1/token", content=b"") as answer:
-            raw = b"".join([part async for part in answer.aiter_raw()])
-        assert (answer.status_code, raw) == (418, packed)
-        assert [answer.headers[name] for name in ("Content-Type", "Retry-After", "Content-Encoding")] == [
+        async with client.stream("POST", "/api/v1/token", content=b"") as relayed:
+            raw = b"".join([part async for part in relayed.aiter_raw()])
+        assert (relayed.status_code, raw) == (418, packed)
+        assert [relayed.headers[name] for name in ("Content-Type", "Retry-After", "Content-Encoding")] == [
             "x/y; z=1", "7", "gzip",
         ]  # fmt: skip
-        assert answer.headers.get_list("Set-Cookie") == ["a=1", "b=2"]
-        assert dict(answer.headers.raw)[b"owner"].decode() == "zoé"
-        assert len(answer.headers.get_list("Date")) == 1
-        assert "X-Private" not in answer.headers
+        assert relayed.headers.get_list("Set-Cookie") == ["a=1", "b=2"]
+        assert dict(relayed.headers.raw)[b"owner"].decode() == "zoé"
+        assert len(relayed.headers.get_list("Date")) == 1
+        assert "X-Private" not in relayed.headers
 
 
 async def test_http2_request_is_forwarded() -> None:

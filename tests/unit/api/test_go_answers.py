@@ -169,8 +169,10 @@ class Client:
     @classmethod
     async def of(cls, api: Api) -> Client:
         async def token(username: str, *scope: str) -> str:
-            wish = {"username": username, "scope": scope, "duration": "1d"}
-            return str((await (await api.client.post("/api/v1/token", json=wish, headers=ADMIN)).get_json())["token"])
+            token_params = {"username": username, "scope": scope, "duration": "1d"}
+            return str(
+                (await (await api.client.post("/api/v1/token", json=token_params, headers=ADMIN)).get_json())["token"]
+            )
 
         everything, reading = await token("ops", "read", "create", "update", "delete"), await token("web", "read")
         callers = {

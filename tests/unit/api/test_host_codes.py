@@ -123,7 +123,7 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
         assert (await covered.get_json())["token"] == ""
 
 
-async def test_code_for_deleted_certificate_or_host_held_key() -> None:
+async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key() -> None:
     async with open_api() as api:
         await api.world.certificates.request(ALICE, wish())
         code = await code_for(api)

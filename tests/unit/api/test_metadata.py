@@ -34,8 +34,8 @@ async def api() -> AsyncIterator[Api]:
             ),
             Certificate(owner="alicia", issuer="b", domain="other.example"),
         ]
-        for one in certificates:
-            opened.world.state.certificates.put(one.id.key, one)
+        for certificate in certificates:
+            opened.world.state.certificates.put(certificate.id.key, certificate)
         yield opened
 
 

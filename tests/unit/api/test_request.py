@@ -113,8 +113,8 @@ async def test_use_of_replaced_api_key_is_logged() -> None:
 async def test_responses_with_secrets_are_not_cacheable() -> None:
     async with open_api() as api:
         created = await api.client.post(LIST, json={"username": "bob", "scope": ["read"]}, headers=ADMIN)
-        wish = {"domain": "example.com", "issuer": "test"}
-        issued = await api.client.post("/api/v1/certificate", json=wish, headers=api.token())
+        params = {"domain": "example.com", "issuer": "test"}
+        issued = await api.client.post("/api/v1/certificate", json=params, headers=api.token())
         read = await api.client.get("/api/v1/certificate/test/example.com", headers=api.token(Scope.READ))
         assert "private_key" in await read.get_json()
         assert [response.headers["Cache-Control"] for response in (created, issued, read)] == ["no-store"] * 3

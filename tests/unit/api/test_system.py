@@ -96,8 +96,11 @@ async def test_challenge_response_is_only_key_authorization() -> None:
         async with api.world.challenges.present(traces):
             response = await api.client.get("/.well-known/acme-challenge/tok-1")
             assert (response.status_code, await response.get_data(as_text=True)) == (200, "tok-1.thumb")
-        gone = await api.client.get("/.well-known/acme-challenge/tok-1")
-        assert (gone.status_code, (await gone.get_json())["error"]) == (404, "challenge id 'tok-1' not found")
+        after_cleanup = await api.client.get("/.well-known/acme-challenge/tok-1")
+        assert (after_cleanup.status_code, (await after_cleanup.get_json())["error"]) == (
+            404,
+            "challenge id 'tok-1' not found",
+        )
         assert (await api.client.get("/.well-known/acme-challenge/")).status_code == 400
 
 
@@ -130,10 +133,10 @@ async def test_unknown_paths_return_problem_without_redirect(path: str) -> None:
 async def test_repeated_slashes_are_merged_for_every_method() -> None:
     """Agents of the Go program send such paths when their server URL ends with a slash."""
     async with open_api() as api:
-        client, bearer, wish = api.client, api.token(), {"domain": "a.example", "issuer": "test"}
+        client, bearer, params = api.client, api.token(), {"domain": "a.example", "issuer": "test"}
         assert (await (await client.get("/api/v1//token/self", headers=bearer)).get_json())["username"] == "alice"
-        assert (await client.post("/api/v1//certificate", json=wish, headers=bearer)).status_code == 201
-        changed = await client.put("/api/v1///certificate", json={**wish, "labels": "a=b"}, headers=bearer)
+        assert (await client.post("/api/v1//certificate", json=params, headers=bearer)).status_code == 201
+        changed = await client.put("/api/v1///certificate", json={**params, "labels": "a=b"}, headers=bearer)
         assert (changed.status_code, (await changed.get_json())["labels"]) == (200, "a=b")
         listed = await client.get("//api/v1//certificate/metadata?domain=a//b", headers=bearer)
         assert (listed.status_code, await listed.get_json()) == (200, [])

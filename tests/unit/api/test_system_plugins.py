@@ -45,8 +45,8 @@ async def test_admin_sees_plugin_runs_without_environment_values(tmp_path: Path)
 
 async def test_unused_plugin_has_no_run(tmp_path: Path) -> None:
     async with open_api(common=CommonConfig(plugins=(plugin(tmp_path, "true"),))) as api:
-        (shown,) = await (await api.client.get(PATH, headers=ADMIN)).get_json()
-        assert "last_run" not in shown
+        (plugin_status,) = await (await api.client.get(PATH, headers=ADMIN)).get_json()
+        assert "last_run" not in plugin_status
 
 
 async def test_plugin_list_requires_admin() -> None:

@@ -130,7 +130,7 @@ def test_certificate_for_different_key_is_not_served() -> None:
 
 def test_built_in_certificate_covers_every_host_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients that trust the built-in CA may use any address, including addresses that other nodes don't use."""
-    addresses = [ip_address(one) for one in ("127.0.0.1", "10.0.0.1", "192.0.2.1", "2001:db8::1")]
+    addresses = [ip_address(address_text) for address_text in ("127.0.0.1", "10.0.0.1", "192.0.2.1", "2001:db8::1")]
     monkeypatch.setattr("acme_manager.app.list_local_addresses", lambda: addresses)
     for address, covered in ((":8989", True), ("0.0.0.0:8989", True), ("10.0.0.1:8989", False)):
         flags = Flags(listen_address=address, ring_instance_addr="10.0.0.1")

@@ -46,8 +46,8 @@ async def test_token_is_created_used_replaced_and_revoked() -> None:
         stale = await client.get(f"{PATH}/self", headers={"Authorization": f"Bearer {record['token']}"})
         assert stale.status_code == 401
 
-        gone = await client.delete(f"{PATH}/{record['id']}", headers=ADMIN)
-        assert (gone.status_code, await gone.get_data()) == (204, b"")
+        revoked = await client.delete(f"{PATH}/{record['id']}", headers=ADMIN)
+        assert (revoked.status_code, await revoked.get_data()) == (204, b"")
         assert (await client.get(f"{PATH}/{record['id']}", headers=ADMIN)).status_code == 404
 
 
@@ -133,9 +133,9 @@ async def test_a_pattern_that_can_never_match_is_refused_and_a_unicode_one_match
         record = await created.get_json()
         assert record["domains"] == ["bücher.example.com"]
         headers = {"Authorization": f"Bearer {record['token']}"}
-        wish = {"domain": "Bücher.example.com", "issuer": "test"}
-        assert (await api.client.post("/api/v1/certificate", json=wish, headers=headers)).status_code == 201
-        other = await api.client.post("/api/v1/certificate", json={**wish, "san": "example.com"}, headers=headers)
+        params = {"domain": "Bücher.example.com", "issuer": "test"}
+        assert (await api.client.post("/api/v1/certificate", json=params, headers=headers)).status_code == 201
+        other = await api.client.post("/api/v1/certificate", json={**params, "san": "example.com"}, headers=headers)
         assert other.status_code == 403
 
 
@@ -157,13 +157,13 @@ async def test_replace_and_revoke_honor_if_match() -> None:
         id = (await created.get_json())["id"]
         read = (await client.get(f"{PATH}/{id}", headers=ADMIN)).headers["ETag"]
         assert read == created.headers["ETag"]
-        wish = {**WISH, "id": id}
-        limited = await client.put(PATH, json={**wish, "domains": ["a.test"]}, headers=ADMIN | {"If-Match": read})
+        params = {**WISH, "id": id}
+        limited = await client.put(PATH, json={**params, "domains": ["a.test"]}, headers=ADMIN | {"If-Match": read})
         newer = limited.headers["ETag"]
         assert (limited.status_code, newer != read) == (200, True)
 
         for late in (
-            await client.put(PATH, json=wish, headers=ADMIN | {"If-Match": read}),
+            await client.put(PATH, json=params, headers=ADMIN | {"If-Match": read}),
             await client.delete(f"{PATH}/{id}", headers=ADMIN | {"If-Match": read}),
         ):
             assert (late.status_code, late.headers["ETag"]) == (412, newer)
@@ -174,13 +174,13 @@ async def test_replace_and_revoke_honor_if_match() -> None:
 
 async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
     async with open_api() as api:
-        wish, tags = {**WISH, "id": (await make(api))["id"], "keep_secret": True}, list[str]()
+        params, tags = {**WISH, "id": (await make(api))["id"], "keep_secret": True}, list[str]()
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
-            tags.append((await api.client.put(PATH, json={**wish, **change}, headers=ADMIN)).headers["ETag"])
+            tags.append((await api.client.put(PATH, json={**params, **change}, headers=ADMIN)).headers["ETag"])
         assert len(set(tags)) == len(tags)
-        of_earlier_release = f'"{compute_secret_version(api.services.tokens.get_token(wish["id"]))}"'
+        of_earlier_release = f'"{compute_secret_version(api.services.tokens.get_token(params["id"]))}"'
         for tag, status in ((tags[0], 412), (tags[-1], 200), (of_earlier_release, 200)):
-            assert (await api.client.put(PATH, json=wish, headers=ADMIN | {"If-Match": tag})).status_code == status
+            assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 
 async def make(api: Api, **wish: Any) -> dict[str, Any]:
