@@ -425,7 +425,7 @@ def test_cleanup_preview_is_shown_instead_of_serving(
     assert served.config is None
 
 
-@pytest.mark.parametrize(("command", "function"), [("backup", "back_up"), ("restore", "restore")])
+@pytest.mark.parametrize(("command", "function"), [("backup", "write_backup"), ("restore", "restore_backup")])
 def test_a_command_gets_its_file_and_the_usual_flags(
     command: str, function: str, config: Path, monkeypatch: pytest.MonkeyPatch, served: Served
 ) -> None:
