@@ -13,7 +13,7 @@ import structlog.testing
 
 from acme_manager.acme_server.api import ApprovalParams, RefusalParams
 from acme_manager.api.approvals import ApprovalRequestParams, LegacyApprovalDecisionParams
-from acme_manager.api.openapi import build_openapi_document
+from acme_manager.api.openapi import PUBLISHED_SCHEMA_NAMES, build_openapi_document
 from acme_manager.api.private_ca import PrivateCaRevokeParams, RestoreRevocationsParams, RetireRootParams
 from acme_manager.api.teams import TeamParams
 from acme_manager.domain.certificate import CertificateParams
@@ -59,7 +59,7 @@ _BODIES = (
     RestoreRevocationsParams,
     RetireRootParams,
 )
-SHAPES = {body_class.__name__: body_class for body_class in _BODIES}
+SHAPES = {PUBLISHED_SCHEMA_NAMES.get(shape.__name__, shape.__name__): shape for shape in _BODIES}
 
 
 def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:

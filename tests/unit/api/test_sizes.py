@@ -121,13 +121,13 @@ async def test_limits_are_documented_in_openapi_and_manual() -> None:
     assert token["domains"]["maxItems"] == MAX_LIST_ELEMENTS
     assert f"{MAX_LIST_BYTES} bytes" in token["domains"]["description"]
     assert schemas["OperationParams"]["properties"]["serials"]["maxItems"] == MAX_SELECTED_SERIALS
-    manual = (Path(__file__).parents[3] / "docs" / "api-rules.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "reference" / "api-errors.md").read_text()
     rows = dict(
-        re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Sizes")[2].partition("## Limits")[0], re.MULTILINE)
+        re.findall(r"^\| (.+?) \| (.+?) \|$", manual.partition("## Size limits")[2].partition("\n## ")[0], re.MULTILINE)
     )
-    assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE} names, {MAX_NAMES_BYTES // KIB} KiB"
+    assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE:,} names, {MAX_NAMES_BYTES // KIB} KiB"
     assert rows["`csr`"] == f"{MAX_CSR_BYTES // KIB} KiB"
     assert rows["`labels` of a certificate"] == f"{MAX_LABELS_BYTES // KIB} KiB"
     assert f"{MAX_CERTIFICATE_KEY_BYTES} bytes" in rows.values()
-    assert f"{MAX_LIST_ELEMENTS:,} elements each, {MAX_LIST_BYTES // KIB} KiB" in rows.values()
-    assert f"at most {MAX_BODY_BYTES // KIB // KIB} MiB" in manual
+    assert f"{MAX_LIST_ELEMENTS:,} elements, {MAX_LIST_BYTES // KIB} KiB" in rows.values()
+    assert rows["Whole request body"] == f"{MAX_BODY_BYTES // KIB // KIB} MiB (status 413)"

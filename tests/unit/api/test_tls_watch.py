@@ -13,6 +13,7 @@ from acme_manager.api.tls import ServerTlsManager
 from acme_manager.api.tls_order import TlsStatusMonitor
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.web.page import TLS_EXTENSION
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_tls import certify
 from tests.unit.api.world import open_api
@@ -109,6 +110,7 @@ async def test_login_page_explains_browser_certificate_warning() -> None:
         await watch(api.world, TlsConfig()).check_tls_status()
         assert readable in await page("http")
         watched = watch(api.world, attrs.evolve(ON, names=("acme.example.com",)))
+        api.app.extensions[TLS_EXTENSION] = watched.tls
         await watched.check_tls_status()
         assert warned in await page("https")
         assert warned in await page("https", "acme.example.com:8989")
