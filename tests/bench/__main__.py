@@ -1,4 +1,4 @@
-"""The command line of scripts/bench. Its help, and the list of what has to be installed, need Python alone."""
+"""The command line of scripts/bench. The help and the list of missing packages need only the standard library."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _BENCHES = {
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "acme-server")
-_PROGRAMS = {  # their packages, and which benches and contenders run them
+_PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", _CA),
     "named": ("bind9", (*_CA, "plugins")),
@@ -66,16 +66,16 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--only", action="append", choices=_CONTENDERS, help="issue: only these; may be repeated")
     parser.add_argument("--seconds", type=int, default=10, help="api: how long each load lasts; ring: the rest; busy")
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages it lacks")
-    given = parser.parse_args(arguments)
-    if given.missing:
-        sys.stdout.writelines(f"{package}\n" for package in _missing(given.what, given.only or _CONTENDERS))
+    args = parser.parse_args(arguments)
+    if args.missing:
+        sys.stdout.writelines(f"{package}\n" for package in _missing(args.what, args.only or _CONTENDERS))
         return 0
     from tests.bench.benches import run  # noqa: PLC0415 needs what scripts/bench installs
     from tests.bench.parts import BenchFailed  # noqa: PLC0415
     from tests.parts.program import PartFailed  # noqa: PLC0415
 
     try:
-        run(given)
+        run(args)
     except (BenchFailed, PartFailed) as error:
         sys.stderr.write(f"scripts/bench: {error}\n")
         return 1

@@ -1,7 +1,7 @@
-"""What accounts of ACME clients cost a node, when there are a hundred, a thousand and ten thousand.
+"""Measures the cost of 100, 1,000 and 10,000 ACME accounts on a node.
 
-They are written to storage behind the node's back. Then it is started, and clients register, send a signed request, and
-ask for their account by its key. All accounts belong to one token.
+The accounts, which all belong to one token, are written directly to storage before the node starts. Clients then
+register, send a signed request, and look up their account by key.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.parts.openbao import CERTIFICATES, OpenBao
 from tests.parts.stock import Record, store
 
 _SIZES = (100, 1000, 10_000)
-_CLIENTS = 100  # that are measured at each size
+_CLIENTS = 100  # clients measured at each size
 _AT_ONCE = 8
 _PATIENCE = 600.0
 _LOOK = 0.25
@@ -58,7 +58,8 @@ async def cost_of_accounts(
         await ready(server)
         started = cpu_of(server.program.pid)
         await _tidied(server)
-        shared, memory = cpu_of(server.program.pid), memory_of(server.program.pid)[0]
+        shared = cpu_of(server.program.pid)
+        memory = memory_of(server.program.pid)[0]
         clients = [new() for _ in range(_CLIENTS)]
         costs = []
         for step in (register, _sign, AcmeClient.look_up):
@@ -72,7 +73,7 @@ async def cost_of_accounts(
 
 
 def _record(token: str, number: int) -> Record:
-    """An account without a certificate, which is not new. The second half belongs to a token that is gone."""
+    """Build an old account without certificates. The second half of the accounts belongs to a deleted token."""
     key = json.dumps({"crv": "P-256", "kty": "EC", "x": secrets.token_urlsafe(32), "y": secrets.token_urlsafe(32)})
     at = to_unix_milliseconds(SystemClock().now() - timedelta(days=2))
     account = AcmeAccount(

@@ -1,8 +1,7 @@
-"""The least that a program has to do to get certificates: one account, kept connections, no error handling.
+"""A minimal ACME client: one account, keep-alive connections and no error handling.
 
-Straight on httpx and josepy's message objects, with the DNS change made in the process itself. It is the yardstick for
-our server, which does the same over its API with storage, retries, metrics and logs; so it must be as good as
-it is simple.
+It uses httpx and josepy directly, and updates DNS in process. It is the baseline for our server, which adds an API,
+storage, retries, metrics and logs, so it must be efficient as well as simple.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ POLL = 0.005  # seconds; a CA on the internet would throttle that
 
 
 class AcmeClient:
-    """One account at one CA. What goes wrong is raised as httpx or Python raise it."""
+    """A client for one account at one CA. Errors from httpx and Python propagate unchanged."""
 
     def __init__(self, ca_pem: str) -> None:
         self.http = httpx.AsyncClient(verify=ssl.create_default_context(cafile=ca_pem), trust_env=False, timeout=None)
@@ -44,25 +43,26 @@ class AcmeClient:
         self._nonces: list[str] = []
 
     async def register(self, directory: str, eab: Mapping[str, str] | None = None) -> None:
-        """Read the directory and make the account; `eab` are `kid` and `hmac_key` of an external one."""
+        """Fetch the directory and register the account. `eab` holds the `kid` and `hmac_key` of EAB credentials."""
         self.directory = (await self.http.get(directory)).raise_for_status().json()
-        wanted: dict[str, Any] = {"termsOfServiceAgreed": True}
+        payload: dict[str, Any] = {"termsOfServiceAgreed": True}
         if eab:
-            public, place = self._key.public_key(), Directory({"newAccount": self.directory["newAccount"]})
-            wanted["externalAccountBinding"] = ExternalAccountBinding.from_data(
+            public = self._key.public_key()
+            place = Directory({"newAccount": self.directory["newAccount"]})
+            payload["externalAccountBinding"] = ExternalAccountBinding.from_data(
                 public, eab["kid"], eab["hmac_key"], place
             )
-        answer = await self.post(self.directory["newAccount"], wanted)
-        self.account = answer.headers["location"]
+        response = await self.post(self.directory["newAccount"], payload)
+        self.account = response.headers["location"]
 
     async def look_up(self) -> None:
-        """Ask for the account by its key."""
+        """Look up the account by its key."""
         self.account = None
-        answer = await self.post(self.directory["newAccount"], {"onlyReturnExisting": True})
-        self.account = answer.headers["location"]
+        response = await self.post(self.directory["newAccount"], {"onlyReturnExisting": True})
+        self.account = response.headers["location"]
 
     async def post(self, url: str, payload: dict[str, Any] | None = None) -> httpx.Response:
-        """A signed request; without a payload a POST-as-GET."""
+        """Send a signed request, or a POST-as-GET if there is no payload."""
         if self._nonces:
             nonce = self._nonces.pop()
         else:
@@ -70,9 +70,9 @@ class AcmeClient:
         content = b"" if payload is None else json.dumps(payload).encode()
         body = JWS.sign(content, key=self._key, alg=ES256, nonce=b64decode(nonce), url=url, kid=self.account)
         headers = {"Content-Type": "application/jose+json"}
-        answer = await self.http.post(url, content=body.json_dumps(), headers=headers)
-        self._nonces.append(answer.headers["replay-nonce"])
-        return answer.raise_for_status()
+        response = await self.http.post(url, content=body.json_dumps(), headers=headers)
+        self._nonces.append(response.headers["replay-nonce"])
+        return response.raise_for_status()
 
     async def until(self, url: str, *wanted: str) -> dict[str, Any]:
         """Poll an order until it has one of the states."""
@@ -89,17 +89,19 @@ class Txt:
     """TXT records in one zone of one server, changed by signed updates over UDP."""
 
     def __init__(self, zone: str, address: str, port: int, key: TsigKey) -> None:
-        self._zone, self._at, self._algorithm = zone, (address, port), key.algorithm
+        self._zone = zone
+        self._at = (address, port)
+        self._algorithm = key.algorithm
         self._keyring = dns.tsigkeyring.from_text({key.name: key.secret})
 
     async def add(self, name: str, value: str) -> None:
-        """Add a value."""
+        """Add a TXT value."""
         update = self._update()
         update.add(dns.name.from_text(name), 1, "TXT", value)
         await self._send(update)
 
     async def remove(self, name: str, value: str) -> None:
-        """Remove it."""
+        """Remove a TXT value."""
         update = self._update()
         update.delete(dns.name.from_text(name), "TXT", value)
         await self._send(update)
@@ -108,15 +110,16 @@ class Txt:
         return dns.update.UpdateMessage(self._zone, keyring=self._keyring, keyalgorithm=self._algorithm)
 
     async def _send(self, update: dns.update.UpdateMessage) -> None:
-        answer = await dns.asyncquery.udp(update, self._at[0], port=self._at[1], timeout=5)
-        if answer.rcode():
-            raise RuntimeError(f"update refused: {answer}")
+        response = await dns.asyncquery.udp(update, self._at[0], port=self._at[1], timeout=5)
+        if response.rcode():
+            raise RuntimeError(f"update refused: {response}")
 
 
 async def certificate(client: AcmeClient, txt: Txt, name: str, csr: x509.CertificateSigningRequest) -> str:
-    """One certificate by dns-01; the chain as PEM."""
-    answer = await client.post(client.directory["newOrder"], {"identifiers": [{"type": "dns", "value": name}]})
-    where, order = answer.headers["location"], answer.json()
+    """Obtain a certificate with dns-01 and return its PEM chain."""
+    response = await client.post(client.directory["newOrder"], {"identifiers": [{"type": "dns", "value": name}]})
+    where = response.headers["location"]
+    order = response.json()
     if order["status"] == "pending":
         await _solve(client, txt, name, where, order)
     await client.post(order["finalize"], {"csr": b64encode(csr.public_bytes(Encoding.DER)).decode()})
@@ -126,7 +129,7 @@ async def certificate(client: AcmeClient, txt: Txt, name: str, csr: x509.Certifi
 
 async def _solve(client: AcmeClient, txt: Txt, name: str, where: str, order: Mapping[str, Any]) -> None:
     authorization = (await client.post(order["authorizations"][0])).json()
-    challenge = next(one for one in authorization["challenges"] if one["type"] == "dns-01")
+    challenge = next(offered for offered in authorization["challenges"] if offered["type"] == "dns-01")
     proof = hashlib.sha256(f"{challenge['token']}.{client.thumbprint}".encode()).digest()
     record = f"_acme-challenge.{name}", b64encode(proof).decode()
     await txt.add(*record)

@@ -1,8 +1,7 @@
-"""`scripts/bench acme-server`: what an ACME client costs our server, and how long it waits for a certificate.
+"""`scripts/bench acme-server`: measures the server's CPU time and the latency for ACME clients.
 
-The server's CPU for each certificate is compared with that of the same one by `POST /api/v1/certificate`, and the time
-of single certificates with that of the same client at Pebble itself, where it solves dns-01. The last table is about
-very many accounts (accounts.py).
+CPU time per certificate is compared with `POST /api/v1/certificate`. Latency is compared with the same client solving
+dns-01 directly at Pebble. The last table covers large numbers of accounts (accounts.py).
 """
 
 from __future__ import annotations
@@ -34,7 +33,9 @@ from tests.parts.openbao import OpenBao, openbao
 from tests.parts.pebble import Pebble, pebble
 from tests.parts.program import LOOPBACK, steady_port
 
-_AIM_CPU, _AIM_TIME = 10.0, 150.0  # ms more
+# ms more
+_AIM_CPU = 10.0
+_AIM_TIME = 150.0
 _IN_FLIGHT = 8  # more can make Pebble hang
 _CROWD = 500  # clients that connect at the same moment
 _SERVER = "server"
@@ -42,7 +43,7 @@ _SERVER = "server"
 
 @attrs.frozen(kw_only=True)
 class House:
-    """The server, with what it uses; `eab` is the ACME key of a token."""
+    """The server and its dependencies. `eab` holds a token's EAB credentials."""
 
     server: Node
     ca: Pebble
@@ -52,12 +53,12 @@ class House:
     eab: dict[str, Any]
 
     def txt(self) -> Txt:
-        """What a client solves challenges with."""
+        """The means by which a client solves challenges."""
         return Txt(ZONE, *self.dns.at, self.dns.key)
 
     @asynccontextmanager
     async def client(self, *, here: bool) -> AsyncIterator[AcmeClient]:
-        """A client with an account, at our server or at Pebble. It has got a certificate already."""
+        """Set up a client that has an account and a first certificate, at our server or at Pebble."""
         root = self.folder / "root.pem"
         root.write_bytes(await self.ca.root())
         client = AcmeClient(str(root if here else self.ca.ca_pem))
@@ -70,8 +71,9 @@ class House:
 
 @asynccontextmanager
 async def open_house(folder: Path) -> AsyncIterator[House]:
-    """Start everything, as an installation has it."""
-    http_port, acme_port = steady_port("bench"), steady_port("acme server")
+    """Start the server and its dependencies as in a real installation."""
+    http_port = steady_port("bench")
+    acme_port = steady_port("acme server")
     records = {ZONE: ["* A 127.0.0.1"]}
     async with (
         bind(folder, {ZONE: "zonesub TXT"}, records=records) as dns,
@@ -87,8 +89,8 @@ async def open_house(folder: Path) -> AsyncIterator[House]:
         options: dict[str, Any] = {"issuers": issuers, "dns": dns, "environ": environ, "port": http_port}
         async with node(folder, bao=bao, sections={"acme_server": acme}, **options) as server:
             async with server.anonymous(**AS_ADMINISTRATOR) as client:
-                wanted = {"username": "web", "scope": ["create"], "domains": [f"*.{ZONE}"]}
-                token = (await client.post("/api/v1/token", json=wanted)).raise_for_status().json()["id"]
+                token_request = {"username": "web", "scope": ["create"], "domains": [f"*.{ZONE}"]}
+                token = (await client.post("/api/v1/token", json=token_request)).raise_for_status().json()["id"]
                 eab = (await client.post(f"/api/v1/token/{token}/acme-key")).raise_for_status().json()
                 await eventually(partial(_has_certificate, client))
             yield House(server=server, ca=ca, bao=bao, dns=dns, folder=folder, eab=eab)
@@ -99,10 +101,10 @@ async def _has_certificate(client: httpx.AsyncClient) -> bool:
 
 
 async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> None:
-    """Measure `count` certificates at once for the CPU, `alone` one after the other for the time, and a crowd."""
+    """Measure CPU for `count` concurrent certificates, latency for `alone` sequential ones, and a connection burst."""
     say(f"acme-server: {count} EC P-256 certificates, {_IN_FLIGHT} in flight, then {alone} singly")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     cpu: dict[str, list[float]] = {"API": [], "ACME client": []}
     took: dict[str, list[float]] = {"by the API": [], "at Pebble": [], "at our server": []}
     others: list[float] = []
@@ -121,7 +123,8 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
                     took["at Pebble"].append(await _time(house, there, f"c{name}"))
                 say(f"  round {number + 1}: {cpu['API'][-1]:.1f} and {cpu['ACME client'][-1]:.1f} ms of CPU each")
             crowd = await _crowd(house)
-            root, eab = house.folder / "root.pem", house.eab
+            root = house.folder / "root.pem"
+            eab = house.eab
             accounts = await cost_of_accounts(
                 house.server,
                 house.bao,
@@ -132,30 +135,32 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
     rows = [["", "ms"], *([f"CPU of the server, {who}", spread(ms)] for who, ms in cpu.items())]
     rows += [[f"time for a single one {where}", spread(ms, 0)] for where, ms in took.items()]
     say(f"\nmedian (least - most); others used {statistics.median(others):.2f} CPUs\n{table(rows)}\n")
-    more = [one - other for one, other in zip(cpu["ACME client"], cpu["API"], strict=True)]
+    more = [acme_cpu - api_cpu for acme_cpu, api_cpu in zip(cpu["ACME client"], cpu["API"], strict=True)]
     times = ratio(cpu["ACME client"], cpu["API"])
     say(f"more CPU than by the API: {spread(more)} ms (aim: {_AIM_CPU:.0f} at most), {times} times as much")
-    later = [one - other for one, other in zip(took["at our server"], took["at Pebble"], strict=True)]
+    later = [
+        server_ms - pebble_ms for server_ms, pebble_ms in zip(took["at our server"], took["at Pebble"], strict=True)
+    ]
     say(f"later than at Pebble: {spread(later)} ms (aim: {_AIM_TIME:.0f} at most)")
     say(f"{_CROWD} clients that connect at once are all served within {crowd:.0f} s\n\n{accounts}")
 
 
 async def _cpu(house: House, client: AcmeClient | None, wanted: Sequence[str], others: list[float]) -> float:
     """Return the server's CPU ms for each certificate; without a client, they are requested by the API."""
-    found: dict[str, str] = {}
+    certificates: dict[str, str] = {}
     waiting = list(wanted)
     async with _ways(house, client, wanted) as get:
 
         async def work() -> None:
             while waiting:
                 name = waiting.pop()
-                found[name] = await get(name)
+                certificates[name] = await get(name)
 
         with machine.measured({_SERVER: house.server.program.pid}) as cost:
             async with trio.open_nursery() as nursery:
-                for _ in range(_IN_FLIGHT):  # each over a connection that it keeps
+                for _ in range(_IN_FLIGHT):  # each worker keeps its connection open
                     nursery.start_soon(work)
-    check_certificates(found, wanted, "ACME client" if client else "API")
+    check_certificates(certificates, wanted, "ACME client" if client else "API")
     await check_clean(house.dns, wanted, "the server")
     others.append(cost.others / cost.wall)
     return 1000 * cost.parts[_SERVER] / len(wanted)
@@ -178,7 +183,7 @@ async def _crowd(house: House) -> float:
 
 
 async def _time(house: House, client: AcmeClient | None, name: str) -> float:
-    """Return how many ms one certificate takes."""
+    """Return the milliseconds needed to obtain one certificate."""
     async with _ways(house, client, [name]) as get:
         began = time.perf_counter()
         await get(name)
@@ -189,7 +194,7 @@ async def _time(house: House, client: AcmeClient | None, name: str) -> float:
 async def _ways(
     house: House, client: AcmeClient | None, wanted: Sequence[str]
 ) -> AsyncIterator[Callable[[str], Awaitable[str]]]:
-    """Yield what gets a certificate: with an ACME client, else by the API. The CSRs are made before."""
+    """Yield a function that obtains a certificate through the ACME client, or else the API. CSRs are prebuilt."""
     csrs = {name: signing_request(name) for name in wanted}
     bodies = {name: {"issuer": "pebble", "domain": name, "csr": csr_text(name)} for name in wanted}
     async with house.server.client() as api:
@@ -197,7 +202,7 @@ async def _ways(
         async def get(name: str) -> str:
             if client is not None:
                 return await certificate(client, house.txt(), name, csrs[name])
-            answer = await api.post("/api/v1/certificate", json=bodies[name])
-            return str(answer.raise_for_status().json()["cert"])
+            response = await api.post("/api/v1/certificate", json=bodies[name])
+            return str(response.raise_for_status().json()["cert"])
 
         yield get

@@ -1,6 +1,6 @@
-"""`scripts/bench agent`: what the agent costs a host, beside importing the libraries that it is built on.
+"""`scripts/bench agent`: measures the agent's resource usage, compared with importing its dependencies.
 
-A host with five certificates looks every ten seconds, at a server with TLS; a second one also keeps them in Vault.
+A host with five certificates polls a TLS server every ten seconds. A second host also backs them up to Vault.
 """
 
 from __future__ import annotations
@@ -25,17 +25,19 @@ from tests.parts.program import Program, new_folder
 from tests.parts.tls import ServerFiles, server_files
 
 _LIBRARIES = "trio, httpx, cryptography.x509, attrs, cattrs, yaml, prometheus_client"
-_BARE, _PLAIN, _BACKED_UP = "its bare libraries", "the agent", "the agent, with a backup in Vault"
+_BARE = "its bare libraries"
+_PLAIN = "the agent"
+_BACKED_UP = "the agent, with a backup in Vault"
 _CERTIFICATES = 5
 _INSTALLED = 120.0  # seconds
-_SETTLED = 10.0  # after the installation: a look that reports it
+_SETTLED = 10.0  # time for the agent to verify and report the installation
 _IDLE = 60.0
 _LOOK = 0.05
 
 
 @attrs.frozen(kw_only=True)
 class Used:
-    """What a process has used: CPU seconds until it was ready and in a minute after that, and MB of memory."""
+    """Resource usage of a process: CPU seconds during startup and in the following minute, and memory in MB."""
 
     start: float
     memory: float
@@ -57,15 +59,15 @@ async def bench_agent(rounds: int) -> None:
                 used[_BARE].append(_importing(_LIBRARIES))
                 used[_PLAIN].append(await _host(site, tls, folder, f"a{number}"))
                 used[_BACKED_UP].append(await _host(site, tls, folder, f"b{number}", storage=_vault(site)))
-    bare = [one.start for one in used[_BARE]]
+    bare = [usage.start for usage in used[_BARE]]
     head = ("", "CPU s until installed", "times the libraries", "MB", "CPU s of an idle minute")
     rows = [
         (
             who,
-            spread([one.start for one in values], 2),
-            ratio([one.start for one in values], bare, 1),
-            spread([one.memory for one in values], 0),
-            "" if who == _BARE else spread([one.idle for one in values], 2),
+            spread([usage.start for usage in values], 2),
+            ratio([usage.start for usage in values], bare, 1),
+            spread([usage.memory for usage in values], 0),
+            "" if who == _BARE else spread([usage.idle for usage in values], 2),
         )
         for who, values in used.items()
     ]
@@ -80,7 +82,7 @@ def _vault(site: Site) -> dict[str, Any]:
 
 
 def _importing(modules: str) -> Used:
-    """A process that imports modules and waits to be looked at."""
+    """Measure a process that only imports modules and then waits."""
     code = f"import {modules}; import sys; print(flush=True); sys.stdin.read()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
@@ -89,19 +91,19 @@ def _importing(modules: str) -> Used:
 
 
 async def _host(site: Site, tls: ServerFiles, folder: Path, name: str, **sections: Any) -> Used:
-    """A new host, from the start of its agent to the end of a minute in which nothing happens."""
+    """Measure a new host, from the start of its agent to the end of an idle minute."""
     token = await site.node.new_token(name)
     agent = Agent(url=f"{site.node.url}/api/v1", token=token, folder=new_folder(folder, "agent"))
     agent.content.update(sections)
-    wanted = [{"issuer": "pebble", "domain": f"{name}{number}.example.test"} for number in range(_CERTIFICATES)]
-    agent.configure(*wanted, certificate_backup=bool(sections))
-    files = [agent.certificates / "pebble" / f"{one['domain']}.crt" for one in wanted]
+    requests = [{"issuer": "pebble", "domain": f"{name}{number}.example.test"} for number in range(_CERTIFICATES)]
+    agent.configure(*requests, certificate_backup=bool(sections))
+    files = [agent.certificates / "pebble" / f"{request['domain']}.crt" for request in requests]
     flags = ("-server.listen-address=127.0.0.1:0", "-client.check-config-interval=10s")
     with agent.serving(*flags, f"-client.tls-ca-file={tls.ca}") as service:
         with trio.move_on_after(_INSTALLED):
-            while not all(one.exists() for one in files):  # noqa: ASYNC110 nobody sets an event of ours
+            while not all(file.exists() for file in files):  # noqa: ASYNC110 nobody sets an event of ours
                 await trio.sleep(_LOOK)
-        if not all(one.exists() for one in files):
+        if not all(file.exists() for file in files):
             raise BenchFailed(f"the agent has not installed everything:\n{service.log()[-3000:]}")
         start = machine.cpu_of(service.pid)
         await trio.sleep(_SETTLED)
@@ -113,12 +115,12 @@ async def _host(site: Site, tls: ServerFiles, folder: Path, name: str, **section
 
 
 def _check(service: Program) -> None:
-    if found := re.search(r".*level=(?:warn|error).*", service.log()):
-        raise BenchFailed(f"the agent complains: {found[0]}")
+    if match := re.search(r".*level=(?:warn|error).*", service.log()):
+        raise BenchFailed(f"the agent complains: {match[0]}")
 
 
 def _memory(pid: int) -> float:
     """Resident memory in MB."""
-    found = re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
-    assert found is not None
-    return int(found[1]) / 1024
+    match = re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    assert match is not None
+    return int(match[1]) / 1024

@@ -1,4 +1,4 @@
-"""`scripts/bench api`: how many reads and lists of certificates the API answers, beside a handler that does nothing."""
+"""`scripts/bench api`: measures API throughput for certificate reads and lists, compared with an empty handler."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ _NAME = f"www.{ZONE}"
 _PATH = f"/api/v1/certificate/pebble/{_NAME}"
 _LISTED = 1000  # certificates of one owner
 _LISTS = {"a list of 60": "?limit=60", f"a list of {_LISTED:,}": ""}
-EMPTY, OURS = "empty handler", "GET certificate"
+EMPTY = "empty handler"
+OURS = "GET certificate"
 
 Seen = dict[tuple[str, int], list[tuple[Load, float]]]
 """By target and connections: each round's load, and the server's CPU microseconds per request."""
@@ -37,7 +38,7 @@ Seen = dict[tuple[str, int], list[tuple[Load, float]]]
 
 @attrs.frozen(kw_only=True)
 class Target:
-    """What is loaded. `size` is that of a whole answer."""
+    """A load test target. `size` is the size of a complete response."""
 
     url: str
     program: Program
@@ -46,10 +47,10 @@ class Target:
 
 
 async def bench_api(rounds: int, seconds: int) -> None:
-    """Load both in turns and print what came of it."""
+    """Load both servers alternately and print the results."""
     say(f"api: GET certificate from a warm cache beside an empty Quart-Trio handler, wrk for {seconds} s each")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         async with _ours(Path(name)) as ours, _empty(Path(name)) as empty:
@@ -63,7 +64,7 @@ async def bench_api(rounds: int, seconds: int) -> None:
 
 @asynccontextmanager
 async def _ours(folder: Path) -> AsyncIterator[dict[str, Target]]:
-    """What our server is asked for; the CA and the DNS server have ended, so that they take no CPU."""
+    """Prepare the targets on our server. The CA and the DNS server are stopped, so that they use no CPU."""
     async with openbao(folder) as bao, open_parts(folder) as parts:
         await fill(bao, _LISTED, owners=1)
         issuer = {
@@ -78,14 +79,14 @@ async def _ours(folder: Path) -> AsyncIterator[dict[str, Target]]:
             await parts.dns.stop()
             targets = {OURS: Target(url=server.url + _PATH, program=server.program, size=size, token=server.token)}
             token = await server.new_token("team-00")
-            for what, query in _LISTS.items():
+            for label, query in _LISTS.items():
                 url = f"{server.url}/api/v1/certificate/metadata{query}"
-                targets[what] = Target(url=url, program=server.program, size=await _size(url, token), token=token)
+                targets[label] = Target(url=url, program=server.program, size=await _size(url, token), token=token)
             yield targets
 
 
 async def _prepare(server: Node) -> int:
-    """Issue the certificate; the size of the answer that has it."""
+    """Issue the certificate and return the size of the response that contains it."""
     async with server.client() as client:
         wish = {"issuer": "pebble", "domain": _NAME, "csr": csr_text(_NAME)}
         made = (await client.post("/api/v1/certificate", json=wish)).raise_for_status()
@@ -95,24 +96,24 @@ async def _prepare(server: Node) -> int:
 
 
 async def _size(url: str, token: str = "") -> int:
-    """Bytes of a whole answer, its head included, as they come over a kept connection."""
+    """Return the size in bytes of a response on a keep-alive connection, including headers."""
     target = httpx.URL(url)
     lines = [
         f"GET {target.raw_path.decode()} HTTP/1.1",
         f"Host: {target.host}:{target.port}",
         f"Authorization: Bearer {token}",
     ]
-    answer = b""
+    response = b""
     with trio.fail_after(5):
         async with await trio.open_tcp_stream(target.host, target.port or 80) as stream:
             await stream.send_all("\r\n".join([*lines, "", ""]).encode())
             async for part in stream:
-                answer += part
-                head, end, body = answer.partition(b"\r\n\r\n")
+                response += part
+                head, end, body = response.partition(b"\r\n\r\n")
                 length = re.search(rb"(?i)\r\ncontent-length: ([0-9]+)", head)
                 if end and (len(body) == int(length[1]) if length else body.endswith(b"\r\n0\r\n\r\n")):
                     assert head.startswith(b"HTTP/1.1 200 "), head
-                    return len(answer)
+                    return len(response)
     raise ConnectionError(f"{url} closed the connection in the middle of an answer")
 
 
@@ -152,12 +153,12 @@ async def _rounds(targets: dict[str, Target], rounds: int, seconds: int) -> Seen
             taking_part = [who for who in targets if (who, many) in seen]
             for who in taking_part if number % 2 == 0 else taking_part[::-1]:
                 with machine.measured({who: targets[who].program.pid}) as cost:
-                    one = await _load(targets[who], connections=many, seconds=seconds)
-                micros = 1e6 * cost.parts[who] / one.requests
-                seen[who, many].append((one, micros))
+                    result = await _load(targets[who], connections=many, seconds=seconds)
+                micros = 1e6 * cost.parts[who] / result.requests
+                seen[who, many].append((result, micros))
                 say(
-                    f"  round {number + 1}  {who:<15} c={many:<2} {one.rate:7.0f}/s, p50 {one.p50:.2f} ms, "
-                    f"p99 {one.p99:.2f} ms, {micros:.0f} us CPU each; "
+                    f"  round {number + 1}  {who:<15} c={many:<2} {result.rate:7.0f}/s, p50 {result.p50:.2f} ms, "
+                    f"p99 {result.p99:.2f} ms, {micros:.0f} us CPU each; "
                     f"others used {cost.others / cost.wall:.2f} CPUs"
                 )
     return seen
@@ -170,19 +171,19 @@ def _report(seen: Seen) -> None:
             [
                 who,
                 str(many),
-                spread([one.rate for one, _ in its], 0),
-                spread([one.p50 for one, _ in its], 2),
-                spread([one.p99 for one, _ in its], 2),
+                spread([result.rate for result, _ in its], 0),
+                spread([result.p50 for result, _ in its], 2),
+                spread([result.p99 for result, _ in its], 2),
                 spread([micros for _, micros in its], 0),
             ]
         )
     say("\nmedian (least - most)")
     say(table(rows) + "\n")
     for many in _CONNECTIONS:
-        ours, empty = ([one.rate for one, _ in seen[who, many]] for who in (OURS, EMPTY))
+        ours, empty = ([result.rate for result, _ in seen[who, many]] for who in (OURS, EMPTY))
         say(f"{OURS} / {EMPTY} with {many}: {ratio(ours, empty, 2)} (aim: {_AIM})")
         ours, empty = ([micros for _, micros in seen[who, many]] for who in (OURS, EMPTY))
         say(f"  and by CPU alone, which other work on the machine disturbs less: {ratio(empty, ours, 2)}")
     read = [micros for _, micros in seen[OURS, 1]]
-    for what in _LISTS:
-        say(f"{what} / {OURS}, by CPU: {ratio(read, [micros for _, micros in seen[what, 1]], 2)}")
+    for label in _LISTS:
+        say(f"{label} / {OURS}, by CPU: {ratio(read, [micros for _, micros in seen[label, 1]], 2)}")

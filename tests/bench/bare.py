@@ -1,4 +1,4 @@
-"""The lower bound as a process of its own: `python -m tests.bench.bare`, an order as JSON in, figures as JSON out."""
+"""The minimal ACME client as a process: `python -m tests.bench.bare` reads a JSON job and prints JSON results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from tests.parts.dns_server import TsigKey
 async def run(order: dict[str, Any]) -> dict[str, Any]:
     """Get all certificates, `in_flight` at once. The account and the keys are made before the clock starts."""
     address, port = order["dns"]
-    client, txt = AcmeClient(order["ca_pem"]), Txt(order["zone"], address, port, TsigKey(**order["key"]))
+    client = AcmeClient(order["ca_pem"])
+    txt = Txt(order["zone"], address, port, TsigKey(**order["key"]))
     csrs = {name: signing_request(name) for name in order["names"]}
     chains: dict[str, str] = {}
 

@@ -1,4 +1,4 @@
-"""Runs what the command line has chosen, and says how fast the machine was meanwhile."""
+"""Runs the selected benchmarks and reports the machine's speed during the run."""
 
 from __future__ import annotations
 
@@ -69,8 +69,8 @@ def run(given: Namespace) -> None:
         "acme-server": partial(bench_acme_server, rounds),
     }
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    for what, bench in benches.items():
-        if given.what in {what, "all"}:
+    for name, bench in benches.items():
+        if given.what in {name, "all"}:
             before = machine.baseline()
             trio.run(bench)
             taken = statistics.mean((before, machine.baseline()))

@@ -1,4 +1,4 @@
-"""`scripts/bench busy`: whether a leader keeps its place when other programs want all of the machine."""
+"""`scripts/bench busy`: checks whether the leader keeps its lease while other programs saturate the CPU."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import AS_ADMINISTRATOR
 
 _PROGRAMS = 10
-_SPIN = f"import os\nwhile os.getppid() == {os.getpid()}: pass"  # it ends with this process, however that ends
-_EVERY = 60.0  # seconds between two lines about how it goes
+_SPIN = f"import os\nwhile os.getppid() == {os.getpid()}: pass"  # exits when this process exits, even if it is killed
+_EVERY = 60.0  # between two progress lines
 _BODY = {"username": "bench", "scope": ["read"]}
 
 
@@ -27,7 +27,8 @@ async def bench_busy(seconds: int) -> None:
     say(
         f"busy: three nodes, one OpenBao and {_PROGRAMS} programs that never wait, for {seconds} s; a write each second"
     )
-    took, failed = list[float](), list[str]()
+    took = list[float]()
+    failed = list[str]()
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         async with open_cluster(Path(name)) as cluster:
             before = _terms(cluster)
@@ -47,8 +48,8 @@ async def _write(cluster: Cluster, took: list[float], failed: list[str]) -> None
     async with cluster.nodes[0].anonymous(**AS_ADMINISTRATOR) as client:
         while True:
             began = trio.current_time()
-            answer = await client.post("/api/v1/token", json=_BODY, timeout=60)
-            if not answer.is_success:
-                failed.append(answer.json()["type"])
+            response = await client.post("/api/v1/token", json=_BODY, timeout=60)
+            if not response.is_success:
+                failed.append(response.json()["type"])
             took.append(trio.current_time() - began)
             await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""Who asks our server: `python -m tests.bench.caller`, a process of its own so that its work is not the server's."""
+"""The API client `python -m tests.bench.caller`, a separate process so that its CPU time is not the server's."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ async def run(order: dict[str, Any]) -> dict[str, Any]:
     answers: dict[str, str] = {}
 
     async def ask(wish: dict[str, str]) -> None:
-        answer = await client.post("/api/v1/certificate", json=wish)
-        if answer.status_code != httpx.codes.CREATED:
-            raise RuntimeError(f"{wish['domain']}: {answer.status_code} {answer.text}")
-        answers[wish["domain"]] = answer.json()["cert"]
+        response = await client.post("/api/v1/certificate", json=wish)
+        if response.status_code != httpx.codes.CREATED:
+            raise RuntimeError(f"{wish['domain']}: {response.status_code} {response.text}")
+        answers[wish["domain"]] = response.json()["cert"]
 
     async with httpx.AsyncClient(
         base_url=order["url"],

@@ -1,4 +1,4 @@
-"""`scripts/bench catalogue`: what the pages of the UI cost with very many certificates."""
+"""`scripts/bench catalogue`: measures the cost of UI pages with very many certificates."""
 
 from __future__ import annotations
 
@@ -39,7 +39,8 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import base_of
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
-_LIFE, _DAY = timedelta(days=90), timedelta(days=1)
+_LIFE = timedelta(days=90)
+_DAY = timedelta(days=1)
 _OWNERS = 20
 _IN_NODE = 20_000  # certificates, for the memory of a whole node
 _SEEN: dict[str, Any] = {
@@ -68,20 +69,24 @@ Rows = list[tuple[str, str, str]]
 
 
 async def bench_catalogue(certificates: int, rounds: int) -> None:
-    """Print CPU milliseconds of what the home page, the table and the inventory ask for."""
+    """Print the CPU milliseconds of the queries behind the home page, the table and the inventory."""
     say(f"catalogue: {certificates} certificates of {_OWNERS} owners, of which one in fifty can't be renewed")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
-    clock, shared = _Clock(), SingleNode()
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
+    clock = _Clock()
+    shared = SingleNode()
     state = ClusterState(shared)
     vault = VaultConfig(url="http://127.0.0.1", role_id="", secret_id="", secret_engine="s", certificate_prefix="c")
-    settings = Settings(Config(common=CommonConfig(), issuers={one.name: one for one in _ISSUERS}, vault=vault))
+    settings = Settings(
+        Config(common=CommonConfig(), issuers={issuer.name: issuer for issuer in _ISSUERS}, vault=vault)
+    )
     base = base_of(MemoryStorage(clock), shared, clock, settings, state)
     catalogue = CertificateCatalogue(
         CatalogueRowCache(base, RenewalPlanner(state, settings, clock), HostReportRegistry(shared, clock))
     )
     state.loaded.set()
-    chance, rows = random.Random(1), Rows()
+    chance = random.Random(1)
+    rows = Rows()
     with state.subscribed(), catalogue.watch_state():
         numbers = list(range(certificates))
         chance.shuffle(numbers)  # they come in no order
@@ -93,12 +98,12 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
                 await _measured(f"a page sorted by {column}", rounds, _asks(catalogue, CatalogueQuery(sort=column)))
             )
         middle = certificates // 2
-        for what, query in {
+        for label, query in {
             "two words searched": CatalogueQuery(q="host1 example", sort="domain"),
             "the page in the middle": CatalogueQuery(sort="domain", offset=middle),
             "one issuer and one label": CatalogueQuery(traits={"issuer": "a"}, labels=(("team", "t1"),)),
         }.items():
-            rows.append(await _measured(what, rounds, _asks(catalogue, query)))
+            rows.append(await _measured(label, rounds, _asks(catalogue, query)))
         rows.append(await _measured("a page of one owner", rounds, _asks(catalogue, CatalogueQuery(), "owner3")))
         rows.append(await _measured("overview", rounds, lambda: catalogue.build_overview(ALL_CERTIFICATES)))
         rows.append(
@@ -113,10 +118,10 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
 
         async def update() -> None:
             key = chance.choice(keys)
-            found = state.certificates.get(key)
-            assert found is not None
-            state.certificates.put(key, replace(found, updated_at=found.updated_at + 1))
-            await catalogue.get_entry(found.id)
+            certificate = state.certificates.get(key)
+            assert certificate is not None
+            state.certificates.put(key, replace(certificate, updated_at=certificate.updated_at + 1))
+            await catalogue.get_entry(certificate.id)
 
         rows.append(await _measured("one certificate changed and shown", 50 * rounds, update))
         size = await _add_others(base, certificates, rounds, rows)
@@ -127,12 +132,17 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
 
 
 async def _add_others(base: NodeDeps, number: int, rounds: int, rows: Rows) -> int:
-    """Measure what pages ask for about as many certificates of others, and return the bytes that each of them takes."""
-    sightings, (before, _) = DiscoveryInventory(base), memory_of(os.getpid())
+    """Measure page queries for as many discovered certificates, and return the bytes that each occupies."""
+    sightings = DiscoveryInventory(base)
+    (before, _) = memory_of(os.getpid())
     with sightings.watch_shared_map():
         for start in range(number):
-            one = _SEEN | {"names": f"host{start}.example.com", "serial": f"{start:032x}", "place": f"host{start}:443"}
-            sighting = DiscoveredCertificate(certificate=f"{start:012}", **one)
+            discovered = _SEEN | {
+                "names": f"host{start}.example.com",
+                "serial": f"{start:032x}",
+                "place": f"host{start}:443",
+            }
+            sighting = DiscoveredCertificate(certificate=f"{start:012}", **discovered)
             base.ring.put(f"sighting/{sighting.key}", msgspec.json.encode(sighting))
         await sightings.refresh_notifications()
         size = round((memory_of(os.getpid())[0] - before) * 2**20 / number)
@@ -161,8 +171,9 @@ def _finds(catalogue: CertificateCatalogue, text: str) -> Callable[[], Awaitable
 
 
 async def _measured(what: str, rounds: int, ask: Callable[[], Awaitable[object]]) -> tuple[str, str, str]:
-    """Collections of garbage would come on top."""
-    spent, holds = [], Holds()
+    """Measure a query, excluding garbage collection, and return its table row."""
+    spent = []
+    holds = Holds()
     gc.disable()
     trio.lowlevel.add_instrument(holds)
     for _ in range(rounds):
@@ -193,8 +204,8 @@ def _add(state: ClusterState, number: int, share: float) -> None:
     key = certificate.id.key
     state.publish_certificate(certificate)
     if number % 50 == 0:
-        known = RenewalState(leaf=certificate.fingerprint, failures=2, error="no such name", cause="dns", cure="time")
-        state.renewals.put(key, replace(known, retry_at=_NOW + _DAY))
+        renewal = RenewalState(leaf=certificate.fingerprint, failures=2, error="no such name", cause="dns", cure="time")
+        state.renewals.put(key, replace(renewal, retry_at=_NOW + _DAY))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Who competes in `scripts/bench issue`: each gets a number of certificates with parts made for this one run."""
+"""The contenders of `scripts/bench issue`. Each obtains certificates from test servers started for that run."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from tests.parts.node import node
 from tests.parts.openbao import openbao
 from tests.parts.program import Program
 
-OURS, BARE, LEGO, CERTBOT = "acme-manager", "bare loop", "lego", "certbot"
+OURS = "acme-manager"
+BARE = "bare loop"
+LEGO = "lego"
+CERTBOT = "certbot"
 
 
 @attrs.frozen(kw_only=True)
 class Run:
-    """What one contender did in one round."""
+    """The result of one contender in one round."""
 
     certificates: int
     cost: Cost
@@ -43,12 +46,12 @@ Contender = Callable[[Path, Parts, int, int], Awaitable[Run]]
 
 async def ours(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
     """Our server as it is installed, with a real store; all certificates are requested at once over its API."""
-    wanted = names("a", count)
+    domains = names("a", count)
     issuer = {
         "ca_dir_url": parts.ca.directory,
         "ca_bundle": str(parts.ca.ca_pem),
         "dns_challenge": "rfc2136",
-        "overall_request_limit": 1000,  # the most there is: no brake
+        "overall_request_limit": 1000,  # the maximum, so that nothing is throttled
         "max_orders": in_flight,
     }
     environ = {
@@ -59,30 +62,30 @@ async def ours(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
         node(folder, bao=bao, issuers={"pebble": issuer}, dns=parts.dns, environ=environ) as server,
     ):
         pids = {OURS: server.program.pid, "OpenBao": bao.program.pid, **_pids(parts)}
-        order = {"url": server.url, "token": server.token, "issuer": "pebble", "names": wanted, "pids": pids}
+        order = {"url": server.url, "token": server.token, "issuer": "pebble", "names": domains, "pids": pids}
         done = await run_module("tests.bench.caller", order)
-    check_certificates(done["certificates"], wanted, OURS)
-    await check_clean(parts.dns, wanted, OURS)
+    check_certificates(done["certificates"], domains, OURS)
+    await check_clean(parts.dns, domains, OURS)
     cost = Cost(**done["cost"])
     return Run(certificates=count, cost=cost, cpu=cost.parts[OURS])
 
 
 async def bare(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
-    """The least that has to be done, in one Trio process."""
-    wanted = names("b", count)
+    """Run the minimal ACME client in one Trio process, as a lower bound."""
+    domains = names("b", count)
     order = {
         "directory": parts.ca.directory,
         "ca_pem": str(parts.ca.ca_pem),
         "dns": parts.dns.at,
         "key": attrs.asdict(parts.dns.key),
         "zone": ZONE,
-        "names": wanted,
+        "names": domains,
         "in_flight": in_flight,
         "pids": _pids(parts),
     }
     done = await run_module("tests.bench.bare", order)
-    check_certificates(done["certificates"], wanted, BARE)
-    await check_clean(parts.dns, wanted, BARE)
+    check_certificates(done["certificates"], domains, BARE)
+    await check_clean(parts.dns, domains, BARE)
     cost = Cost(**done["cost"])
     return Run(certificates=count, cost=cost, cpu=cost.own)
 
@@ -153,14 +156,14 @@ async def _in_parallel(
     one: Callable[[Path, str], Awaitable[str]],
 ) -> Run:
     """Let as many workers as are in flight call `one` until all is done; each first makes its own account."""
-    found: dict[str, str] = {}
+    certificates: dict[str, str] = {}
     waiting = list(wanted)
     states = [folder / f"state{number}" for number in range(in_flight)]
 
     async def work(state: Path) -> None:
         while waiting:
             name = waiting.pop()
-            found[name] = await one(state, name)
+            certificates[name] = await one(state, name)
 
     async with trio.open_nursery() as nursery:
         for state, warm in zip(states, names("warm", in_flight), strict=True):
@@ -169,7 +172,7 @@ async def _in_parallel(
         async with trio.open_nursery() as nursery:
             for state in states:
                 nursery.start_soon(work, state)
-    check_certificates(found, wanted, who)
+    check_certificates(certificates, wanted, who)
     await check_clean(parts.dns, wanted, who)
     return Run(certificates=len(wanted), cost=cost, cpu=cost.children)
 

@@ -1,4 +1,4 @@
-"""The yardstick of `scripts/bench api`: a handler that does nothing, with Quart-Trio and Hypercorn as they come."""
+"""The baseline of `scripts/bench api`: an empty handler on Quart-Trio and Hypercorn with default settings."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ app = QuartTrio(__name__)
 
 @app.get("/")
 async def nothing() -> str:
-    """An empty answer."""
+    """Return an empty response."""
     return ""
 
 

@@ -1,7 +1,7 @@
-"""`scripts/bench event-loop`: how long a cluster with very many certificates keeps everybody waiting at most.
+"""`scripts/bench event-loop`: measures the longest event loop stall in a cluster with very many certificates.
 
-Two whole nodes run in this process, on storage and a CA in memory. Everything between two checkpoints of a task is a
-step, in which a node does nothing else. Its CPU time counts, so that other work on the machine makes no difference.
+Two complete nodes run in this process, with in-memory storage and CA. A step is the code between two checkpoints of a
+task, during which a node does nothing else. Steps are measured in CPU time, so other load has no effect.
 """
 
 from __future__ import annotations
@@ -54,7 +54,9 @@ from tests.unit.services.world import settings_with
 
 _CA = IssuerConfig(name="test", ca_dir_url="https://ca.test/dir", http_challenge="kvring")
 _THRESHOLDS = 10_000, 3  # as in cli/server.py
-_OWNER, _OTHER = "team01", "team03"  # the first has nearly all certificates
+# the first has nearly all certificates
+_OWNER = "team01"
+_OTHER = "team03"
 _DAY = 86400.0
 _EXISTS = 409
 _NO_LEADER = 503  # on a busy machine, a leader loses its lease now and then
@@ -84,7 +86,7 @@ _OWNERS = (
 
 
 class Store(MemoryStorage):
-    """What nodes need besides; and a list that is made in small steps, as it comes from a real server."""
+    """In-memory storage with the extra methods that nodes need. Lists keys in small steps, like a real server."""
 
     deletions = AutoDeletionMonitor(Counter("deletions", "Never any", registry=None))
     shown = bytes  # without TLS
@@ -94,32 +96,33 @@ class Store(MemoryStorage):
         return await super().put(key, value, expected=expected)
 
     async def health(self) -> None:
-        """It always works."""
+        """Do nothing: this storage is always available."""
 
     def denial(self) -> None:
         """Access is never denied."""
 
     async def look_at_rights(self) -> dict[str, None]:
-        """It has all."""
+        """Report no missing permissions."""
         return {}
 
     async def life_of_secret_id(self) -> None:
-        """There is none."""
+        """Report no secret ID lifetime."""
 
     def clock(self, _within: float) -> None:
-        """It never says."""
+        """Report no storage time."""
 
     def pki(self, _path: str) -> None:
-        """It has no CA, and no issuer asks for one."""
+        """Return no PKI engine: no issuer uses one."""
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         """The keys under a prefix."""
-        found, turns = list[str](), PeriodicYielder()
+        keys = list[str]()
+        turns = PeriodicYielder()
         for key in tuple(self._histories):
             if key.startswith(f"{prefix}/") and not (skip and key.startswith(f"{skip}/")):
-                found.append(key)
+                keys.append(key)
             await turns.yield_if_due()
-        return found
+        return keys
 
     @asynccontextmanager
     async def prepare_reconfiguration(self, *_configs: object) -> AsyncIterator[Any]:
@@ -133,11 +136,11 @@ class _Keeper:
     prepare_reconfiguration = Store.prepare_reconfiguration
 
     async def start(self, _config: Config) -> None:
-        """There is only the one."""
+        """Do nothing: the only issuer already exists."""
 
 
 class Watch:
-    """The longest step of everything that was done."""
+    """Records the longest event loop step of each scenario."""
 
     def __init__(self) -> None:
         self.seen: dict[str, Holds] = {}
@@ -154,8 +157,9 @@ class Watch:
 
 
 async def longest_steps(number: int) -> dict[str, Holds]:
-    """Run two nodes with so many certificates, and do everything that concerns all of them."""
-    watch, store = Watch(), Store(SystemClock())
+    """Run two nodes with the given number of certificates, and run every action that touches all certificates."""
+    watch = Watch()
+    store = Store(SystemClock())
     await _fill(store, number)
     thresholds = gc.get_threshold()
     gc.collect()
@@ -175,14 +179,14 @@ async def longest_steps(number: int) -> dict[str, Holds]:
                 for path in paths:
                     with watch.during(path + who):
                         await _ask(node.urls[0], headers, "GET", path)
-            for what, more in {"a preview": {"preview": True}, "an operation": {}}.items():
-                with watch.during(what):
+            for label, more in {"a preview": {"preview": True}, "an operation": {}}.items():
+                with watch.during(label):
                     chosen = {"labels": ["app=a1"], **more}
                     await _ask(node.urls[0], ADMIN, "POST", "/api/v1/operations/renew", chosen)
             with watch.during("renewals and requests under way"):
                 order = partial(_ask, node.urls[0], owner, "POST", "/api/v1/certificate")
                 await map_concurrently(
-                    order, [{"domain": f"new{one}.example", "issuer": _CA.name} for one in range(50)]
+                    order, [{"domain": f"new{index}.example", "issuer": _CA.name} for index in range(50)]
                 )
             with watch.during("a comparison with storage"):
                 await _compare(node)
@@ -206,9 +210,9 @@ async def _fill(store: Store, number: int) -> None:
     with TemporaryDirectory() as folder:
         pem = self_signed(Path(folder))[0].read_text()
     for made in certificates(number, now):
-        one = made if made.owner == _OTHER else replace(made, owner=_OWNER)
-        secret = stored_certificate_to_json(StoredCertificate(certificate=one, cert=pem, ca_issuer=pem))
-        await store.put(keys.build_certificate_path("certificates", one.id), secret, expected=0)
+        certificate = made if made.owner == _OTHER else replace(made, owner=_OWNER)
+        secret = stored_certificate_to_json(StoredCertificate(certificate=certificate, cert=pem, ca_issuer=pem))
+        await store.put(keys.build_certificate_path("certificates", certificate.id), secret, expected=0)
     token = Token(id="t", token_hash=hash_secret("s"), username=_OWNER, scope=tuple(Scope))
     limited = attrs.evolve(token, id="limited", domains=("host*",), issuers=("t*",), limits_reading=True)
     for each in (token, limited):
@@ -217,7 +221,7 @@ async def _fill(store: Store, number: int) -> None:
 
 @asynccontextmanager
 async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.RunningServer]]]:
-    """Yield what starts a node of a cluster."""
+    """Yield a function that starts a cluster node."""
     port = free_port()
     settings = settings_with(CommonConfig(api_key_hash=hash_secret("admin")), _CA)
 
@@ -233,10 +237,11 @@ async def nodes(store: Store) -> AsyncIterator[Callable[[int], Awaitable[app.Run
         own: dict[str, ChallengeSolver],
         _: object,
     ) -> _Keeper:
-        ca, challenges = MemoryCa(), own["kvring"]
+        ca = MemoryCa()
+        challenges = own["kvring"]
         ca.now = SystemClock().now
-        known = {_CA.name: ConfiguredIssuer(_CA, ca)}
-        return _Keeper(IssuerRegistry(known, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges))
+        issuers = {_CA.name: ConfiguredIssuer(_CA, ca)}
+        return _Keeper(IssuerRegistry(issuers, http_solver=lambda *_: challenges, dns_solver=lambda *_: challenges))
 
     async def run(number: int, *, task_status: trio.TaskStatus[app.RunningServer]) -> None:  # noqa: ASYNC128 the node calls it
         flags = Flags(
@@ -287,22 +292,22 @@ async def _ask(url: str, headers: dict[str, str], method: str, path: str, json: 
         verify=_TLS,
     )
     with trio.fail_after(_PATIENCE):
-        answer = await trio.to_thread.run_sync(ask)
-        while answer.status_code == _NO_LEADER:
+        response = await trio.to_thread.run_sync(ask)
+        while response.status_code == _NO_LEADER:
             await trio.sleep(_PAUSE)
-            answer = await trio.to_thread.run_sync(ask)
-            if answer.status_code == _EXISTS:  # the leader that was lost had begun with it
+            response = await trio.to_thread.run_sync(ask)
+            if response.status_code == _EXISTS:  # the leader that was lost had begun with it
                 return
-    answer.raise_for_status()
+    response.raise_for_status()
 
 
 async def bench_event_loop(number: int) -> None:
-    """Print the longest step of everything."""
+    """Print the longest event loop step of each scenario."""
     say(f"event loop: two nodes with {number} certificates; the longest time in which one does nothing else")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     seen = await longest_steps(number)
-    rows = [(what, f"{one.longest * 1000:.1f}", one.task.rpartition(".")[2]) for what, one in seen.items()]
+    rows = [(label, f"{holds.longest * 1000:.1f}", holds.task.rpartition(".")[2]) for label, holds in seen.items()]
     say(table([("what", "CPU ms", "task"), *rows]))
 
 

@@ -28,13 +28,13 @@ from tests.parts.node import AS_ADMINISTRATOR, Node
 _LEASE = RingConfig().lease
 _WHOLE = 60.0  # seconds until all three are voters again
 _WRITTEN = 30.0  # until a write succeeds
-_ENDED = 20.0  # until a node has ended by itself; then it is killed
+_ENDED = 20.0  # a node that has not exited by then is killed
 _PAUSE = 0.02  # between two attempts to write
 _CLIENTS = 4
 _CLIENT_PAUSE = 0.05
 _NO_ANSWER = 0  # in place of a status code
-_AROUND = 1.0  # for which clients ask before a stop and after it
-_EVERY = 10  # rounds between two lines about how it goes
+_AROUND = 1.0  # seconds of client traffic before and after a stop
+_EVERY = 10  # between two progress lines
 _BODY = {"username": "bench", "scope": ["read"]}
 
 
@@ -51,8 +51,8 @@ class Stop:
 async def bench_failover(*, rounds: int, stops: int) -> None:
     """Kill the leader `rounds` times, stop it `stops` times, and print the figures. Raises BenchFailed."""
     say(f"failover: three nodes, one OpenBao; the leader is killed {rounds} times and stopped {stops} times")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
     rng = random.Random()
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
@@ -71,12 +71,12 @@ async def bench_failover(*, rounds: int, stops: int) -> None:
 
 async def _kill(cluster: Cluster, recorder: Recorder, rng: random.Random) -> Steps:
     leader = await _whole(cluster, rng)
-    asked = rng.choice(cluster.others(leader))
-    async with _client(asked) as client:
+    entry_node = rng.choice(cluster.others(leader))
+    async with _client(entry_node) as client:
         recorder.begin(leader)
         leader.program.kill()
         attempts = await _until_written(client)
-        steps = recorder.end(asked, attempts)
+        steps = recorder.end(entry_node, attempts)
     await cluster.start(leader, ready=False)
     return steps
 
@@ -110,7 +110,7 @@ async def _whole(cluster: Cluster, rng: random.Random) -> Node:
     """Wait until all are voters that may vote, then for any moment between two renewals; returns the leader."""
     with _within(_WHOLE, "the three nodes are not one cluster again"):
         await _formed(cluster)
-        await trio.sleep(_LEASE + rng.random() * _LEASE / 3)  # who has just started grants nothing for a lease
+        await trio.sleep(_LEASE + rng.random() * _LEASE / 3)  # a new node grants no vote for one lease
         return await _formed(cluster)
 
 
@@ -122,16 +122,16 @@ async def _formed(cluster: Cluster) -> Node:
 
 
 async def _until_written(client: httpx.AsyncClient) -> int:
-    """Ask for a token until there is one; returns how many times that took."""
+    """Retry creating a token until that succeeds, and return the number of attempts."""
     attempts = 0
     with _within(_WRITTEN, "no write succeeded"):
         while True:
             attempts += 1
             try:
-                answer = await client.post("/api/v1/token", json=_BODY)
+                response = await client.post("/api/v1/token", json=_BODY)
             except httpx.TransportError:
-                answer = None
-            if answer is not None and answer.is_success:
+                response = None
+            if response is not None and response.is_success:
                 return attempts
             await trio.sleep(_PAUSE)
 
@@ -161,7 +161,7 @@ def _within(seconds: float, otherwise: str) -> Iterator[None]:
 
 
 def _say_kills(kills: Sequence[Steps]) -> None:
-    waits = [one.answered for one in kills]
+    waits = [kill.answered for kill in kills]
     say(f"\nkill -9 of the leader, {len(kills)} rounds: seconds until a write through another node succeeds")
     say(
         f"  {spread(waits, 2)}; aims: median below 2.5 ({_met(statistics.median(waits) < 2.5)}), worst below 3.3 "
@@ -169,23 +169,23 @@ def _say_kills(kills: Sequence[Steps]) -> None:
     )
     say(steps_table(kills))
     say(
-        f"  the first request sent after it was answered in {sum(one.attempts == 1 for one in kills)} rounds;"
-        f" more than one candidacy in {sum(one.candidacies > 1 for one in kills)}"
+        f"  the first request sent after it was answered in {sum(kill.attempts == 1 for kill in kills)} rounds;"
+        f" more than one candidacy in {sum(kill.candidacies > 1 for kill in kills)}"
     )
 
 
 def _say_stops(stops: Sequence[Stop]) -> None:
-    codes = [code for one in stops for code in one.codes]
+    codes = [code for stop in stops for code in stop.codes]
     failed = sum(code != httpx.codes.CREATED for code in codes)
-    ended = [one.ended for one in stops]
+    ended = [stop.ended for stop in stops]
     say(f"\nSIGTERM to the leader, {len(stops)} rounds, {_CLIENTS} clients that try once more at another node")
     say(
         table(
             [
                 ("", "seconds", "aim"),
-                ("a write through another node", spread([one.written for one in stops], 2), ""),
+                ("a write through another node", spread([stop.written for stop in stops], 2), ""),
                 ("the process has ended", spread(ended, 2), f"below 1 ({_met(max(ended) < 1)})"),
-                ("slowest request of a client", spread([one.slowest for one in stops], 2), ""),
+                ("slowest request of a client", spread([stop.slowest for stop in stops], 2), ""),
             ]
         )
     )

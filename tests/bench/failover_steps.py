@@ -1,4 +1,4 @@
-"""Where the time goes between a leader's death and the next write."""
+"""Breaks down the time between a leader's death and the next write."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _LEADS = re.compile(r'^ts=(\S+) .*msg="leadership gained"', re.MULTILINE)
 class Steps:
     """Seconds from the kill until each step; `attempts` and `candidacies` are counts."""
 
-    run_out: float  # both others hold the old lease for over
+    run_out: float  # both other nodes consider the old lease expired
     looked: float  # the winner has begun to read the fence record: it is its turn
     voted: float  # it has begun to write the record: it has a majority
     fenced: float  # the record is written: it leads
@@ -39,7 +39,7 @@ class Steps:
 
 @attrs.define
 class _Stopwatch:
-    """Notes when requests began and ended at the proxy before OpenBao, and whether they did something."""
+    """Records the start, end and success of requests at the proxy in front of OpenBao."""
 
     noted: list[tuple[float, float, bool]] = attrs.field(factory=list)
 
@@ -52,11 +52,12 @@ class _Stopwatch:
 
 
 class Recorder:
-    """Watches one cluster from outside: what its nodes log, and what they do with the fence record."""
+    """Observes a cluster from outside, through its logs and its accesses to the fence record."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._reads, self._writes = _Stopwatch(), _Stopwatch()
+        self._reads = _Stopwatch()
+        self._writes = _Stopwatch()
         key = re.escape(FENCE.build_path(CERTIFICATES))
         cluster.to_bao.plan(self._reads, on=f"^GET .*{key}", times=math.inf)
         cluster.to_bao.plan(self._writes, on=f"^(POST|PUT) .*/data/{key}", times=math.inf)
@@ -65,18 +66,18 @@ class Recorder:
         self._date = SystemClock().now()
 
     def begin(self, leader: Node) -> None:
-        """The leader is killed now."""
+        """Mark the moment at which the leader is killed."""
         self._others = self._cluster.others(leader)
         self._reads.noted.clear()
         self._writes.noted.clear()
         self._date, self._began = SystemClock().now(), trio.current_time()
 
     def end(self, asked: Node, attempts: int) -> Steps:
-        """A client has its answer from a node now. Raises BenchFailed when it can't be told how that came about."""
+        """Return the steps up to the response that a client just received. Raises BenchFailed if a step is missing."""
         answered = trio.current_time()
-        write = next((one for one in self._writes.noted if one[2]), None)
+        write = next((request for request in self._writes.noted if request[2]), None)
         reads = [began for began, _, _ in self._reads.noted if write is None or began <= write[0]]
-        run_out = [found for node in self._others if (found := self._logged(node, _NO_LEADER)) is not None]
+        run_out = [logged_at for node in self._others if (logged_at := self._logged(node, _NO_LEADER)) is not None]
         if write is None or not reads or not run_out:
             raise BenchFailed("a write succeeded after the leader's death, and nobody has taken over")
         since = [max(run_out), reads[-1] - self._began, write[0] - self._began, write[1] - self._began]
@@ -90,19 +91,23 @@ class Recorder:
 
     def _logged(self, node: Node, line: re.Pattern[str]) -> float | None:
         """Seconds from the kill until a node first logged something; None if it has not."""
-        dates = (datetime.fromisoformat(found) for found in line.findall(node.program.log()))
+        dates = (datetime.fromisoformat(timestamp) for timestamp in line.findall(node.program.log()))
         return next(((date - self._date).total_seconds() for date in dates if date > self._date), None)
 
 
 def steps_table(found: Sequence[Steps]) -> str:
-    """How long each step took after the one before it."""
+    """Return a table with the duration of each step."""
     steps = {
-        "the old lease has run out with both others": [one.run_out for one in found],
-        "the winner's turn has come": [one.looked - one.run_out for one in found],
-        "fence record read, trial and vote won": [one.voted - one.looked for one in found],
-        "fence record written": [one.fenced - one.voted for one in found],
-        "client answered by the winner": [one.answered - one.fenced for one in found if not one.passed_on],
-        "client answered by the other": [one.answered - one.fenced for one in found if one.passed_on],
+        "the old lease has run out with both others": [failover.run_out for failover in found],
+        "the winner's turn has come": [failover.looked - failover.run_out for failover in found],
+        "fence record read, trial and vote won": [failover.voted - failover.looked for failover in found],
+        "fence record written": [failover.fenced - failover.voted for failover in found],
+        "client answered by the winner": [
+            failover.answered - failover.fenced for failover in found if not failover.passed_on
+        ],
+        "client answered by the other": [
+            failover.answered - failover.fenced for failover in found if failover.passed_on
+        ],
     }
     rows = [(name, str(len(values)), spread(values, 3)) for name, values in steps.items() if values]
     return table([("step", "rounds", "seconds after the one before"), *rows])

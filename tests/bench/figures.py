@@ -1,4 +1,4 @@
-"""Numbers for people."""
+"""Formats benchmark results."""
 
 from __future__ import annotations
 
@@ -8,24 +8,26 @@ from collections.abc import Sequence
 
 
 def say(text: str) -> None:
-    """Print at once: a run takes minutes and is watched."""
+    """Print and flush, so that a long run shows its progress."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
 def spread(values: Sequence[float], digits: int = 1) -> str:
-    """`median (least - most)`."""
-    middle, least, most = (f"{one:.{digits}f}" for one in (statistics.median(values), min(values), max(values)))
-    return f"{middle} ({least} - {most})"
+    """Format values as `median (min - max)`."""
+    median, minimum, maximum = (
+        f"{value:.{digits}f}" for value in (statistics.median(values), min(values), max(values))
+    )
+    return f"{median} ({minimum} - {maximum})"
 
 
 def ratio(ours: Sequence[float], theirs: Sequence[float], digits: int = 1) -> str:
-    """The spread of the ratios within each round, where the machine was in about the same mood for both."""
-    return spread([one / other for one, other in zip(ours, theirs, strict=True)], digits)
+    """Format the spread of the per-round ratios. Within a round, both sides ran under similar machine load."""
+    return spread([numerator / denominator for numerator, denominator in zip(ours, theirs, strict=True)], digits)
 
 
 def table(rows: Sequence[Sequence[str]]) -> str:
-    """Aligned columns; the first row is the head."""
+    """Format rows as aligned columns. The first row is the header."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows

@@ -1,8 +1,8 @@
-"""`scripts/bench fleet`: a fleet is replaced because its CA wants all of it back; does each of more cost more?
+"""`scripts/bench fleet`: measures whether the cost per certificate grows with the size of a mass replacement.
 
-Storage has the certificates before our server starts. They are signed here, and Pebble goes for their CA: it has no
-renewal windows (RFC 9773) of its own, so tests/parts/ari.py answers for it. An operation begins when these have moved
-into the past, and the clock stops when the last certificate is replaced.
+The certificates are signed locally and stored before the server starts, with Pebble as their nominal CA. Pebble has no
+renewal windows (RFC 9773) for them, so tests/parts/ari.py serves these. A bulk operation starts when the windows move
+into the past, and timing ends when the last certificate is replaced.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from tests.parts.stock import issued, record_of, store
 _ATTEMPTS = 4
 _AT_ONCE = 8  # orders
 _SLOWEST = 1.0  # seconds for a certificate, on a busy machine
-_LOOK = 0.25  # seconds between two looks at processes
-_ASK = 1000  # certificates for each second more between two questions to the server: with more, an answer costs more
+_LOOK = 0.25  # between two samples of the processes
+_ASK = 1000  # polling the server slows by one second per this many certificates, because larger responses cost more
 _OPERATIONS = "/api/v1/operations"
 _FAILED = (trio.TooSlowError, BenchFailed, httpx.HTTPError)
 _PARTS = 10  # of a run, of as many certificates each
@@ -43,7 +43,7 @@ _PARTS = 10  # of a run, of as many certificates each
 
 @attrs.frozen(kw_only=True)
 class Run:
-    """What it took, in tenths of the certificates in the order in which they were replaced."""
+    """Time and resources for each tenth of the certificates, in order of replacement."""
 
     certificates: int
     seconds: Sequence[float]
@@ -55,12 +55,13 @@ class Run:
     def row(self) -> tuple[str, ...]:
         """The figures as text."""
         each = self.certificates / _PARTS
-        rates, cpu = [each / max(one, 0.001) for one in self.seconds], [1000 * one / each for one in self.cpu]
+        rates = [each / max(duration, 0.001) for duration in self.seconds]
+        cpu = [1000 * cpu_seconds / each for cpu_seconds in self.cpu]
         return (
             str(self.certificates),
             f"{sum(self.seconds):.1f}",
             f"{self.certificates / sum(self.seconds):.1f}",
-            " ".join(f"{one:.0f}" for one in rates),
+            " ".join(f"{rate:.0f}" for rate in rates),
             f"{1000 * sum(self.cpu) / self.certificates:.1f}",
             f"{cpu[0]:.1f}, {cpu[-1]:.1f}",
             "{:.0f}, {:.0f}".format(*self.memory),
@@ -83,8 +84,8 @@ _HEAD = (
 async def bench_fleet(certificates: int, rounds: int) -> None:
     """Print the figures of a fleet, and of one with a tenth of its certificates."""
     say(f"fleet: {certificates} certificates by dns-01 at Pebble, in OpenBao, one node; the CA wants them all replaced")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     runs: list[tuple[Run, Run]] = []
     for number in range(rounds):
         say(f"  load average before round {number + 1}: {machine.load()}")
@@ -92,12 +93,12 @@ async def bench_fleet(certificates: int, rounds: int) -> None:
     say(table([_HEAD, *(run.row() for pair in runs for run in pair)]))
     few, many = zip(*runs, strict=True)
     cpu = [
-        (sum(two.cpu) / two.certificates) / (sum(one.cpu) / one.certificates)
-        for one, two in zip(few, many, strict=True)
+        (sum(large.cpu) / large.certificates) / (sum(small.cpu) / small.certificates)
+        for small, large in zip(few, many, strict=True)
     ]
     memory = [
-        1024 * (two.memory[1] - one.memory[1]) / (two.certificates - one.certificates)
-        for one, two in zip(few, many, strict=True)
+        1024 * (large.memory[1] - small.memory[1]) / (large.certificates - small.certificates)
+        for small, large in zip(few, many, strict=True)
     ]
     say(f"\nmedian (least - most): {spread([sum(run.seconds) for run in many])} s to the last replacement")
     say(f"of ten times as many, each costs {spread(cpu, 2)} times the CPU, and {spread(memory)} kB of memory")
@@ -119,14 +120,14 @@ async def _one_run(folder: Path, certificates: int) -> Run:
             "ca_dir_url": windows.directory,
             "ca_bundle": str(parts.ca.ca_pem),
             "dns_challenge": "rfc2136",
-            "overall_request_limit": 1000,  # the most there is: no brake
+            "overall_request_limit": 1000,  # the maximum, so that nothing is throttled
             "max_orders": _AT_ONCE,
         }
         there = issued(names("f", certificates), "pebble", SystemClock().now())
         await store(bao, range(certificates), lambda number: record_of(there[number][1]))
         async with node(folder, ready=False, bao=bao, issuers={"pebble": issuer}, dns=parts.dns) as server:
             await ready(server)
-            windows.doomed |= {compute_ari_certificate_id(one.cert) for _, one in there}
+            windows.doomed |= {compute_ari_certificate_id(stored.cert) for _, stored in there}
             try:
                 with unwrap_single_exception():
                     return await _replace_all(server, parts.ca, certificates)
@@ -138,7 +139,9 @@ async def _one_run(folder: Path, certificates: int) -> Run:
 
 
 async def _replace_all(server: Node, ca: Pebble, certificates: int) -> Run:
-    pid, before, memory = server.program.pid, _asked(ca), memory_of(server.program.pid)[0]
+    pid = server.program.pid
+    before = _asked(ca)
+    memory = memory_of(server.program.pid)[0]
     spent: list[tuple[float, float]] = []  # Unix time, and CPU seconds of our server until then
 
     async def look() -> None:
@@ -152,19 +155,19 @@ async def _replace_all(server: Node, ca: Pebble, certificates: int) -> Run:
         begun = await client.post(f"{_OPERATIONS}/replace", json={"ari": True})
         where = begun.raise_for_status().headers["Location"]
         with trio.fail_after(60 + certificates * _SLOWEST):
-            shown: dict[str, Any] = {}
-            while shown.get("state") != "done":
+            progress: dict[str, Any] = {}
+            while progress.get("state") != "done":
                 await trio.sleep(1 + certificates / _ASK)
-                shown = (await client.get(where)).raise_for_status().json()
+                progress = (await client.get(where)).raise_for_status().json()
         nursery.cancel_scope.cancel()
     after = memory_of(pid)[0]
     async with server.client(await server.new_token()) as client:
         listed = (await client.get("/api/v1/certificate/metadata")).raise_for_status().json()
-    counts = {one.get("renewal_count", 0) for one in listed}
+    counts = {certificate.get("renewal_count", 0) for certificate in listed}
     if len(listed) != certificates or counts != {1}:
         raise BenchFailed(f"of {len(listed)} certificates some were not replaced exactly once: {sorted(counts)}")
     orders, requests = (now - then for now, then in zip(_asked(ca), before, strict=True))
-    done = sorted(one["issued_at"] / 1000 for one in listed)
+    done = sorted(certificate["issued_at"] / 1000 for certificate in listed)
     ends = [began, *(done[len(done) * part // _PARTS - 1] for part in range(1, _PARTS + 1))]
     cpu = [spent[min(bisect_left(spent, (at, 0.0)), len(spent) - 1)][1] for at in ends]
     return Run(

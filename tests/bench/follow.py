@@ -1,8 +1,8 @@
-"""Many agents that follow one node: what they cost it while nothing happens, and how soon each has its new certificate.
+"""Measures the idle load of many agents on one node, and how soon each agent gets a changed certificate.
 
-They have one owner, and a token each that is limited to the names of its host, with five certificates. Three nodes: the
-agents ask a follower, so that its CPU is theirs alone; the leader makes the changes. A change of a label stands for a
-renewal: all that differs is the CA's part.
+All agents share an owner. Each has five certificates and a token limited to its host's names. Of three nodes, the
+agents use a follower, which isolates their CPU cost, and the leader makes the changes. A label change stands in for a
+renewal, which differs only in the CA's work.
 """
 
 from __future__ import annotations
@@ -42,12 +42,13 @@ from tests.parts.tended import ISSUER
 from tests.parts.tls import self_signed
 
 _EACH = 5  # certificates of a host
-_OWNER, _SECRET = "fleet", "of each host"
+_OWNER = "fleet"
+_SECRET = "of each host"
 _PROCESSES = 4
 _IDLE = 60.0
 _SINGLES = 10
 _AT_ONCE = 8
-_LIMIT = 600.0  # seconds for whatever a busy machine takes long for
+_LIMIT = 600.0  # timeout in seconds, generous for a busy machine
 _LOOK = 0.05
 _ESTABLISHED = "01"
 
@@ -59,20 +60,20 @@ class Followers:
     seen: dict[int, tuple[float, Mapping[str, int]]] = attrs.field(factory=dict)
 
     async def read(self, told: trio.abc.ReceiveStream) -> None:
-        """Note what a process tells."""
+        """Record the updates that a follower process reports."""
         rest = b""
-        async for some in told:
-            *lines, rest = (rest + some).split(b"\n")
+        async for chunk in told:
+            *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
-                number, at, known = json.loads(line)
-                self.seen[number] = at, known
+                number, at, updates = json.loads(line)
+                self.seen[number] = at, updates
 
     async def until(self, changes: Mapping[str, int]) -> float:
         """Return when the last host had heard of these changes, by domain. Raises BenchFailed."""
         with trio.move_on_after(_LIMIT):
-            while late := [one for one, at in changes.items() if self._heard(one) < at]:  # noqa: ASYNC110 no event
+            while late := [domain for domain, at in changes.items() if self._heard(domain) < at]:  # noqa: ASYNC110 no event
                 await trio.sleep(_LOOK)
-            return max(self.seen[_host_of(one)][0] for one in changes)
+            return max(self.seen[_host_of(domain)][0] for domain in changes)
         raise BenchFailed(f"{len(late)} of {len(changes)} changes did not reach their hosts, such as that of {late[0]}")
 
     def _heard(self, domain: str) -> int:
@@ -81,7 +82,8 @@ class Followers:
 
 @asynccontextmanager
 async def _followers(tokens: Mapping[int, str], nodes: Collection[Node]) -> AsyncIterator[Followers]:
-    followers, urls = Followers(), [f"{node.url}/api/v1" for node in nodes]
+    followers = Followers()
+    urls = [f"{node.url}/api/v1" for node in nodes]
     command = [sys.executable, "-m", "tests.bench.followers"]
     async with trio.open_nursery() as nursery:
         for part in range(_PROCESSES):
@@ -97,7 +99,7 @@ async def _followers(tokens: Mapping[int, str], nodes: Collection[Node]) -> Asyn
 async def bench_followers(agents: int) -> None:
     """Print the figures of a tenth of the agents, and of all. Raises BenchFailed."""
     columns = [await _measure(count) for count in (agents // 10, agents)]
-    rows = [(what, *(column[what] for column in columns)) for what in columns[0]]
+    rows = [(label, *(column[label] for column in columns)) for label in columns[0]]
     say(table([("agents that follow one node", str(agents // 10), str(agents)), *rows]))
 
 
@@ -116,7 +118,7 @@ async def _measure(agents: int) -> dict[str, str]:
 
 
 async def _start(nodes: Sequence[Node]) -> None:
-    """Start nodes at once, and wait for as long as it takes them to read everything."""
+    """Start nodes concurrently, and wait until they have loaded their state."""
     for node in nodes:
         node.program.start()
     for node in nodes:
@@ -124,7 +126,8 @@ async def _start(nodes: Sequence[Node]) -> None:
 
 
 def _record(stock: Stock, number: int) -> Record:
-    secret, now = stock.secret(number), SystemClock().now()
+    secret = stock.secret(number)
+    now = SystemClock().now()
     certificate = replace(
         secret.certificate,
         owner=_OWNER,
@@ -138,53 +141,60 @@ def _record(stock: Stock, number: int) -> Record:
 
 
 def _host_of(domain: str) -> int:
-    found = re.search(r"\.h(\d+)\.", domain)
-    assert found is not None
-    return int(found[1])
+    match = re.search(r"\.h(\d+)\.", domain)
+    assert match is not None
+    return int(match[1])
 
 
 async def _follow(cluster: Cluster, leader: Node, agents: int) -> dict[str, str]:
-    asked, other = cluster.others(leader)
-    wanted = range(agents)
-    tokens = {number: encode_bearer_token(f"h{number}", _SECRET) for number in wanted}
-    everything = {f"c{one}.h{number}.{ZONE}": 1 for number in wanted for one in range(_EACH)}
-    mine = [f"c1.h{number}.{ZONE}" for number in wanted]
+    entry_node, other = cluster.others(leader)
+    host_numbers = range(agents)
+    tokens = {number: encode_bearer_token(f"h{number}", _SECRET) for number in host_numbers}
+    everything = {f"c{index}.h{number}.{ZONE}": 1 for number in host_numbers for index in range(_EACH)}
+    mine = [f"c1.h{number}.{ZONE}" for number in host_numbers]
     figures: dict[str, str] = {}
-    quiet, before = await _idle(asked), memory_of(asked.program.pid)[0]
-    began, cpu = _now(), cpu_of(asked.program.pid)
-    async with _followers(tokens, [asked]) as followers:
+    quiet = await _idle(entry_node)
+    before = memory_of(entry_node.program.pid)[0]
+    began = _now()
+    cpu = cpu_of(entry_node.program.pid)
+    async with _followers(tokens, [entry_node]) as followers:
         took = await followers.until(everything) - began
-        figures["all have connected after, s; CPU s"] = f"{took:.1f}; {cpu_of(asked.program.pid) - cpu:.1f}"
-        idle = await _idle(asked) - quiet
+        figures["all have connected after, s; CPU s"] = f"{took:.1f}; {cpu_of(entry_node.program.pid) - cpu:.1f}"
+        idle = await _idle(entry_node) - quiet
         figures["CPU of an agent in a minute, ms"] = f"{1000 * idle / agents * 60 / _IDLE:.2f}"
-        figures["memory of an agent, kB"] = f"{1024 * (memory_of(asked.program.pid)[0] - before) / agents:.0f}"
-        cpu = cpu_of(asked.program.pid)
+        figures["memory of an agent, kB"] = f"{1024 * (memory_of(entry_node.program.pid)[0] - before) / agents:.0f}"
+        cpu = cpu_of(entry_node.program.pid)
         singles = []
-        for number in wanted[:_SINGLES]:
+        for number in host_numbers[:_SINGLES]:
             changed, at = await _change(leader, tokens, [f"c0.h{number}.{ZONE}"], "one")
             singles.append(await followers.until(changed) - at)
-        spent = (cpu_of(asked.program.pid) - cpu) / len(singles)
+        spent = (cpu_of(entry_node.program.pid) - cpu) / len(singles)
         figures["one changes: its agent has it after, s; CPU ms"] = f"{max(singles):.2f}; {1000 * spent:.0f}"
-        cpu = cpu_of(asked.program.pid)
+        cpu = cpu_of(entry_node.program.pid)
         changed, at = await _change(leader, tokens, mine, "all")
-        late, spent = await followers.until(changed) - at, cpu_of(asked.program.pid) - cpu
+        late = await followers.until(changed) - at
+        spent = cpu_of(entry_node.program.pid) - cpu
         figures["one of each changes: s after the last; CPU ms each"] = f"{late:.2f}; {1000 * spent / agents:.1f}"
-        asked.program.kill()
+        entry_node.program.kill()
         changed, _ = await _change(leader, tokens, mine, "killed")
-        await _start([asked])
-        at, cpu = _now(), cpu_of(asked.program.pid)
-        late, spent = await followers.until(changed) - at, cpu_of(asked.program.pid) - cpu
+        await _start([entry_node])
+        at = _now()
+        cpu = cpu_of(entry_node.program.pid)
+        late = await followers.until(changed) - at
+        spent = cpu_of(entry_node.program.pid) - cpu
         figures["killed, and ready again: all have what changed after, s; CPU s"] = f"{late:.1f}; {spent:.1f}"
-    async with _followers(tokens, [asked, other]) as followers:
+    async with _followers(tokens, [entry_node, other]) as followers:
         await followers.until(everything)
-        at, cpu = _now(), cpu_of(other.program.pid)
-        asked.program.kill()
+        at = _now()
+        cpu = cpu_of(other.program.pid)
+        entry_node.program.kill()
         with trio.fail_after(_LIMIT):
             while _connections(other) < agents:  # noqa: ASYNC110 nobody tells us
                 await trio.sleep(_LOOK)
         took = _now() - at
         changed, at = await _change(leader, tokens, mine[:_SINGLES], "moved")
-        late, spent = await followers.until(changed) - at, cpu_of(other.program.pid) - cpu
+        late = await followers.until(changed) - at
+        spent = cpu_of(other.program.pid) - cpu
         figures["killed: all are at another node after, s; a change takes, s; CPU s"] = (
             f"{took:.1f}; {late:.1f}; {spent:.1f}"
         )
@@ -194,9 +204,9 @@ async def _follow(cluster: Cluster, leader: Node, agents: int) -> dict[str, str]
 
 async def _reported(leader: Node) -> int:
     async with leader.anonymous(**AS_ADMINISTRATOR) as client:
-        shown = (await client.get("/metrics")).text
+        metrics = (await client.get("/metrics")).text
     return sum(
-        int(float(found)) for found in re.findall(r"^acme_manager_hosts_reporting\{.*\} (.*)$", shown, re.MULTILINE)
+        int(float(sample)) for sample in re.findall(r"^acme_manager_hosts_reporting\{.*\} (.*)$", metrics, re.MULTILINE)
     )
 
 
@@ -240,15 +250,15 @@ async def _change(
         async def change(domain: str) -> int:
             headers = {"Authorization": f"Bearer {tokens[_host_of(domain)]}"}
             where = f"/api/v1/certificate/{ISSUER}/{domain}"
-            known = (await client.get(where, headers=headers)).raise_for_status().json()
+            certificate = (await client.get(where, headers=headers)).raise_for_status().json()
             facts = ("issuer", "domain", "bundle", "days", "renewal_days", "key_type")
-            asked = {one: known[one] for one in facts if one in known}
-            answer = await client.put(
-                "/api/v1/certificate", json={**asked, "labels": f"bench={label}"}, headers=headers
+            body = {field: certificate[field] for field in facts if field in certificate}
+            response = await client.put(
+                "/api/v1/certificate", json={**body, "labels": f"bench={label}"}, headers=headers
             )
-            if not answer.is_success:
-                raise BenchFailed(f"{domain} was not changed: {answer.text}")
-            return int(answer.json()["updated_at"])
+            if not response.is_success:
+                raise BenchFailed(f"{domain} was not changed: {response.text}")
+            return int(response.json()["updated_at"])
 
         changed = await map_concurrently(change, domains, max_concurrency=_AT_ONCE)
     return dict(zip(domains, changed, strict=True)), _now()

@@ -1,7 +1,7 @@
-"""A process with the connections of many agents, made by the agent's own code: a thousand whole ones need 60 GB.
+"""Simulates many agents' connections with the agent's own code, since 1,000 real agents need 60 GB.
 
-`python -m tests.bench.followers` reads its hosts from its standard input. For each list that one of them gets, it
-prints the host's number, when that was, and when each certificate was changed last.
+`python -m tests.bench.followers` reads its hosts from standard input. For each certificate list that a host receives,
+it prints the host's number, the time, and each certificate's last modification time.
 """
 
 from __future__ import annotations
@@ -30,13 +30,16 @@ from acme_manager.errors import AcmeManagerError
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
 
-_AGAIN, _MOST = 5.0, 300.0  # seconds until the next run of an agent that has found no server; doubled each time
+# seconds until the next run of an agent that has found no server; doubled each time
+_AGAIN = 5.0
+_MOST = 300.0
 
 
 async def main(order: Mapping[str, Any]) -> None:
     """Follow for all hosts, until the process is killed."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
     async with trio.open_nursery() as nursery:
         for number, token in order["tokens"].items():
             await nursery.start(
@@ -45,25 +48,29 @@ async def main(order: Mapping[str, Any]) -> None:
 
 
 async def _host(number: str, access: ServerConnectionSettings, task_status: trio.TaskStatus[None]) -> None:
-    """Follow for one host. It has started once it has its first list: so many can't share a processor at the start."""
-    last, bell, reporter, known = ServerListTracker(), WakeupEvent(), HostReportSender(), dict[str, int]()
-    failures, started = 0, False
+    """Follow changes for one host. It counts as started after its first list, so that startups are staggered."""
+    last = ServerListTracker()
+    bell = WakeupEvent()
+    reporter = HostReportSender()
+    updates = dict[str, int]()
+    failures = 0
+    started = False
     async with open_server_client(access, CommonSection()) as manager, trio.open_nursery() as nursery:
         nursery.start_soon(watch_server_for_changes, manager.wait_for_certificate_change, last, bell.notify)
         while True:
             try:
                 listed = await manager.list_certificates()
                 last.record_list_read(listed)
-                for one in listed:
-                    if known.get(one.domain) not in {None, one.updated_at}:
-                        await manager.fetch_certificate(one)
-                    known[one.domain] = one.updated_at
+                for certificate in listed:
+                    if updates.get(certificate.domain) not in {None, certificate.updated_at}:
+                        await manager.fetch_certificate(certificate)
+                    updates[certificate.domain] = certificate.updated_at
             except AcmeManagerError:
                 failures += 1
                 await trio.sleep(min(_AGAIN * 2 ** (failures - 1), _MOST) * random.uniform(0.5, 1))
                 continue
             failures = 0
-            sys.stdout.write(json.dumps([int(number), SystemClock().now().timestamp(), known]) + "\n")
+            sys.stdout.write(json.dumps([int(number), SystemClock().now().timestamp(), updates]) + "\n")
             sys.stdout.flush()
             await _report(number, manager, reporter, listed)
             if not started:
@@ -77,9 +84,12 @@ async def _report(
 ) -> None:
     installed = [
         InstalledCertificate(
-            issuer=one.issuer, domain=one.domain, fingerprint=one.fingerprint, installed_at=_time(one.updated_at)
+            issuer=certificate.issuer,
+            domain=certificate.domain,
+            fingerprint=certificate.fingerprint,
+            installed_at=_time(certificate.updated_at),
         )
-        for one in listed
+        for certificate in listed
     ]
     report = AgentHostReport(host=f"h{number}", version="bench", certificates=tuple(installed))
     await reporter.send_report_if_due(manager, report, SystemClock().now().timestamp())

@@ -1,4 +1,4 @@
-"""What a small request over a kept TLS connection costs its client, beside httpx's own transport."""
+"""Measures the client's cost of a small request over a keep-alive TLS connection, compared with httpx's transport."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ async def bench_http(rounds: int) -> None:
         "the same with httpx's transport": lambda: httpx.AsyncHTTPTransport(verify=client_context()),
     }
     parsers = {"of a request, reading and writing with h11": _with_h11}
-    seen: dict[str, list[float]] = {what: [] for what in (*transports, *parsers)}
+    seen: dict[str, list[float]] = {label: [] for label in (*transports, *parsers)}
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(
             target=_serve, args=(listener, server_context(), rounds * len(transports)), daemon=True
         ).start()
         for _ in range(rounds):
-            for what, make in transports.items():
-                seen[what].append(await _ask(make(), listener.getsockname()[1]))
-            for what, parse in parsers.items():
-                seen[what].append(parse())
+            for label, make in transports.items():
+                seen[label].append(await _ask(make(), listener.getsockname()[1]))
+            for label, parse in parsers.items():
+                seen[label].append(parse())
     ours = seen["a request"]
-    rows = [(what, spread(times, 3), ratio(times, ours, 2)) for what, times in seen.items()]
+    rows = [(label, spread(times, 3), ratio(times, ours, 2)) for label, times in seen.items()]
     say(table([("", "CPU ms", "times a request"), *rows]))
 
 

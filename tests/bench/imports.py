@@ -1,4 +1,4 @@
-"""What importing the server costs, beside importing the packages that it is built on."""
+"""Measures the import time of the server, compared with that of its dependencies."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ async def bench_imports(rounds: int) -> None:
     say(f"imports: {rounds * _RUNS} processes each")
     for code in _IMPORTS.values():
         _cpu(code)  # compiles what has changed
-    seen: dict[str, list[float]] = {what: [] for what in _IMPORTS}
+    seen: dict[str, list[float]] = {label: [] for label in _IMPORTS}
     for _ in range(rounds * _RUNS):
-        for what, code in _IMPORTS.items():
-            seen[what].append(_cpu(code))
+        for label, code in _IMPORTS.items():
+            seen[label].append(_cpu(code))
     base = seen["its base packages"]
-    rows = [(what, spread(times, 2), ratio(times, base, 2)) for what, times in seen.items()]
+    rows = [(label, spread(times, 2), ratio(times, base, 2)) for label, times in seen.items()]
     say(table([("", "CPU s", "times the base packages"), *rows]))
 
 
 def _cpu(code: str) -> float:
-    """Seconds that a process takes to run some code; like the server, without looking for garbage meanwhile."""
+    """Return the CPU seconds of a process that runs the code, with garbage collection off as in the server."""
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     subprocess.run([sys.executable, "-c", f"import gc; gc.disable(); {code}"], env=environ, check=True)

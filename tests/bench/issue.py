@@ -1,4 +1,4 @@
-"""`scripts/bench issue`: certificates per second and CPU per certificate, ours beside others', several times over."""
+"""`scripts/bench issue`: compares certificates per second and CPU per certificate with other ACME clients."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from tests.bench.figures import ratio, say, spread, table
 from tests.bench.parts import BenchFailed, Wedged, open_parts, still_issues
 
 ATTEMPTS = 4
-_AIM_PEERS, _AIM_BARE, _AIM_CPU = 20.0, 0.8, 12.0
+_AIM_PEERS = 20.0
+_AIM_BARE = 0.8
+_AIM_CPU = 12.0
 
 
 @attrs.frozen(kw_only=True)
 class Plan:
-    """What to do. `peers` is the number of certificates for lego and certbot, which are slow."""
+    """The benchmark's parameters. `peers` is the number of certificates for lego and certbot, which are slow."""
 
     rounds: int
     certificates: int
@@ -34,15 +36,15 @@ class Plan:
         return self.peers if who in {LEGO, CERTBOT} else self.certificates
 
     def limit(self, who: str) -> float:
-        """Seconds after which a run is looked into: several times what the slowest seen took."""
+        """Return the seconds after which a run is checked for a hang: several times the slowest run observed."""
         return 30 + self.count(who) * (3.0 if who in {LEGO, CERTBOT} else 0.3)
 
 
 async def bench_issue(plan: Plan) -> None:
-    """Run all contenders in turn, `rounds` times, each time beginning with another; print what came of it."""
+    """Run all contenders `rounds` times in rotating order, and print the results."""
     say(f"issue: {plan.certificates} EC P-256 certificates by dns-01 against Pebble, {plan.in_flight} in flight")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
     runs: dict[str, list[Run]] = {who: [] for who in plan.contenders}
     wedged: list[str] = []
@@ -71,7 +73,7 @@ async def _patiently(who: str, plan: Plan, wedged: list[str]) -> Run:
 
 
 async def _one_run(contender: Contender, count: int, in_flight: int, limit: float) -> Run:
-    """One run with new parts. Raises Wedged if it came to no end because Pebble no longer answers."""
+    """Run once with new test servers. Raises Wedged if Pebble hangs."""
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         async with open_parts(Path(folder)) as parts:
             failure: Exception

@@ -1,4 +1,4 @@
-"""What a certificate takes: functions and files of ours that run, how deep they call each other, and requests."""
+"""Measures each certificate operation: functions and files executed, call depth, and requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from tests.unit.issuance.fake_ca import FakeCa
 from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
 
 _OURS = str(Path(acme_manager.__file__).parent)
-_READS, _WRITES = ("get", "list", "list_versions"), ("put", "delete", "destroy_versions", "purge")
+_READS = ("get", "list", "list_versions")
+_WRITES = ("put", "delete", "destroy_versions", "purge")
 
 
 class _Counting(MemoryStorage):
@@ -37,11 +38,16 @@ class _Counting(MemoryStorage):
 
 async def bench_journeys() -> None:
     """Print the figures of one certificate's life, on a node in memory."""
-    ca, storage, rows = FakeCa(today=NOW), _Counting(), list[tuple[str, ...]]()
+    ca = FakeCa(today=NOW)
+    storage = _Counting()
+    rows = list[tuple[str, ...]]()
 
     @contextmanager
     def journey(title: str) -> Iterator[None]:
-        ran, deepest, before, asked = set[CodeType](), 0, storage.calls.copy(), len(ca.requests)
+        ran = set[CodeType]()
+        deepest = 0
+        before = storage.calls.copy()
+        requests_before = len(ca.requests)
 
         def see(frame: FrameType | None, event: str, _argument: object) -> None:
             nonlocal deepest
@@ -60,9 +66,15 @@ async def bench_journeys() -> None:
         finally:
             sys.setprofile(None)
         calls = storage.calls - before
-        files = len({one.co_filename for one in ran})
-        figures = (len(ran), files, deepest, sum(calls[one] for one in _WRITES), sum(calls[one] for one in _READS))
-        rows.append((title, *map(str, figures), str(len(ca.requests) - asked)))
+        files = len({code.co_filename for code in ran})
+        figures = (
+            len(ran),
+            files,
+            deepest,
+            sum(calls[method] for method in _WRITES),
+            sum(calls[method] for method in _READS),
+        )
+        rows.append((title, *map(str, figures), str(len(ca.requests) - requests_before)))
 
     async with opened(ca) as issuer, open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
         certificates = world.certificates

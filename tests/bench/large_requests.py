@@ -1,4 +1,4 @@
-"""`scripts/bench requests`: how long the largest requests keep the event loop from everything else."""
+"""`scripts/bench requests`: measures how long the largest requests block the event loop."""
 
 from __future__ import annotations
 
@@ -48,23 +48,24 @@ class Holds(trio.abc.Instrument):
     looked_at: float = attrs.field(factory=time.perf_counter)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        """A task goes on."""
+        """Start timing a task's step."""
         if time.perf_counter() > self.looked_at + _LOOK:
             self.stolen, self.looked_at = machine.stolen(), time.perf_counter()
         self.began = time.thread_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """It lets others run."""
+        """Stop timing a task's step."""
         took = time.thread_time() - self.began
         if took > self.longest:
             took -= machine.stolen() - self.stolen
         if took > self.longest:
-            self.longest, self.task = took, task.name
+            self.longest = took
+            self.task = task.name
 
 
 @attrs.frozen
 class Asked:
-    """A request, by what makes it large."""
+    """A request, with a label that says what makes it large."""
 
     what: str
     method: str
@@ -106,23 +107,25 @@ def large(api: Api) -> Iterator[Asked]:
     size = MAX_LIST_BYTES // MAX_LIST_ELEMENTS - 1
     patterns = [f"{secrets.token_hex(3)}-*.{'a' * (size - 9)}" for _ in range(MAX_LIST_ELEMENTS)]
     yield Asked("a token with the most patterns", "POST", "/api/v1/token", ADMIN, token | {"domains": patterns})
-    found = [one for _, one in api.world.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
+    certificates = [record for _, record in api.world.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
     serials = {
-        "serials": [one.serial for one in found] + [secrets.token_hex(20) for _ in range(MAX_SELECTED_SERIALS // 2)]
+        "serials": [record.serial for record in certificates]
+        + [secrets.token_hex(20) for _ in range(MAX_SELECTED_SERIALS // 2)]
     }
     globs = {
-        "names": [f"*.{one.domain}" for one in found[: MAX_LIST_ELEMENTS // 4]]
-        + [one.domain for one in found[: MAX_LIST_ELEMENTS // 4]]
+        "names": [f"*.{record.domain}" for record in certificates[: MAX_LIST_ELEMENTS // 4]]
+        + [record.domain for record in certificates[: MAX_LIST_ELEMENTS // 4]]
     }
-    for what, selection in (("serials", serials), ("names", globs)):
+    for label, selection in (("serials", serials), ("names", globs)):
         path = "/api/v1/operations/renew"
-        yield Asked(f"a preview with the most {what}", "POST", path, ADMIN, selection | {"preview": True})
-        yield Asked(f"an operation with the most {what}", "POST", path, ADMIN, selection)
+        yield Asked(f"a preview with the most {label}", "POST", path, ADMIN, selection | {"preview": True})
+        yield Asked(f"an operation with the most {label}", "POST", path, ADMIN, selection)
 
 
 def reads(api: Api) -> Iterator[Asked]:
-    """What reads everything that there is."""
-    caller, json = api.token(username="team01"), {"Accept": "application/json"}
+    """Build the requests that read all certificates."""
+    caller = api.token(username="team01")
+    json = {"Accept": "application/json"}
     for path in (
         "/certificates",
         "/tokens",
@@ -152,8 +155,8 @@ def reads(api: Api) -> Iterator[Asked]:
 async def bench_requests(certificates: int) -> None:
     """Print the longest step of each request, and what the whole took of the event loop."""
     say(f"requests: a node in memory with {certificates} certificates of 20 owners; CPU ms of the event loop's thread")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     clock = MovableClock()
     load_public_suffixes()
     rows = [("request", "status", "kB", "longest step", "all")]
@@ -161,29 +164,30 @@ async def bench_requests(certificates: int) -> None:
         seed(server.api, certificates)
         clock.at += timedelta(minutes=1)
         await server.api.services.catalogue.build_overview(ALL_CERTIFICATES)
-        gc.freeze()  # like a server that knows everything
+        gc.freeze()  # like a server that has loaded its state
         gc.set_threshold(*_THRESHOLDS)
-        for asked in (*large(server.api), *reads(server.api), *reads(server.api)):
-            rows += [await _measured(server.url, asked)]
+        for request in (*large(server.api), *reads(server.api), *reads(server.api)):
+            rows += [await _measured(server.url, request)]
     say(table(rows))
 
 
 async def _measured(url: str, asked: Asked) -> tuple[str, str, str, str, str]:
     def ask() -> httpx.Response:
-        given = {"json": asked.json} if asked.content is None else {"content": asked.content}
+        body_options = {"json": asked.json} if asked.content is None else {"content": asked.content}
         return httpx.request(
-            asked.method, url + asked.path, headers=asked.headers, timeout=120, trust_env=False, **given
+            asked.method, url + asked.path, headers=asked.headers, timeout=120, trust_env=False, **body_options
         )
 
-    holds, before = Holds(), time.thread_time()
+    holds = Holds()
+    before = time.thread_time()
     trio.lowlevel.add_instrument(holds)
-    answer = await trio.to_thread.run_sync(ask)
+    response = await trio.to_thread.run_sync(ask)
     trio.lowlevel.remove_instrument(holds)
     took = time.thread_time() - before
     return (
         asked.what,
-        str(answer.status_code),
-        str(len(answer.content) // 1000),
+        str(response.status_code),
+        str(len(response.content) // 1000),
         f"{holds.longest * 1000:5.1f}  {holds.task.rpartition('.')[2]}",
         f"{took * 1000:.0f}",
     )

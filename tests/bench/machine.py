@@ -1,4 +1,4 @@
-"""What a run costs: CPU seconds of processes, and how busy the machine was with anything else meanwhile."""
+"""Measures the CPU seconds of a run's processes, and the machine's other load during the run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Cost:
     own: float = 0.0  # CPU of this process
     children: float = 0.0  # CPU of its children that ended meanwhile
     parts: Mapping[str, float] = attrs.field(factory=dict)  # CPU of the processes named
-    others: float = 0.0  # CPU that the machine spent on nothing of the above, what a hypervisor took included
+    others: float = 0.0  # all other CPU time on the machine, including steal time
 
 
 @contextmanager
@@ -34,12 +34,10 @@ def measured(parts: Mapping[str, int]) -> Iterator[Cost]:
     """Measure a block; `parts` are the ids of processes that live throughout."""
     cost = Cost()
     before = {name: cpu_of(pid) for name, pid in parts.items()}
-    own, children, busy, began = (
-        _cpu(resource.RUSAGE_SELF),
-        _cpu(resource.RUSAGE_CHILDREN),
-        _busy(),
-        time.perf_counter(),
-    )
+    own = _cpu(resource.RUSAGE_SELF)
+    children = _cpu(resource.RUSAGE_CHILDREN)
+    busy = _busy()
+    began = time.perf_counter()
     yield cost
     cost.wall = time.perf_counter() - began
     cost.own, cost.children = _cpu(resource.RUSAGE_SELF) - own, _cpu(resource.RUSAGE_CHILDREN) - children
@@ -54,7 +52,7 @@ def cpu_of(pid: int) -> float:
 
 
 def stolen() -> float:
-    """Seconds that a hypervisor has given to others while this machine had something to do."""
+    """Return the steal time in seconds: CPU time that the hypervisor gave to other machines."""
     return int(_lines("/proc/stat")[0].split()[8]) / _TICKS
 
 
@@ -77,11 +75,11 @@ def baseline() -> float:
 
 def load() -> str:
     """The load average over 1, 5 and 15 minutes."""
-    return " ".join(f"{one:.2f}" for one in os.getloadavg())
+    return " ".join(f"{average:.2f}" for average in os.getloadavg())
 
 
 def description() -> Mapping[str, str]:
-    """What the figures were measured on."""
+    """Describe the machine on which the benchmark runs."""
     cpu = next((line for line in _lines("/proc/cpuinfo") if line.startswith("model name")), ": unknown")
     memory = next((line for line in _lines("/proc/meminfo") if line.startswith("MemTotal")), "MemTotal: 0 kB")
     return {

@@ -1,8 +1,8 @@
-"""What a leader has in memory for each certificate: a whole node, in a process of its own.
+"""Measures the leader's memory per certificate, on a complete node in a separate process.
 
-`python -m tests.bench.memory NUMBER` prints the bytes for each of so many certificates: as read from storage, and with
-what months leave. Nobody looks at pages. Storage makes the certificates up; their hosts have keys of their own, so each
-record has a CSR.
+`python -m tests.bench.memory NUMBER` prints the bytes per certificate, both freshly loaded and with months of
+accumulated state. No UI pages are requested. Storage generates the certificates; their hosts keep their own keys, so
+each record has a CSR.
 """
 
 from __future__ import annotations
@@ -37,32 +37,43 @@ from tests.bench.ring_start import memory_of
 from tests.parts.stock import Stock
 
 _DAY = timedelta(days=1)
-_FEW, _TOGETHER = 500, 100  # certificates
-_REST, _PAUSE = 3.0, 0.1  # seconds
+# certificates
+_FEW = 500
+_TOGETHER = 100
+# seconds
+_REST = 3.0
+_PAUSE = 0.1
 _NAME = slice(-18, -12)  # where a path has the certificate's number
 
 
 def for_each_certificate(number: int) -> tuple[int, int]:
-    """Return the bytes that a leader needs for each: as read from storage, and with what months leave."""
+    """Return the leader's bytes per certificate, both freshly loaded and with months of accumulated state."""
     done = subprocess.run([sys.executable, "-m", __name__, str(number)], check=True, capture_output=True)
     read, lived = map(round, map(float, done.stdout.split()))
     return read, lived
 
 
 class _Endless(Store):
-    """Has `count` certificates that take no memory."""
+    """Storage that generates `count` certificates on demand, so that they use no memory."""
 
     def __init__(self) -> None:
         super().__init__(SystemClock())
-        self._stock, self._now = Stock(), SystemClock().now()
+        self._stock = Stock()
+        self._now = SystemClock().now()
         self.count = 0
 
     def secret(self, number: int) -> StoredCertificate:
-        """One that is 1 to 50 days old."""
-        made, start = self._stock.secret(number), self._now - (1 + number % 50) * _DAY
-        at, end = to_unix_milliseconds(start), format_go_time(start + 90 * _DAY)
-        one = replace(made.certificate, issuer="test", renewal_days="", expires=end, issued_at=at, updated_at=at)
-        return attrs.evolve(made, certificate=replace(one, renewal_date=compute_renewal_date(one, "20-30")))
+        """Build a stored certificate that is 1 to 50 days old."""
+        made = self._stock.secret(number)
+        start = self._now - (1 + number % 50) * _DAY
+        at = to_unix_milliseconds(start)
+        end = format_go_time(start + 90 * _DAY)
+        certificate = replace(
+            made.certificate, issuer="test", renewal_days="", expires=end, issued_at=at, updated_at=at
+        )
+        return attrs.evolve(
+            made, certificate=replace(certificate, renewal_date=compute_renewal_date(certificate, "20-30"))
+        )
 
     async def get(self, key: str, version: int | None = None) -> VersionedValue:
         if not key.startswith("certificates/team-"):
@@ -71,14 +82,14 @@ class _Endless(Store):
         return VersionedValue(stored_certificate_to_json(self.secret(int(key[_NAME]))), 1)
 
     async def put(self, key: str, value: Mapping[str, object], *, expected: int) -> int:
-        in_picture = "/parts/" in key  # nobody reads it here
-        return await super().put(key, {} if in_picture else value, expected=expected)
+        is_snapshot_part = "/parts/" in key  # never read in this benchmark
+        return await super().put(key, {} if is_snapshot_part else value, expected=expected)
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
         made = range(self.count if prefix == "certificates" else 0)
         return [
             *await super().list(prefix, skip=skip),
-            *(f"{prefix}/{self.secret(one).certificate.key}" for one in made),
+            *(f"{prefix}/{self.secret(index).certificate.key}" for index in made),
         ]
 
 
@@ -87,11 +98,12 @@ async def _measure(number: int) -> None:
     async with nodes(store) as start:
         node = await start(0)
         for first, end in ((0, _FEW), (_FEW, _FEW + number)):  # the first ones show what is needed only once
-            before, store.count = await _resident(), end
+            before = await _resident()
+            store.count = end
             await _insist(node.services.resync)
             read = await _resident()
             for some in range(first, end, _TOGETHER):
-                made = [store.secret(one).certificate for one in range(some, some + _TOGETHER)]
+                made = [store.secret(index).certificate for index in range(some, some + _TOGETHER)]
                 await _insist(partial(_live, made, node))
             lived = await _resident()
     say(f"{(read - before) / number} {(lived - before) / number}")
@@ -104,19 +116,20 @@ async def _resident() -> float:
 
 
 async def _live(certificates: Sequence[Certificate], leader: RunningServer) -> None:
-    """Leave what the CA says, agents fetch and orders note."""
-    services, state = leader.services, ClusterState(leader.services.cluster)
+    """Add the state that accumulates over time: ARI windows, agent fetches and order attempts."""
+    services = leader.services
+    state = ClusterState(leader.services.cluster)
     now = services.clock.now()
-    for number, one in enumerate(certificates):
+    for number, certificate in enumerate(certificates):
         window = AriRenewalWindow(start=now + 30 * _DAY, end=now + 32 * _DAY)
-        known = RenewalState(leaf=one.fingerprint, ari=window, ask_at=now + _DAY / 4)
-        state.publish_renewal_state(one.key, known)
+        renewal = RenewalState(leaf=certificate.fingerprint, ari=window, ask_at=now + _DAY / 4)
+        state.publish_renewal_state(certificate.key, renewal)
         services.fetches.record_fetch(
-            one.id, by="token 01234567", address="192.0.2.1", user_agent="acme-manager-client/1.0"
+            certificate.id, by="token 01234567", address="192.0.2.1", user_agent="acme-manager-client/1.0"
         )
-        services.counters.count_event("renewed", one.id)
+        services.counters.count_event("renewed", certificate.id)
         if number % 4 == 0:  # attempts are kept for two weeks
-            with services.attempts.record_attempt(one.id, "20-30 days before expiry"):
+            with services.attempts.record_attempt(certificate.id, "20-30 days before expiry"):
                 for step in (
                     IssuanceStep.ORDERED,
                     IssuanceStep.PRESENTED,
@@ -124,12 +137,12 @@ async def _live(certificates: Sequence[Certificate], leader: RunningServer) -> N
                     IssuanceStep.FINALIZED,
                     IssuanceStep.ISSUED,
                 ):
-                    services.progress.publish_step(one.id, step)
+                    services.progress.publish_step(certificate.id, step)
     await services.fetches.flush()
 
 
 async def _insist(work: Callable[[], Awaitable[object]]) -> None:
-    """Do something as the leader, also if the machine is so busy that there is none for a moment."""
+    """Run an action on the leader, retrying while a busy machine briefly has no leader."""
     while True:
         with suppress(AcmeManagerError):
             await work()

@@ -1,4 +1,4 @@
-"""What every contender gets: a CA and a DNS server of its own, made for one run, and the names to ask for."""
+"""The test servers (a CA and a DNS server) and the domain names that each contender gets for one run."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _PROBE = 10.0  # seconds
 
 
 class BenchFailed(Exception):
-    """A figure can't be had; the message says why."""
+    """A measurement failed. The message gives the reason."""
 
 
 class Wedged(BenchFailed):
-    """Pebble has locked itself up, which is none of the contender's doing: the run is to be repeated."""
+    """Pebble hung through no fault of the contender, so the run must be repeated."""
 
 
 @attrs.frozen(kw_only=True)
@@ -47,15 +47,16 @@ class Parts:
 
 @asynccontextmanager
 async def open_parts(folder: Path) -> AsyncIterator[Parts]:
-    """Start both."""
+    """Start Pebble and BIND."""
     records = {ZONE: ["* A 127.0.0.1"]}
     async with bind(folder, {ZONE: "zonesub TXT"}, records=records) as dns, pebble(folder, dns=dns.at) as ca:
         yield Parts(dns=dns, ca=ca)
 
 
 async def still_issues(parts: Parts) -> bool:
-    """Whether Pebble still gives certificates; when it has locked itself up it may go on answering some requests."""
-    client, txt = AcmeClient(str(parts.ca.ca_pem)), Txt(ZONE, *parts.dns.at, parts.dns.key)
+    """Return True if Pebble still issues certificates. A hung Pebble may still answer some requests."""
+    client = AcmeClient(str(parts.ca.ca_pem))
+    txt = Txt(ZONE, *parts.dns.at, parts.dns.key)
     (name,) = names("probe", 1)
     with trio.move_on_after(_PROBE):
         async with client.http:
@@ -71,14 +72,14 @@ def names(prefix: str, count: int) -> list[str]:
 
 
 def signing_request(name: str) -> x509.CertificateSigningRequest:
-    """A CSR with a new EC P-256 key, which nobody needs afterwards."""
+    """Return a CSR for a new, throwaway EC P-256 key."""
     builder = x509.CertificateSigningRequestBuilder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
     builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
     return builder.sign(ec.generate_private_key(ec.SECP256R1()), SHA256())
 
 
 def csr_text(name: str) -> str:
-    """A CSR as our API wants it: PEM in base64."""
+    """Encode a CSR for the API, as base64 of its PEM."""
     return base64.b64encode(signing_request(name).public_bytes(Encoding.PEM)).decode()
 
 
@@ -120,7 +121,7 @@ async def run_module(module: str, order: Mapping[str, Any]) -> dict[str, Any]:
 
 
 async def run_program(command: Sequence[str], env: Mapping[str, str], folder: Path) -> None:
-    """Run a foreign program to its end. Raises BenchFailed with the end of what it said."""
+    """Run an external program. Raises BenchFailed with the end of its output if it fails."""
     done = await trio.run_process(
         command,
         stdin=b"",

@@ -1,4 +1,4 @@
-"""What one record costs, written and removed, by each family of DNS providers: in process, and as processes."""
+"""Measures the cost of writing and removing a record for each family of DNS providers, built in or as plugins."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ from tests.integration.dns.shipped import in_front_of
 from tests.parts.bind import bind
 from tests.parts.dns_server import DnsServer
 
-_ONE_BY_ONE, _SIDE_BY_SIDE = 20, 50
+_ONE_BY_ONE = 20
+_SIDE_BY_SIDE = 50
 _ZONE = "example.test"
 
 
@@ -48,7 +49,8 @@ async def bench_plugins(rounds: int) -> None:
 
 async def _measure(provider: DnsProviderWithTiming, rounds: int) -> tuple[str, str, str, str]:
     await _change(provider, 0)
-    single, crowd = [], []
+    single = []
+    crowd = []
     for _ in range(rounds):
         with machine.measured({}) as cost:
             for number in range(_ONE_BY_ONE):
@@ -68,7 +70,8 @@ async def _measure(provider: DnsProviderWithTiming, rounds: int) -> tuple[str, s
 
 
 async def _change(provider: DnsProviderWithTiming, number: int) -> None:
-    domain, key = f"h{number}.{_ZONE}", f"token-{number}-{time.monotonic_ns()}.thumbprint"
+    domain = f"h{number}.{_ZONE}"
+    key = f"token-{number}-{time.monotonic_ns()}.thumbprint"
     value = base64.urlsafe_b64encode(hashlib.sha256(key.encode()).digest()).decode().rstrip("=")
     name = f"_acme-challenge.{domain}"
     if isinstance(provider, PluginDnsProvider):
@@ -83,16 +86,17 @@ async def _families(folder: Path) -> AsyncIterator[Mapping[str, DnsProviderWithT
     runner = plugin_runner()
     idle = [plugin(folder, "", "sh"), plugin(folder, "import json", "python", first=f"#!{sys.executable} -I")]
     own = ConfiguredPluginSource(runner, DnsPluginDescriptionCache(runner)).with_config(_config(*idle))
-    shipped, lego = ShippedPluginSource(runner), LegoProviderSource(runner)
+    shipped = ShippedPluginSource(runner)
+    lego = LegoProviderSource(runner)
     async with AsyncExitStack() as stack:
         dns = await stack.enter_async_context(bind(folder, {_ZONE: "zonesub ANY"}))
         lookup = DnsLookup(DnsConfig(resolvers=(dns.at,), timeout=5.0, authoritative_port=dns.port))
-        found: dict[str, DnsProviderWithTiming] = {}
+        providers: dict[str, DnsProviderWithTiming] = {}
 
         def add(family: str, source: DnsProviderSource, name: str, variables: Mapping[str, str]) -> None:
             provider = source.create_provider(name, variables, lookup)
             if provider is not None:  # an extra that is not installed
-                found[family] = provider
+                providers[family] = provider
 
         add("rfc2136, in process", BuiltInProviderSource(), "rfc2136", environ(dns))
         add("plugin in sh that does nothing", own, "sh", {})
@@ -100,7 +104,7 @@ async def _families(folder: Path) -> AsyncIterator[Mapping[str, DnsProviderWithT
         for name in ("cloudflare", "httpreq", "exec"):
             add(f"{name}, shipped", shipped, name, await _variables(stack, dns, name, folder))
         add("rfc2136 by lego", lego, "rfc2136", environ(dns))
-        yield found
+        yield providers
 
 
 async def _variables(stack: AsyncExitStack, dns: DnsServer, name: str, folder: Path) -> Mapping[str, str]:

@@ -1,4 +1,4 @@
-"""`scripts/bench renewals`: what the leader's rounds cost with very many certificates."""
+"""`scripts/bench renewals`: measures the leader's renewal checks with very many certificates."""
 
 from __future__ import annotations
 
@@ -25,36 +25,42 @@ _QUARTER = 15 * 60.0  # seconds
 
 
 async def bench_renewals(certificates: int, rounds: int) -> None:
-    """Print the cost of taking stock and of rounds in which few or none are due."""
+    """Print the cost of the initial scan, and of checks in which few or no certificates are due."""
     say(f"renewals: {certificates} certificates of 90 days, each asked about every 6 hours (ARI)")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     clock = MockClock()
     await trio.to_thread.run_sync(partial(trio.run, _measure, clock, certificates, rounds, clock=clock))
 
 
 async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
     async with open_renewing() as renewing:
-        state, renewals = renewing.world.state, renewing.renewals
+        state = renewing.world.state
+        renewals = renewing.renewals
         renewing.room.full = 3600.0, "this is about looking, and not about ordering"
         for number in range(certificates):
             _add(state, number, certificates)
         gc.collect()
         async with renewals.leadership_term():
             stock = [await _round(renewals, state)]
-            idle, busy = [], []
+            idle = []
+            busy = []
             for _ in range(rounds):
                 idle.append(await _round(renewals, state))
                 clock.jump(_QUARTER)
                 busy.append(await _round(renewals, state))
     seen = {"a new leader takes stock": stock, "a round at once after that": idle, "a round 15 minutes later": busy}
-    rows = [(what, spread([due for due, _ in of], 0), spread([ms for _, ms in of], 2)) for what, of in seen.items()]
+    rows = [
+        (label, spread([due for due, _ in samples], 0), spread([ms for _, ms in samples], 2))
+        for label, samples in seen.items()
+    ]
     say(table([("what", "due", "CPU ms"), *rows]))
 
 
 async def _round(renewals: RenewalScheduler, state: ClusterState) -> tuple[int, float]:
-    """How many came to be due, and CPU milliseconds. Collections of garbage would come on top."""
-    before, heard = time.process_time(), set[str]()
+    """Return the number of certificates that became due, and the CPU milliseconds excluding garbage collection."""
+    before = time.process_time()
+    heard = set[str]()
     gc.disable()
     with state.renewals.watch_changes(heard.add):
         await renewals.run_once()
@@ -81,8 +87,8 @@ def _add(state: ClusterState, number: int, count: int) -> None:
         issued_at=to_unix_milliseconds(start),
     )
     state.certificates.put(key, certificate)
-    asked = NOW + timedelta(hours=6) + timedelta(seconds=number % 3600)
-    state.renewals.put(key, RenewalState(leaf=certificate.fingerprint, ask_at=asked))
+    next_ari_check = NOW + timedelta(hours=6) + timedelta(seconds=number % 3600)
+    state.renewals.put(key, RenewalState(leaf=certificate.fingerprint, ask_at=next_ari_check))
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ _NODES = 5
 
 
 async def bench_ring(*, rounds: int, seconds: int, resting: int = 20_000, starting: int = 10_000) -> None:
-    """Print all of it. `resting` certificates are held at rest for `seconds`, `starting` are started with."""
+    """Print all ring benchmarks: `resting` certificates idle for `seconds`, and startup with `starting`."""
     say("ring: simulated members; the shared map; five nodes at rest; nodes that start")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}\n")
     _simulate()
     say("")

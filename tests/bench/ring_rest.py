@@ -1,4 +1,4 @@
-"""What many certificates cost a ring at rest, beside exchanges of full states; and how fast a write spreads."""
+"""Measures an idle ring with many certificates, compared with full state exchanges, and write propagation time."""
 
 from __future__ import annotations
 
@@ -91,7 +91,9 @@ def _full(values: Sequence[tuple[str, bytes]]) -> tuple[str, str]:
 async def _update(rings: Sequence[Ring]) -> float:
     """Seconds from a write until the last node has it."""
     leader, *others = rings
-    value, missing, all_there = random.randbytes(600), set(others), trio.Event()
+    value = random.randbytes(600)
+    missing = set(others)
+    all_there = trio.Event()
     with ExitStack() as watches:
         for ring in others:
             watches.enter_context(ring.watch("certificate/update", _seen_by(ring, value, missing, all_there)))

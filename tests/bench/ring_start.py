@@ -1,4 +1,4 @@
-"""How long a node takes until it is ready: from storage alone, and from peers that have everything; and its memory."""
+"""Measures a node's startup time and memory, when it loads from storage and when it loads from peers."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from tests.parts.place import Place
 from tests.parts.program import EVERYWHERE, free_ports
 from tests.parts.stock import fill, has_picture
 
-_ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nobody is there: this is about the rest
+_ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # unreachable on purpose: the CA is not measured
 _PATIENCE = 1200.0
-_LOOK = 0.05  # seconds between two looks: each has the node look at storage
+_LOOK = 0.05  # each readiness probe makes the node check storage
 
 
 async def bench_start(certificates: int, rounds: int) -> None:
@@ -38,8 +38,10 @@ async def bench_start(certificates: int, rounds: int) -> None:
             rows: list[tuple[str, ...]] = [("", "ready after s", "CPU s", "RSS MB", "peak MB")]
             seen = [await _one_round(Path(name), bao) for _ in range(rounds)]
             for number, who in enumerate(("an empty cluster's first node", "second node", "third, peers have all")):
-                figures = [one[number] for one in seen]
-                rows.append((who, *(spread([one[column] for one in figures], 2) for column in range(4))))
+                figures = [measurements[number] for measurements in seen]
+                rows.append(
+                    (who, *(spread([measurement[column] for measurement in figures], 2) for column in range(4)))
+                )
             say(table(rows))
 
 
@@ -63,11 +65,15 @@ async def bench_cold_start(certificates: int, rounds: int) -> None:
             seen = [(await _started(empty), await _started(node)) for _ in range(rounds)]
         header = ("", "ready after s", "CPU s", "peak MB", "an owner's list after s", "times an empty node's", "CPU")
         rows: list[tuple[str, ...]] = [header]
-        bare, pictured = ([one[number] for one in seen] for number in (0, 1))
-        for who, found in (("empty", bare), ("with the picture", pictured), ("without it, once", [without] * rounds)):
-            columns = [[one[column] for one in found] for column in range(4)]
-            ratios = [ratio(ours, [one[column] for one in bare]) for column, ours in enumerate(columns[:2])]
-            rows.append((who, *(spread(one, 2) for one in columns), *ratios))
+        bare, pictured = ([measurements[number] for measurements in seen] for number in (0, 1))
+        for label, samples in (
+            ("empty", bare),
+            ("with the picture", pictured),
+            ("without it, once", [without] * rounds),
+        ):
+            columns = [[sample[column] for sample in samples] for column in range(4)]
+            ratios = [ratio(ours, [sample[column] for sample in bare]) for column, ours in enumerate(columns[:2])]
+            rows.append((label, *(spread(values, 2) for values in columns), *ratios))
         say(table(rows))
 
 
@@ -76,7 +82,8 @@ async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, 
 
     Return the seconds and the CPU seconds until it was ready, peak MB, and the seconds until an owner had its list.
     """
-    began, listed = time.perf_counter(), math.nan
+    began = time.perf_counter()
+    listed = math.nan
 
     async def ask() -> None:
         nonlocal listed
@@ -92,13 +99,13 @@ async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, 
         if node.token:
             nursery.start_soon(ask)
         await ready(node)
-        found = time.perf_counter() - began, cpu_of(node.program.pid)
+        timing = time.perf_counter() - began, cpu_of(node.program.pid)
     while pictured is not None and not await has_picture(pictured):  # noqa: ASYNC110 another process writes it
         await trio.sleep(1)
     await trio.sleep(2)  # the identity of storage is written after a moment
     _now, peak = memory_of(node.program.pid)
     await node.program.stop()
-    return *found, peak, listed
+    return *timing, peak, listed
 
 
 async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, float, float]]:
@@ -107,7 +114,7 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
     nodes = []
     for place in places:
         with place.here():
-            flags = ring_flags(place, ring_port, [one for one in places if one is not place])
+            flags = ring_flags(place, ring_port, [peer for peer in places if peer is not place])
             nodes.append(new_node(folder, bao=bao, issuers=_ISSUER, flags=flags, port=api_port, name=place.name))
     try:
         times = []
@@ -118,7 +125,7 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
                 await ready(node)
             times.append((time.perf_counter() - began, cpu_of(node.program.pid)))
         await trio.sleep(2)
-        return [(*found, *memory_of(node.program.pid)) for found, node in zip(times, nodes, strict=True)]
+        return [(*timing, *memory_of(node.program.pid)) for timing, node in zip(times, nodes, strict=True)]
     finally:
         for node in nodes:
             node.program.kill()
@@ -129,13 +136,13 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
 
 async def ready(node: Node, *, within: float = _PATIENCE) -> None:
     """Wait until a node that has been started is ready."""
-    async with node.anonymous() as client:  # one for all looks: making one takes longer than a look
+    async with node.anonymous() as client:  # reused, because creating a client takes longer than a probe
 
         async def answers() -> None:
-            answer = await client.get("/ready", timeout=5)
-            if not answer.is_success:
+            response = await client.get("/ready", timeout=5)
+            if not response.is_success:
                 await trio.sleep(_LOOK)
-                raise ConnectionError(answer.text)
+                raise ConnectionError(response.text)
 
         await node.program.ready(answers, within=within)
 
@@ -143,7 +150,7 @@ async def ready(node: Node, *, within: float = _PATIENCE) -> None:
 def memory_of(pid: int) -> tuple[float, float]:
     """MB of a process that are in memory now, and at most so far (proc(5), VmRSS and VmHWM)."""
     status = Path(f"/proc/{pid}/status").read_text()
-    found = {
-        what: int(kilobytes) for what, kilobytes in re.findall(r"^(VmRSS|VmHWM):\s+(\d+) kB", status, re.MULTILINE)
+    kilobytes_by_field = {
+        field: int(kilobytes) for field, kilobytes in re.findall(r"^(VmRSS|VmHWM):\s+(\d+) kB", status, re.MULTILINE)
     }
-    return found["VmRSS"] / 1024, found["VmHWM"] / 1024
+    return kilobytes_by_field["VmRSS"] / 1024, kilobytes_by_field["VmHWM"] / 1024

@@ -1,4 +1,4 @@
-"""What the shared map costs: bytes of a sync by how much differs, time of a full load, memory per entry."""
+"""Measures the shared map: sync traffic by number of differences, full load time, and memory per entry."""
 
 from __future__ import annotations
 
@@ -31,11 +31,12 @@ def _digests(count: int) -> tuple[str, ...]:
 
 
 def _difference(count: int, changed: int) -> tuple[str, ...]:
-    one, other = filled(count), ReplicatedMap()
-    other.merge_entries(everything(one), 0.0)
-    for entry in everything(one)[:: count // changed if changed else count + 1][:changed]:
-        write(one, entry.key, b"n" * 600, term=2)
-    return _measured(f"sync, {changed} differ", one, other)
+    source = filled(count)
+    other = ReplicatedMap()
+    other.merge_entries(everything(source), 0.0)
+    for entry in everything(source)[:: count // changed if changed else count + 1][:changed]:
+        write(source, entry.key, b"n" * 600, term=2)
+    return _measured(f"sync, {changed} differ", source, other)
 
 
 def _full_load(count: int) -> tuple[str, ...]:

@@ -31,11 +31,11 @@ _BODY = {"username": "bench", "scope": ["read"]}
 
 async def bench_sites(rounds: int) -> None:
     """Print the figures for two distances. Raises BenchFailed."""
-    if why := why_no_hosts():
-        raise BenchFailed(why)
+    if reason := why_no_hosts():
+        raise BenchFailed(reason)
     say(f"sites: three nodes with embedded storage; the leader is killed and cut off {rounds} times")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     rows = [("round trip", "write at the leader's site", "elsewhere", "pause after a kill", "after a cut")]
     for round_trip in _ROUND_TRIPS:
         with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
@@ -57,7 +57,8 @@ async def _measure(cluster: Embedded, network: Network, rounds: int, round_trip:
     leader = await _whole(cluster)
     other = next(node for node in cluster.nodes if node is not leader)
     near, far = [await _write_times(node) for node in (leader, other)]
-    kills, cuts = [], []
+    kills = []
+    cuts = []
     for _ in range(rounds):
         leader = await _whole(cluster)
         kills.append(await _longest_pause(cluster, leader, partial(_kill, cluster)))
@@ -75,13 +76,13 @@ async def _kill(cluster: Embedded, node: Node) -> None:
 
 
 async def _whole(cluster: Embedded) -> Node:
-    """Wait until all have storage and agree on the leader; returns it."""
+    """Wait until all nodes reach storage and agree on the leader, and return the leader."""
     await cluster.until_whole()
     with trio.fail_after(_PATIENCE):
         while True:
-            told = {await leader_told_by(node) for node in cluster.nodes}
+            reported_leaders = {await leader_told_by(node) for node in cluster.nodes}
             for node in cluster.nodes:
-                if told == {node.name}:
+                if reported_leaders == {node.name}:
                     return node
             await trio.sleep(_PAUSE)
 
@@ -97,12 +98,12 @@ async def _write_times(node: Node) -> list[float]:
 
 
 async def _longest_pause(cluster: Embedded, leader: Node, fail: Callable[[Node], Awaitable[None]]) -> float:
-    """How long nothing could be written at another site, around the leader's failure."""
+    """Measure how long writes fail at another site when the leader fails."""
     written = [trio.current_time()]
-    asked = next(node for node in cluster.nodes if node is not leader)
+    entry_node = next(node for node in cluster.nodes if node is not leader)
 
     async def keep_writing() -> None:
-        async with asked.anonymous(**AS_ADMINISTRATOR) as client:
+        async with entry_node.anonymous(**AS_ADMINISTRATOR) as client:
             while True:
                 try:
                     if (await client.post("/api/v1/token", json=_BODY)).is_success:

@@ -1,7 +1,7 @@
-"""`scripts/bench ui`: how soon pages are there with very many certificates, and how much has to be fetched for them.
+"""`scripts/bench ui`: measures page load times and transfer sizes with very many certificates.
 
-The server is a node in memory, in a process of its own. Times are from request to last byte; what a browser takes until
-it shows something is asked of Chromium itself.
+The server is an in-memory node in a separate process. Times run from the request to the last byte. Chromium itself
+reports the time to first paint.
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ from tests.bench.parts import BenchFailed
 from tests.browser.person import start_chromium
 from tests.unit.api.world import ADMIN
 
-_HOME, _TABLE = 10_000, 50_000  # certificates
-_WEIGHT, _PAINT = 100_000, 200.0  # aims: octets for everything; milliseconds
+# certificates
+_HOME = 10_000
+_TABLE = 50_000
+# aims: octets for everything; milliseconds
+_WEIGHT = 100_000
+_PAINT = 200.0
 _START = 120.0  # seconds for the server, with its records
 _PAGES: Mapping[str, str] = {
     "certificates": "the table",
@@ -43,7 +47,7 @@ _PAGES: Mapping[str, str] = {
 
 @attrs.frozen(kw_only=True)
 class Fetched:
-    """One page: milliseconds of each request, octets of the answer."""
+    """Measurements of one page: milliseconds of each request, and bytes of the response."""
 
     took: Sequence[float]
     octets: int
@@ -65,10 +69,11 @@ class Painted:
 async def bench_ui(rounds: int) -> None:
     """Print the figures. Raises BenchFailed, PartFailed."""
     say(f"ui: pages of a node in memory, {_HOME:,} and {_TABLE:,} certificates")
-    for what, value in machine.description().items():
-        say(f"  {what}: {value}")
+    for label, value in machine.description().items():
+        say(f"  {label}: {value}")
     say(f"  load average before: {machine.load()}")
-    repeats, rows = 7 * rounds, [("page", "certificates", "ms", "kB")]
+    repeats = 7 * rounds
+    rows = [("page", "certificates", "ms", "kB")]
     painted = dict[str, Painted]()
     for words, situation in (("the first page", "calm"), ("the first page, much in disorder", "disorder")):
         async with _serving(_HOME, situation) as url:
@@ -119,16 +124,17 @@ async def _address(process: trio.Process) -> str:
 
 
 async def _fetch(url: str, address: str, repeats: int) -> Fetched:
-    took, octets = list[float](), 0
+    took = list[float]()
+    octets = 0
     async with httpx.AsyncClient(headers=ADMIN, trust_env=False, timeout=30) as client:
         for number in range(repeats + 1):
             began = time.perf_counter()
-            answer = await client.get(f"{url}/ui/{address}")
-            if number:  # the first one finds nothing prepared
+            response = await client.get(f"{url}/ui/{address}")
+            if number:  # the first request runs with cold caches
                 took.append((time.perf_counter() - began) * 1000)
-            if answer.status_code != httpx.codes.OK:
-                raise BenchFailed(f"/ui/{address} answers {answer.status_code}: {answer.text[:300]}")
-            octets = answer.num_bytes_downloaded
+            if response.status_code != httpx.codes.OK:
+                raise BenchFailed(f"/ui/{address} answers {response.status_code}: {response.text[:300]}")
+            octets = response.num_bytes_downloaded
     return Fetched(took=took, octets=octets)
 
 
@@ -148,7 +154,10 @@ def _looked_at(browser: Browser, url: str, repeats: int) -> Painted:
     page.fill("input[name=secret]", "admin")
     page.click("button.primary")
     page.wait_for_url("**/ui/")
-    bare, cold, warm, octets = list[float](), list[float](), list[float](), 0
+    bare = list[float]()
+    cold = list[float]()
+    warm = list[float]()
+    octets = 0
     for _ in range(repeats):
         context = browser.new_context()
         page = context.new_page()

@@ -1,7 +1,7 @@
-"""A node in memory with many certificates, for `scripts/bench ui`, and to look at pages: in disorder, or leaderless.
+"""An in-memory node with many certificates, for `scripts/bench ui` and for inspecting pages manually.
 
-`python -m tests.bench.ui_server NUMBER [disorder|leaderless]` prints the address, and serves until it is ended. The API
-key is `admin`.
+`python -m tests.bench.ui_server NUMBER [disorder|leaderless]` prints its address and serves until it is terminated.
+`disorder` adds failures, and `leaderless` runs without a leader. The API key is `admin`.
 """
 
 from __future__ import annotations
@@ -35,22 +35,22 @@ _NXDOMAIN = "DNS problem: NXDOMAIN looking up TXT for _acme-challenge.{name} - c
 
 
 def certificates(number: int, now: datetime) -> Iterator[Certificate]:
-    """So many records of all lifetimes, each somewhere between its issuance and its planned renewal."""
+    """Generate certificates of all lifetimes, each between its issuance and its planned renewal."""
     rng = random.Random(7)
-    for one in range(number):
+    for index in range(number):
         days = rng.choice(_LIVES)
         made = _issued_at(
             now,
             days,
             Certificate(
-                domain=f"host{one:05}.{rng.choice(('shop', 'mail', 'intern'))}.example",
+                domain=f"host{index:05}.{rng.choice(('shop', 'mail', 'intern'))}.example",
                 issuer="test",
-                owner=f"team{one % 20:02}",
+                owner=f"team{index % 20:02}",
                 days=days,
-                fingerprint=f"{one:064x}",
+                fingerprint=f"{index:064x}",
                 serial=f"{rng.getrandbits(120):x}",
                 encryption=rng.choice(("ECDSA-256", "RSA-2048")),
-                labels=f"env={rng.choice(('prod', 'test'))},app=a{one % 50}",
+                labels=f"env={rng.choice(('prod', 'test'))},app=a{index % 50}",
             ),
         )
         age = (parse_go_time(made.renewal_date) - now) * rng.random()
@@ -58,25 +58,27 @@ def certificates(number: int, now: datetime) -> Iterator[Certificate]:
 
 
 def _issued_at(at: datetime, days: int, one: Certificate) -> Certificate:
-    expires, issued = format_go_time(at + timedelta(days=days)), to_unix_milliseconds(at)
+    expires = format_go_time(at + timedelta(days=days))
+    issued = to_unix_milliseconds(at)
     made = replace(one, expires=expires, issued_at=issued, updated_at=issued)
     return replace(made, renewal_date=compute_renewal_date(made, _WINDOW))
 
 
 def seed(api: Api, number: int) -> None:
-    """Have that many."""
-    for one in certificates(number, NOW):
-        api.world.state.certificates.put(one.id.key, one)
+    """Add the given number of certificates to the node."""
+    for certificate in certificates(number, NOW):
+        api.world.state.certificates.put(certificate.id.key, certificate)
 
 
 def disturb(api: Api) -> None:
-    """Have something of everything that can be wrong, and something under way."""
-    state, cluster = api.world.state, api.world.cluster
-    found = [one for _, one in state.certificates.items()]
-    for number, one in enumerate(found[:60]):
+    """Add an example of every kind of failure, and some orders in progress."""
+    state = api.world.state
+    cluster = api.world.cluster
+    records = [certificate for _, certificate in state.certificates.items()]
+    for number, certificate in enumerate(records[:60]):
         if number < 40:
-            known = RenewalState(
-                leaf=one.fingerprint,
+            renewal = RenewalState(
+                leaf=certificate.fingerprint,
                 failures=3,
                 error="the CA can't be reached: connection refused",
                 cause="ca_unavailable",
@@ -84,24 +86,26 @@ def disturb(api: Api) -> None:
                 retry_at=NOW + timedelta(minutes=number + 1),
             )
         elif number < 45:
-            error = _NXDOMAIN.format(name=one.domain)
-            known = RenewalState(
-                leaf=one.fingerprint, failures=4, error=error, cause="dns", retry_at=NOW + timedelta(hours=2)
+            error = _NXDOMAIN.format(name=certificate.domain)
+            renewal = RenewalState(
+                leaf=certificate.fingerprint, failures=4, error=error, cause="dns", retry_at=NOW + timedelta(hours=2)
             )
-            _attempt(api, one, outcome="failed", error=error, problem=f"urn:ietf:params:acme:error:dns: {error}")
+            _attempt(
+                api, certificate, outcome="failed", error=error, problem=f"urn:ietf:params:acme:error:dns: {error}"
+            )
         else:
             break
-        state.renewals.put(one.id.key, known)
-    old = replace(found[46], expires=format_go_time(NOW - timedelta(hours=3)), renewal_date="")
+        state.renewals.put(certificate.id.key, renewal)
+    old = replace(records[46], expires=format_go_time(NOW - timedelta(hours=3)), renewal_date="")
     state.certificates.put(old.id.key, old)
-    state.certificates.put(found[47].id.key, replace(found[47], expires="never"))
-    lost = replace(found[48], issuer="gone")
-    state.certificates.remove(found[48].id.key)
+    state.certificates.put(records[47].id.key, replace(records[47], expires="never"))
+    lost = replace(records[48], issuer="gone")
+    state.certificates.remove(records[48].id.key)
     state.certificates.put(lost.id.key, lost)
-    for one in found[50:53]:
-        _attempt(api, one, outcome="running", steps=("ordered", "challenge presented"))
-    asked = Certificate(owner="team01", issuer="test", domain="new.shop.example")
-    _attempt(api, asked, outcome="failed", error="new.shop.example: the DNS provider refused the credentials")
+    for certificate in records[50:53]:
+        _attempt(api, certificate, outcome="running", steps=("ordered", "challenge presented"))
+    requested = Certificate(owner="team01", issuer="test", domain="new.shop.example")
+    _attempt(api, requested, outcome="failed", error="new.shop.example: the DNS provider refused the credentials")
     api.world.findings.record_check(
         "test", IssuerUnavailable("https://ca.test/dir does not answer: connection refused")
     )
@@ -114,11 +118,11 @@ def disturb(api: Api) -> None:
         selector=CertificateSelector(owners=("team05", "team06")),
         started_at=to_unix_milliseconds(NOW - timedelta(minutes=20)),
         since=to_unix_milliseconds(NOW - timedelta(minutes=20)),
-        total=max(60, len(found) // 5),
+        total=max(60, len(records) // 5),
     )
     state.operations.put("3", operation)
     for _ in range(300):
-        api.world.budgets.spend("test", PlannedOrder(identifiers=found[0].identifiers))
+        api.world.budgets.spend("test", PlannedOrder(identifiers=records[0].identifiers))
     cluster.put("pass/renewal", json.dumps(_round("node-1", "")).encode())
     cluster.put("pass/cleanup", json.dumps(_round("node-1", "the store does not answer")).encode())
 
@@ -149,7 +153,7 @@ def _attempt(api: Api, one: Certificate, steps: tuple[str, ...] = (), **facts: s
 
 
 async def serve(number: int, situation: str) -> None:
-    """Serve until it is ended."""
+    """Serve until the process is terminated."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
     async with open_server() as server:
         seed(server.api, number)

@@ -1,4 +1,4 @@
-"""Load from `wrk` over kept connections, and what it saw."""
+"""Generates load with `wrk` over keep-alive connections, and parses its results."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 
 from tests.bench.parts import BenchFailed
 
-# The token goes into the script and not among the arguments, which everybody on a machine may read.
+# The token goes into the script, because every user of the machine can read process arguments.
 _SCRIPT = """
 wrk.headers["Authorization"] = "Bearer %s"
 done = function(summary, latency, requests)
@@ -29,7 +29,7 @@ _SLACK = 0.001  # of an answer's size
 
 @attrs.frozen(kw_only=True)
 class Load:
-    """What one run of wrk measured."""
+    """The results of one run of wrk."""
 
     requests: int
     seconds: float
@@ -54,19 +54,19 @@ async def load(url: str, *, connections: int, seconds: int, token: str = "", siz
         command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}s", "-s", script.name, url]
         with trio.fail_after(seconds + 20):
             done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, check=False)
-    said = done.stdout.decode()
+    output = done.stdout.decode()
     if done.returncode:
-        raise BenchFailed(f"wrk ended with status {done.returncode}:\n{said}")
-    found = json.loads(said.strip().splitlines()[-1])
-    if found["failed"] or not found["requests"]:
-        raise BenchFailed(f"{found['failed']} of {found['requests']} requests to {url} failed:\n{said}")
-    average = found["bytes"] / found["requests"]
-    if size is not None and abs(average - size) > size * max(_SLACK, connections / found["requests"]):
+        raise BenchFailed(f"wrk ended with status {done.returncode}:\n{output}")
+    result = json.loads(output.strip().splitlines()[-1])
+    if result["failed"] or not result["requests"]:
+        raise BenchFailed(f"{result['failed']} of {result['requests']} requests to {url} failed:\n{output}")
+    average = result["bytes"] / result["requests"]
+    if size is not None and abs(average - size) > size * max(_SLACK, connections / result["requests"]):
         raise BenchFailed(f"answers of {url} have {average:.2f} bytes instead of {size}")
     return Load(
-        requests=found["requests"],
-        seconds=found["micros"] / 1e6,
-        bytes=found["bytes"],
-        p50=found["p50"] / 1000,
-        p99=found["p99"] / 1000,
+        requests=result["requests"],
+        seconds=result["micros"] / 1e6,
+        bytes=result["bytes"],
+        p50=result["p50"] / 1000,
+        p99=result["p99"] / 1000,
     )
