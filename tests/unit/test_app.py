@@ -1,4 +1,4 @@
-"""A signal ends a node: in its own time once it serves, at once before that."""
+"""Tests that a signal stops a serving node gracefully, and a starting node immediately."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONFIG = Config(
 
 
 @pytest.mark.parametrize("listens", [False, True])
-async def test_a_signal_waits_for_nobody_before_there_is_anybody(
+async def test_signal_cancels_startup_but_stops_serving_node_gracefully(
     monkeypatch: pytest.MonkeyPatch, listens: bool
 ) -> None:
     served = False

@@ -10,9 +10,7 @@ from acme_manager import build
 from acme_manager.build import AgentPackageRepository
 
 
-def test_a_part_is_added_with_the_lock_file_that_this_installation_has(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_install_command_uses_lock_file_of_this_installation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "our venv"))
     monkeypatch.setattr(build, "_CONFIG_FOLDERS", (tmp_path / "checkout", tmp_path / "share"))
     (tmp_path / "share").mkdir()
@@ -27,7 +25,7 @@ def test_a_part_is_added_with_the_lock_file_that_this_installation_has(
     assert build.format_install_command("lego") == f"'{pip}' install -r {tmp_path}/share/lego.lock"
 
 
-def test_a_message_names_the_place_that_a_file_has_here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shipped_config_file_is_located(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert build.locate_shipped_config_file("vault-policy.hcl").read_text().startswith("#")
     (tmp_path / "usr/share").mkdir(parents=True)
     (tmp_path / "usr/share/vault-policy.hcl").touch()
@@ -45,7 +43,7 @@ def test_every_part_has_a_lock_file(part: str) -> None:
     assert Path(lock).name == f"{part}.lock"
 
 
-def test_a_package_says_itself_how_to_add_a_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_package_can_override_install_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "_INSTALL_HINTS_FILE", tmp_path / "parts.json")
     (tmp_path / "parts.json").write_text('{"lego": "install its package"}')
     assert build.format_install_command("lego") == "install its package"
@@ -57,9 +55,7 @@ def test_a_release_knows_its_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "revision: 0123456789abcdef)" in build.version_block("acme-manager-server")
 
 
-def test_a_message_names_the_place_that_a_page_of_the_manual_has_here(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_manual_page_is_located(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert build.locate_manual_page("certificates/dns-01.md").read_text().startswith("#")
     monkeypatch.setattr(build, "_MANUAL_FOLDERS", (tmp_path / "checkout", tmp_path))
     (tmp_path / "dns.md").touch()

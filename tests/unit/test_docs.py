@@ -1,4 +1,4 @@
-"""The documentation speaks of the code that is there."""
+"""Tests that the documentation matches the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path
     assert [(target.name, anchor) for target, anchor in local if anchor and anchor not in anchors(target)] == []
 
 
-def test_every_page_that_the_code_names_is_there() -> None:
+def test_every_page_referenced_in_code_exists() -> None:
     places = [file for folder in ("acme_manager", "config", "plugins") for file in (ROOT / folder).rglob("*.*")]
     texts = (
         file.read_text(encoding="utf-8")
@@ -45,16 +45,16 @@ def test_every_page_that_the_code_names_is_there() -> None:
     assert {name for name in named if not (ROOT / "docs" / name).is_file()} == set()
 
 
-def test_every_file_that_the_code_names_is_there() -> None:
+def test_every_python_file_referenced_in_code_exists() -> None:
     texts = {file: file.read_text(encoding="utf-8") for file in ROOT.glob("acme_manager/**/*.py")}
-    there = "\n".join(map(str, [*texts, *ROOT.glob("tests/**/*.py")]))
+    existing = "\n".join(map(str, [*texts, *ROOT.glob("tests/**/*.py")]))
     named = {name for text in texts.values() for name in re.findall(r"[\w/]+\.py\b", text)}
     assert len(named) > 10
-    assert {name for name in named if not re.search(rf"/{name}$", there, re.MULTILINE)} == set()
+    assert {name for name in named if not re.search(rf"/{name}$", existing, re.MULTILINE)} == set()
 
 
 @pytest.mark.parametrize("page", reference.PAGES)
-def test_tables_of_what_the_program_knows_are_up_to_date(page: str) -> None:
+def test_generated_tables_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     assert text == updated(page), "run scripts/manuals"
     assert f"| {UNWRITTEN} |" not in text, "say what it means"
@@ -75,16 +75,16 @@ def test_commands_in_console_blocks_continue_only_after_a_backslash() -> None:
         assert shlex.split(command, comments=True), command  # raises ValueError on an open quote
 
 
-def test_the_page_about_cas_has_each_that_init_knows_by_name() -> None:
+def test_ca_page_lists_every_ca_that_init_offers() -> None:
     page = (ROOT / "docs/certificates/certificate-authorities.md").read_text()
-    known = {name: url for name, url in CA_DIRECTORY_URLS.items() if name != "letsencrypt-staging"}
+    urls = {name: url for name, url in CA_DIRECTORY_URLS.items() if name != "letsencrypt-staging"}
     assert {
-        name for name, url in known.items() if not re.search(rf"(?m)^\|.*`{name}` \| `{re.escape(url)}`", page)
+        name for name, url in urls.items() if not re.search(rf"(?m)^\|.*`{name}` \| `{re.escape(url)}`", page)
     } == set()
 
 
 def test_every_installation_is_from_a_lock_file() -> None:
-    """pip would take any other name from whoever has it on the index."""
+    """Otherwise, pip could install a package of the same name from any publisher."""
     places = [
         *PAGES,
         *ROOT.glob("acme_manager/**/*.py"),
@@ -93,7 +93,7 @@ def test_every_installation_is_from_a_lock_file() -> None:
     ]
     commands = [line for place in places for line in re.findall(r"pip install\b(.*)", place.read_text())]
     assert len(commands) > 3
-    assert [one for one in commands if not re.match(r" (-r \S+\.lock|--no-deps |.*\"\$@\")", one)] == []
+    assert [command for command in commands if not re.match(r" (-r \S+\.lock|--no-deps |.*\"\$@\")", command)] == []
 
 
 def test_every_protection_in_the_threat_model_names_existing_tests() -> None:

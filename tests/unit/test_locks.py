@@ -16,7 +16,11 @@ EXTRAS = PROJECT["project"]["optional-dependencies"]
 GROUPS = PROJECT["dependency-groups"]
 SERVER = [*PROJECT["project"]["dependencies"], *GROUPS["build"]]
 WANTED = {
-    "requirements.lock": [*SERVER, *GROUPS["manual"], *(one for extra in EXTRAS.values() for one in extra)],
+    "requirements.lock": [
+        *SERVER,
+        *GROUPS["manual"],
+        *(requirement for extra in EXTRAS.values() for requirement in extra),
+    ],
     "config/server.lock": SERVER,
     "config/embedded.lock": [*SERVER, *EXTRAS["embedded"]],
     "config/lego.lock": [*SERVER, *EXTRAS["lego"], *EXTRAS["lexicon"]],
@@ -30,7 +34,7 @@ def locked(file: str) -> dict[str, set[str]]:
     """The versions of each package: one, or several for different Pythons."""
     text = (ROOT / file).read_text().replace("\\\n", "")
     packages = [
-        re.fullmatch(r"([\w.-]+)==([\w.]+)( ; [^:]+?)?( +--hash=sha256:\w{64})+", it) for it in text.splitlines()
+        re.fullmatch(r"([\w.-]+)==([\w.]+)( ; [^:]+?)?( +--hash=sha256:\w{64})+", line) for line in text.splitlines()
     ]
     versions: dict[str, set[str]] = {}
     for package in packages:
@@ -40,13 +44,20 @@ def locked(file: str) -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("file", WANTED)
-def test_a_lock_file_has_what_is_wanted_in_the_common_version(file: str) -> None:
-    found, common = locked(file), locked("requirements.lock")
-    assert {name: versions for name, versions in found.items() if common.get(name) != versions} == {}
-    wanted = [one for one in map(Requirement, WANTED[file]) if one.name != PROJECT["project"]["name"]]
-    assert [str(one) for one in wanted if not found.get(canonicalize_name(one.name))] == []
+def test_lock_file_has_its_requirements_in_the_common_version(file: str) -> None:
+    locked_versions = locked(file)
+    common = locked("requirements.lock")
+    assert {name: versions for name, versions in locked_versions.items() if common.get(name) != versions} == {}
+    required = [
+        requirement for requirement in map(Requirement, WANTED[file]) if requirement.name != PROJECT["project"]["name"]
+    ]
     assert [
-        str(one) for one in wanted if not all(map(one.specifier.contains, found[canonicalize_name(one.name)]))
+        str(requirement) for requirement in required if not locked_versions.get(canonicalize_name(requirement.name))
+    ] == []
+    assert [
+        str(requirement)
+        for requirement in required
+        if not all(map(requirement.specifier.contains, locked_versions[canonicalize_name(requirement.name)]))
     ] == []
 
 
@@ -57,7 +68,12 @@ def test_a_debian_package_for_all_pythons_has_one_version_of_each_library(file: 
 
 
 def test_the_tools_for_a_release_are_locked_in_the_common_version() -> None:
-    found, common = locked("config/release.lock"), locked("requirements.lock")
-    assert {name: versions for name, versions in found.items() if common.get(name, versions) != versions} == {}
-    wanted = map(Requirement, [*GROUPS["release"], *GROUPS["manual"]])
-    assert [str(one) for one in wanted if not found.get(canonicalize_name(one.name))] == []
+    locked_versions = locked("config/release.lock")
+    common = locked("requirements.lock")
+    assert {
+        name: versions for name, versions in locked_versions.items() if common.get(name, versions) != versions
+    } == {}
+    required = map(Requirement, [*GROUPS["release"], *GROUPS["manual"]])
+    assert [
+        str(requirement) for requirement in required if not locked_versions.get(canonicalize_name(requirement.name))
+    ] == []

@@ -18,7 +18,8 @@ class Stage:
     """A runner, and plugins for it."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.registry = folder, CollectorRegistry()
+        self.folder = folder
+        self.registry = CollectorRegistry()
         self.runner = PluginRunner(PluginMetrics(self.registry), FixedClock())
 
     def plugin(self, body: str, **settings: Any) -> Plugin:
@@ -35,8 +36,8 @@ def stage(tmp_path: Path) -> Stage:
 
 
 async def test_a_run_is_counted_by_its_exit_code_timed_and_remembered(stage: Stage) -> None:
-    done = await stage.runner.run(stage.plugin("exit 7"), "present", [])
-    assert done.returncode == 7
+    result = await stage.runner.run(stage.plugin("exit 7"), "present", [])
+    assert result.returncode == 7
     assert stage.runs("7") == 1
     labels = {"plugin": "p", "action": "present"}
     assert stage.registry.get_sample_value("acme_manager_plugin_run_seconds_count", labels) == 1
@@ -45,30 +46,30 @@ async def test_a_run_is_counted_by_its_exit_code_timed_and_remembered(stage: Sta
 
 
 @pytest.mark.parametrize(
-    ("body", "settings", "outcome", "words"),
+    ("body", "settings", "outcome", "message"),
     [
         ("exec sleep 100", {"timeout": 0.1}, "timeout", r"plugin 'p' did not finish within 0\.1 s \(timeout\)"),
         ("true", {"checksum": "0" * 64}, "refused", "plugin 'p' was not run: .* does not match its checksum"),
         ("exec yes planted", {}, "output", "plugin 'p' wrote too much output, and was terminated"),
     ],
 )
-async def test_one_that_comes_to_no_end_of_its_own_is_told_and_counted(
-    stage: Stage, body: str, settings: dict[str, Any], outcome: str, words: str
+async def test_aborted_run_is_reported_and_counted(
+    stage: Stage, body: str, settings: dict[str, Any], outcome: str, message: str
 ) -> None:
-    with pytest.raises(PluginFailed, match=words) as caught:
+    with pytest.raises(PluginFailed, match=message) as caught:
         await stage.runner.run(stage.plugin(body, **settings), "present", [])
     assert "planted" not in str(caught.value)
     assert stage.runs(outcome) == 1
     assert stage.runner.last_runs["p"].outcome == outcome
 
 
-async def test_a_run_that_is_given_up_is_counted_too(stage: Stage) -> None:
+async def test_cancelled_run_is_counted(stage: Stage) -> None:
     with trio.move_on_after(0.1):
         await stage.runner.run(stage.plugin("exec sleep 100"), "present", [])
     assert stage.runs("cancelled") == 1
 
 
-async def test_what_it_writes_is_logged_without_the_values_of_its_variables(stage: Stage) -> None:
+async def test_plugin_output_is_logged_with_variable_values_masked(stage: Stage) -> None:
     env = {"TOKEN": "planted-secret", "KEY": "-----BEGIN-----\nplanted-line\n", "DEBUG": "1"}
     body = 'echo "out $TOKEN"; echo "$KEY" | tail -n 2 >&2; echo "1 error: $TOKEN" >&2; exit 1'
     with capture_logs() as logs:
@@ -86,7 +87,7 @@ async def test_what_it_writes_is_logged_without_the_values_of_its_variables(stag
     }
 
 
-async def test_half_of_a_secret_is_not_logged_either(stage: Stage) -> None:
+async def test_truncated_output_does_not_leak_part_of_a_secret(stage: Stage) -> None:
     body = 'i=0; while [ $i -lt 700 ]; do echo "$i: $TOKEN" >&2; i=$((i+1)); done'
     with capture_logs() as logs:
         await stage.runner.run(stage.plugin(body, env={"TOKEN": "planted-secret"}), "present", [])
@@ -96,7 +97,7 @@ async def test_half_of_a_secret_is_not_logged_either(stage: Stage) -> None:
     assert first.removesuffix(": ****").isdecimal()
 
 
-async def test_one_without_a_checksum_is_warned_of_at_each_run(stage: Stage) -> None:
+async def test_plugin_without_checksum_logs_warning_on_each_run(stage: Stage) -> None:
     unverified = stage.plugin("true", checksum="")
     with capture_logs() as logs:
         for _ in range(2):

@@ -30,12 +30,12 @@ from tests.unit.services.world import FixedClock, MovableClock
     ],
     ids=["RS256", "ES384", "ES512", "EdDSA"],
 )
-async def test_clients_have_keys_of_all_kinds(key: Any) -> None:
-    async with open_house() as house:
-        client = Client(http=house.http, key=AccountKey.from_private_key(key))
-        eab = await house.eab(await house.token())
-        answer, account = await client.register(eab)
-        assert (answer.status_code, account["status"]) == (201, "valid")
+async def test_accounts_support_all_key_algorithms(key: Any) -> None:
+    async with open_house() as server:
+        client = Client(http=server.http, key=AccountKey.from_private_key(key))
+        eab = await server.eab(await server.token())
+        response, account = await client.register(eab)
+        assert (response.status_code, account["status"]) == (201, "valid")
         again, same = await client.register(eab)
         assert (again.status_code, again.headers["Location"], same) == (200, client.account, account)
         assert account.pop("externalAccountBinding") == client.binding(eab)
@@ -43,78 +43,82 @@ async def test_clients_have_keys_of_all_kinds(key: Any) -> None:
 
 
 async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+    async with open_house() as server:
+        client = await server.registered()
         id = client.account.rpartition("/")[2]
-        account, nothing_stored = await house.acme.accounts.find_by_id(id), MemoryStorage(FixedClock())
+        account = await server.acme.accounts.find_by_id(id)
+        nothing_stored = MemoryStorage(FixedClock())
         assert account is not None
 
         def accounts(storage: MemoryStorage, cluster: SingleNode) -> AcmeClientAccountStore:
-            return AcmeClientAccountStore(storage, cluster, house.world.state, FixedClock(), "certificates")
+            return AcmeClientAccountStore(storage, cluster, server.world.state, FixedClock(), "certificates")
 
-        await house.world.storage.purge(keys.ACME_ACCOUNT.build_path("certificates", id))  # by a snapshot from before
-        await house.acme.clean_up_expired_records()
+        await server.world.storage.purge(
+            keys.ACME_ACCOUNT.build_path("certificates", id)
+        )  # as if an older snapshot was restored
+        await server.acme.clean_up_expired_records()
         for learn in (
-            lambda one: one.find_by_id(id),
+            lambda store: store.find_by_id(id),
             AcmeClientAccountStore.clean_up_accounts,
-        ):  # when it is used, or soon after the start
+        ):  # on first use, or soon after startup
             cluster = SingleNode()
-            await learn(accounts(house.world.storage, cluster))
+            await learn(accounts(server.world.storage, cluster))
             assert await accounts(nothing_stored, cluster).find_by_id(id) == account
 
 
-async def test_an_account_is_forgotten_a_year_after_its_end() -> None:
+async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as house:
-        gone, moved = await house.registered(), await house.registered()
-        await gone.post(
-            "key-change", key_change(gone, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
+    async with open_house(clock=clock) as server:
+        abandoned = await server.registered()
+        moved = await server.registered()
+        await abandoned.post(
+            "key-change", key_change(abandoned, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))
         )
-        for token in house.world.tokens.list_tokens():
-            await house.world.tokens.revoke_token(token.id)
-        await house.acme.clean_up_expired_records()
-        assert kind((await gone.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
+        for token in server.world.tokens.list_tokens():
+            await server.world.tokens.revoke_token(token.id)
+        await server.acme.clean_up_expired_records()
+        assert kind((await abandoned.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
         clock.at += timedelta(days=364)
-        await moved.register(await house.eab(await house.token()))
+        await moved.register(await server.eab(await server.token()))
         clock.at += timedelta(days=2)
         for _ in range(2):
-            await house.acme.clean_up_expired_records()
+            await server.acme.clean_up_expired_records()
         assert (await moved.order("www.example.com"))[0].status_code == 201
-        assert kind((await gone.order("www.example.com"))[1]) == "accountDoesNotExist"
-        assert len(await house.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
+        assert kind((await abandoned.order("www.example.com"))[1]) == "accountDoesNotExist"
+        assert len(await server.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
 
 
 async def test_an_account_without_a_certificate_is_kept() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as house:
-        unused = await house.registered()
+    async with open_house(clock=clock) as server:
+        unused = await server.registered()
         for _ in range(3):
             clock.at += timedelta(days=366)
-            await house.acme.clean_up_expired_records()
+            await server.acme.clean_up_expired_records()
         assert (await unused.order("www.example.com"))[0].status_code == 201
 
 
-async def test_a_client_that_registers_at_each_start_leaves_only_some_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.acme_server.accounts._MAX_UNUSED_ACCOUNTS_PER_TOKEN", 2)
     clock = MovableClock()
-    async with open_house(clock=clock) as house:
-        eab = await house.eab(await house.token())
-        clients = [house.client() for _ in range(5)]
+    async with open_house(clock=clock) as server:
+        eab = await server.eab(await server.token())
+        clients = [server.client() for _ in range(5)]
         await clients[0].register(eab)
         await clients[0].certificate("www.example.com")
         await clients[1].register(eab)
         await clients[2].register(eab)
-        answer, problem = await clients[3].register(eab)
-        assert (answer.status_code, kind(problem)) == (429, "rateLimited")
+        response, problem = await clients[3].register(eab)
+        assert (response.status_code, kind(problem)) == (429, "rateLimited")
         clock.at += timedelta(days=2)
         assert (await clients[3].register(eab))[0].status_code == 201
-        answers = [(await one.order("www.example.com"))[0].status_code for one in clients[:4]]
-        assert answers == [201, 400, 201, 201]
+        statuses = [(await candidate.order("www.example.com"))[0].status_code for candidate in clients[:4]]
+        assert statuses == [201, 400, 201, 201]
 
 
 async def test_an_account_is_changed_and_deactivated() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+    async with open_house() as server:
+        client = await server.registered()
         assert (await client.post(client.account, {"contact": ["mailto:b@example.com"]}))[1]["contact"] == [
             "mailto:b@example.com"
         ]
@@ -127,42 +131,44 @@ async def test_an_account_is_changed_and_deactivated() -> None:
             (f"{client.account}/orders", None),
             ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
-            answer, problem = await client.post(url, payload)
-            assert (answer.status_code, kind(problem)) == (401, "unauthorized"), url
+            response, problem = await client.post(url, payload)
+            assert (response.status_code, kind(problem)) == (401, "unauthorized"), url
         assert (await client.post("new-account", {}, kid=""))[0].status_code == 401
 
 
-async def test_whoever_registers_again_with_the_key_of_another_owner_is_told() -> None:
-    async with open_house() as house:
-        client, place = await house.registered(), ""
-        place = client.account
-        answer, problem = await client.register(await house.eab(await house.token(username="bob")))
-        assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+async def test_registering_key_of_another_owner_is_rejected() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        original_url = ""
+        original_url = client.account
+        response, problem = await client.register(await server.eab(await server.token(username="bob")))
+        assert (response.status_code, kind(problem)) == (403, "unauthorized")
         assert "belong to a different owner" in problem["detail"]
-        again, _ = await client.register(await house.eab(await house.token()))
-        assert (again.status_code, client.account) == (200, place)
+        again, _ = await client.register(await server.eab(await server.token()))
+        assert (again.status_code, client.account) == (200, original_url)
 
 
 async def test_after_a_key_change_only_the_new_key_works() -> None:
-    async with open_house() as house:
-        client, new = await house.registered(), AccountKey.from_private_key(generate_private_key(KeyType.EC384))
-        answer, _ = await client.post("key-change", key_change(client, new))
-        assert answer.status_code == 200
+    async with open_house() as server:
+        client = await server.registered()
+        new = AccountKey.from_private_key(generate_private_key(KeyType.EC384))
+        response, _ = await client.post("key-change", key_change(client, new))
+        assert response.status_code == 200
         assert (await client.order("www.example.com"))[0].status_code == 400
-        _, problem = await attrs.evolve(client).register(await house.eab(await house.token()))
+        _, problem = await attrs.evolve(client).register(await server.eab(await server.token()))
         assert "delete the ACME client's saved account" in problem["detail"]
         client.key = new
         assert (await client.order("www.example.com"))[0].status_code == 201
         again, _ = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
         assert again.headers["Location"] == client.account
 
-        other = await house.registered()
-        answer, _ = await other.post("key-change", key_change(other, new))
-        assert (answer.status_code, answer.headers["Location"]) == (409, client.account)
+        other = await server.registered()
+        response, _ = await other.post("key-change", key_change(other, new))
+        assert (response.status_code, response.headers["Location"]) == (409, client.account)
 
 
 class Interrupted(MemoryStorage):
-    """Loses the answer to a later write, or the write itself."""
+    """Storage that loses a later write, or only its response."""
 
     writes: float = inf
     done = False
@@ -181,12 +187,14 @@ class Interrupted(MemoryStorage):
 @pytest.mark.parametrize("write", [1, 2])
 async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(write: int, done: bool) -> None:
     storage = Interrupted(FixedClock())
-    async with open_house(storage=storage) as house:
-        client, new = await house.registered(), AccountKey.from_private_key(generate_private_key(KeyType.EC256))
-        storage.writes, storage.done = write, done
+    async with open_house(storage=storage) as server:
+        client = await server.registered()
+        new = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
+        storage.writes = write
+        storage.done = done
         assert (await client.post("key-change", key_change(client, new)))[0].status_code == 503
         other = attrs.evolve(client, key=new)
-        works = [(await one.post(client.account))[0].status_code == 200 for one in (client, other)]
+        works = [(await candidate.post(client.account))[0].status_code == 200 for candidate in (client, other)]
         assert works == ([False, True] if (write, done) == (2, True) else [True, False])
         if works[0]:
             assert (await client.post("key-change", key_change(client, new)))[0].status_code == 200
@@ -194,35 +202,38 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
 
 
 async def test_an_account_moves_to_the_successor_of_its_token() -> None:
-    async with open_house() as house:
-        client, old = await house.registered(), house.world.tokens.list_tokens()[0]
-        new = await house.token(domains=("*.example.org",))
-        await client.register(await house.eab(new))
-        await house.world.tokens.revoke_token(old.id)
+    async with open_house() as server:
+        client = await server.registered()
+        old = server.world.tokens.list_tokens()[0]
+        new = await server.token(domains=("*.example.org",))
+        await client.register(await server.eab(new))
+        await server.world.tokens.revoke_token(old.id)
         assert (await client.order("www.example.org"))[0].status_code == 201
 
 
 @pytest.mark.parametrize("change", ["key", "token"])
-async def test_a_node_that_has_not_heard_of_a_change_goes_by_storage(change: str) -> None:
-    async with open_house() as house:
-        client, old = await house.registered(), house.world.tokens.list_tokens()[0]
-        (place, before), *_ = house.world.cluster.items("acme-account/")
+async def test_node_with_stale_account_falls_back_to_storage(change: str) -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        old = server.world.tokens.list_tokens()[0]
+        (map_key, before), *_ = server.world.cluster.items("acme-account/")
         if change == "key":
             new = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
             assert (await client.post("key-change", key_change(client, new)))[0].status_code == 200
             client.key = new
         else:
-            await client.register(await house.eab(await house.token()))
-            await house.world.tokens.revoke_token(old.id)
-        house.world.cluster.put(place, before)
-        answer, record = await client.post(client.account)
-        assert (answer.status_code, record["status"]) == (200, "valid")
+            await client.register(await server.eab(await server.token()))
+            await server.world.tokens.revoke_token(old.id)
+        server.world.cluster.put(map_key, before)
+        response, record = await client.post(client.account)
+        assert (response.status_code, record["status"]) == (200, "valid")
 
 
 @pytest.mark.parametrize("url", ["https://acme.house.test", "https://ca.house.test:8443"])
-async def test_accounts_go_on_at_another_url_of_the_server(url: str) -> None:
-    async with open_house() as house:
-        client, settings = await house.registered(), house.world.services.settings
+async def test_accounts_keep_working_after_server_url_changes(url: str) -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        settings = server.world.services.settings
         moved = attrs.evolve(settings.config.acme_server, url=url)
         settings.apply_config(attrs.evolve(settings.config, acme_server=moved))
         client.url = url  # from the directory; clients keep the address of their account
@@ -231,12 +242,13 @@ async def test_accounts_go_on_at_another_url_of_the_server(url: str) -> None:
         assert (await client.post("key-change", change))[0].status_code == 200
 
 
-async def test_what_only_newer_nodes_can_read_stays() -> None:
-    async with open_house() as house:
-        client = await house.registered()
-        id, shared = client.account.rpartition("/")[2], house.world.cluster
+async def test_cleanup_keeps_records_of_newer_versions() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        id = client.account.rpartition("/")[2]
+        shared = server.world.cluster
         written = {f"acme-account/{id}": b'{"key":7}', "acme-order/x": b'{"names":7}'}
         shared.put_all(written)
-        assert await house.acme.accounts.find_by_id(id) is None
-        await house.acme.clean_up_expired_records()
+        assert await server.acme.accounts.find_by_id(id) is None
+        await server.acme.clean_up_expired_records()
         assert {key: shared.get(key) for key in written} == written

@@ -1,4 +1,4 @@
-"""Clients without an ACME key: approved, refused or forgotten by an administrator, and nobody keeps others out."""
+"""Tests approval of ACME clients without EAB credentials, and that the pending list can't be flooded."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ async def decide(house: House, action: str, **wanted: str) -> Response:
 
 
 async def waiting(house: House) -> list[dict[str, Any]]:
-    answer = await house.http.get("/api/v1/acme-account/pending", headers=ADMIN)
-    return list(await answer.get_json())
+    response = await house.http.get("/api/v1/acme-account/pending", headers=ADMIN)
+    return list(await response.get_json())
 
 
 async def registered(house: House, **headers: str) -> Client:
-    """A client that waits."""
+    """Register a client without EAB credentials, which leaves the client pending approval."""
     client = house.client()
     client.http = _With(house.http, headers)
-    answer, problem = await client.post("new-account", {"contact": ["mailto:a@example.com"]}, kid="")
-    assert answer.status_code == 201, problem
-    client.account = answer.headers["Location"]
+    response, problem = await client.post("new-account", {"contact": ["mailto:a@example.com"]}, kid="")
+    assert response.status_code == 201, problem
+    client.account = response.headers["Location"]
     return client
 
 
@@ -46,7 +46,9 @@ class _With:
     """An HTTP client that adds headers."""
 
     def __init__(self, http: Any, headers: dict[str, str]) -> None:
-        self.head, self._http, self._headers = http.head, http, headers
+        self.head = http.head
+        self._http = http
+        self._headers = headers
 
     async def post(self, path: str, *, headers: dict[str, str], **more: Any) -> Any:
         return await self._http.post(path, headers=headers | self._headers, **more)
@@ -56,24 +58,24 @@ def id_of(client: Client) -> str:
     return client.account.rpartition("/")[2]
 
 
-async def test_a_client_without_a_key_orders_once_an_administrator_has_approved_it() -> None:
+async def test_client_without_eab_can_order_after_approval() -> None:
     clock = MovableClock()
-    async with open_audited(clock=clock, approval=True) as house:
-        assert "externalAccountRequired" not in (await (await house.http.get("/acme/directory")).get_json())["meta"]
-        client = await registered(house)
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+    async with open_audited(clock=clock, approval=True) as server:
+        assert "externalAccountRequired" not in (await (await server.http.get("/acme/directory")).get_json())["meta"]
+        client = await registered(server)
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, kind(problem)) == (403, "unauthorized")
         assert id_of(client) in problem["detail"]
         assert (await client.post(client.account, {"contact": []}))[0].status_code == 403
         clock.at += timedelta(days=4)  # a long weekend
-        await house.acme.clean_up_expired_records()
-        token = await house.token()
-        stranger = await house.http.post("/api/v1/acme-account/approve", json={"account": id_of(client)})
+        await server.acme.clean_up_expired_records()
+        token = await server.token()
+        stranger = await server.http.post("/api/v1/acme-account/approve", json={"account": id_of(client)})
         assert stranger.status_code == 401
-        assert (await decide(house, "approve", account=id_of(client), token=token.id)).status_code == 204
-        assert (await decide(house, "approve", account=id_of(client), token=token.id)).status_code == 404
+        assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == 204
+        assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == 404
         await client.certificate("www.example.com")
-        assert await waiting(house) == []
+        assert await waiting(server) == []
 
 
 async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,92 +83,95 @@ async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkey
         await put(*args, **named)
         raise StorageUnavailable("no answer")
 
-    async with open_audited(approval=True) as house:
-        client, token = await registered(house), await house.token()
-        storage = house.world.storage
+    async with open_audited(approval=True) as server:
+        client = await registered(server)
+        token = await server.token()
+        storage = server.world.storage
         put = storage.put
-        for way, status in ((unanswered, 503), (put, 204)):
-            monkeypatch.setattr(storage, "put", way)
-            assert (await decide(house, "approve", account=id_of(client), token=token.id)).status_code == status
+        for put_method, status in ((unanswered, 503), (put, 204)):
+            monkeypatch.setattr(storage, "put", put_method)
+            assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == status
         await client.certificate("www.example.com")
-        assert await waiting(house) == []
+        assert await waiting(server) == []
 
 
-async def test_the_list_and_the_log_say_where_a_client_came_from_and_which_names_it_got() -> None:
-    async with open_audited(approval=True) as house:
+async def test_pending_list_and_audit_log_show_client_address_and_names() -> None:
+    async with open_audited(approval=True) as server:
         headers = {"User-Agent": "truenas/1", "X-Forwarded-For": "198.51.100.1, 203.0.113.9"}
-        client, token = await registered(house, **headers), await house.token(purpose="NAS")
-        (one,) = await waiting(house)
-        assert (one["client"], one["contact"], one["forwarded_for"]) == (
+        client = await registered(server, **headers)
+        token = await server.token(purpose="NAS")
+        (pending_client,) = await waiting(server)
+        assert (pending_client["client"], pending_client["contact"], pending_client["forwarded_for"]) == (
             "truenas/1",
             ["mailto:a@example.com"],
             "203.0.113.9",
         )
-        assert "address" in one
-        await decide(house, "approve", account=id_of(client), token=token.id)
-        (entry,) = await entries(house, action="acme_account.approve")
+        assert "address" in pending_client
+        await decide(server, "approve", account=id_of(client), token=token.id)
+        (entry,) = await entries(server, action="acme_account.approve")
         assert (entry.object, entry.owner, entry.status) == (id_of(client), "alice", 204)
-        for told in (token.id, "203.0.113.9", "*.example.com example.com", "purpose: NAS", "client: truenas/1"):
-            assert told in entry.detail
+        for detail in (token.id, "203.0.113.9", "*.example.com example.com", "purpose: NAS", "client: truenas/1"):
+            assert detail in entry.detail
 
 
 async def test_a_token_for_all_names_is_refused_with_the_reason() -> None:
-    async with open_audited(approval=True) as house:
-        client, token = await registered(house), await house.token(domains=())
-        answer = await decide(house, "approve", account=id_of(client), token=token.id)
-        assert answer.status_code == 400
-        assert "has no list of allowed names" in (await answer.get_json())["detail"]
-        assert len(await waiting(house)) == 1
+    async with open_audited(approval=True) as server:
+        client = await registered(server)
+        token = await server.token(domains=())
+        response = await decide(server, "approve", account=id_of(client), token=token.id)
+        assert response.status_code == 400
+        assert "has no list of allowed names" in (await response.get_json())["detail"]
+        assert len(await waiting(server)) == 1
 
 
 @pytest.mark.parametrize("type", ["unauthorized", "rateLimited", "serverInternal"])
-def test_no_refusal_of_the_acme_server_looks_like_a_failure_elsewhere(type: str) -> None:
+def test_acme_problems_map_to_status_400_outside_the_acme_server(type: str) -> None:
     assert get_problem_kind(AcmeProblem(type, "why")).status == 400
 
 
-async def test_a_refused_client_is_told_and_can_still_be_approved() -> None:
-    async with open_audited(approval=True) as house:
-        client = await registered(house, **{"User-Agent": "unknown/2"})
-        assert (await decide(house, "refuse", account=id_of(client))).status_code == 204
-        assert (await decide(house, "refuse", account="nobody")).status_code == 404
-        assert await waiting(house) == []
-        for path, wanted, kid in (("new-account", {}, ""), ("new-order", {}, client.account)):
-            answer, problem = await client.post(path, wanted, kid=kid)
-            assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+async def test_denied_client_gets_error_and_can_still_be_approved() -> None:
+    async with open_audited(approval=True) as server:
+        client = await registered(server, **{"User-Agent": "unknown/2"})
+        assert (await decide(server, "refuse", account=id_of(client))).status_code == 204
+        assert (await decide(server, "refuse", account="nobody")).status_code == 404
+        assert await waiting(server) == []
+        for path, payload, kid in (("new-account", {}, ""), ("new-order", {}, client.account)):
+            response, problem = await client.post(path, payload, kid=kid)
+            assert (response.status_code, kind(problem)) == (403, "unauthorized")
             assert "an administrator has denied this ACME client" in problem["detail"]
-        (entry, _) = await entries(house, action="acme_account.refuse")
+        (entry, _) = await entries(server, action="acme_account.refuse")
         assert (entry.object, entry.detail) == (id_of(client), "client: unknown/2")
-        await decide(house, "approve", account=id_of(client), token=(await house.token()).id)
+        await decide(server, "approve", account=id_of(client), token=(await server.token()).id)
         assert (await client.order("www.example.com"))[0].status_code == 201
 
 
-async def test_whoever_fills_the_list_keeps_nobody_out_and_an_administrator_clears_it() -> None:
+async def test_flooding_does_not_evict_other_clients_and_list_can_be_cleared() -> None:
     clock = MovableClock()
-    async with open_audited(clock=clock, approval=True) as house:
+    async with open_audited(clock=clock, approval=True) as server:
         flooding = {"X-Forwarded-For": "203.0.113.66"}
-        wanted = await registered(house, **{"X-Forwarded-For": "198.51.100.1"})
+        legitimate = await registered(server, **{"X-Forwarded-For": "198.51.100.1"})
         for number in range(110):
             clock.at += timedelta(seconds=1)
-            await registered(house, **(flooding if number % 10 else {}))
-        found = [one["id"] for one in await waiting(house)]
-        assert (len(found), id_of(wanted) in found) == (100, True)
-        assert len(await entries(house, action="acme_account.create")) < 5, "the log is not flooded either"
+            await registered(server, **(flooding if number % 10 else {}))
+        pending_ids = [pending_client["id"] for pending_client in await waiting(server)]
+        assert (len(pending_ids), id_of(legitimate) in pending_ids) == (100, True)
+        assert len(await entries(server, action="acme_account.create")) < 5, "the log is not flooded either"
         clock.at += timedelta(seconds=1)
-        last = await registered(house, **flooding)
-        assert (await waiting(house))[0]["id"] == id_of(last)
-        answer = await house.http.delete("/api/v1/acme-account/pending", headers=ADMIN)
-        assert (answer.status_code, await waiting(house)) == (204, [])
-        (entry,) = await entries(house, action="acme_account.clear")
+        last = await registered(server, **flooding)
+        assert (await waiting(server))[0]["id"] == id_of(last)
+        response = await server.http.delete("/api/v1/acme-account/pending", headers=ADMIN)
+        assert (response.status_code, await waiting(server)) == (204, [])
+        (entry,) = await entries(server, action="acme_account.clear")
         assert entry.detail == "100 pending clients removed"
-        await registered(house)
+        await registered(server)
 
 
-async def test_a_full_list_does_not_change_faster_than_people_could_read_it() -> None:
-    async with open_audited(clock=MovableClock(), approval=True) as house:
+async def test_full_pending_list_rate_limits_new_clients() -> None:
+    async with open_audited(clock=MovableClock(), approval=True) as server:
         for _ in range(100):
-            await registered(house)
-        answer, problem = await house.client().post("new-account", {}, kid="")
-        assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "60")
+            await registered(server)
+        response, problem = await server.client().post("new-account", {}, kid="")
+        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "60")
 
 
 def client_at(address: str, forwarded_for: str = "", at: int = 0) -> PendingAccount:
@@ -176,33 +181,34 @@ def client_at(address: str, forwarded_for: str = "", at: int = 0) -> PendingAcco
 
 
 @pytest.mark.parametrize(
-    ("waiting", "new", "expected"),
+    ("pending", "new", "expected"),
     [
-        # The one with the most, also if somebody else comes.
+        # The address with the most entries, even if the new client has another address.
         ([("192.0.2.1", "", 1), ("192.0.2.2", "", 2), ("192.0.2.2", "", 3)], ("192.0.2.3", "", 4), 2),
-        # All behind a load balancer that hides them: the oldest.
+        # All clients are behind a load balancer that hides their addresses: the oldest entry.
         ([("192.0.2.1", "", 1), ("192.0.2.1", "", 2)], ("192.0.2.1", "", 3), 1),
-        # One that doesn't: the one with the most behind it.
+        # The load balancer forwards addresses: the forwarded address with the most entries.
         ([("192.0.2.1", "a", 1), ("192.0.2.1", "b", 2), ("192.0.2.1", "b", 3)], ("192.0.2.1", "c", 4), 2),
-        # Whoever makes up what is behind them counts as one.
+        # A peer that invents forwarded addresses counts as one source.
         ([("192.0.2.1", "", 1), ("192.0.2.2", "a", 2), ("192.0.2.2", "b", 3)], ("192.0.2.2", "c", 4), 2),
-        # All addresses of a network with IPv6 are one, and those of IPv4 in IPv6 are what they are.
+        # An IPv6 network counts as one source, and IPv4-mapped addresses count as IPv4.
         ([("2001:db8::9", "", 1), ("2001:db8:0:1::1", "", 2), ("2001:db8:0:1::2", "", 3)], ("2001:db8:2::1", "", 4), 2),
         ([("::ffff:192.0.2.1", "", 1), ("::ffff:192.0.2.2", "", 2), ("192.0.2.2", "", 3)], ("x", "", 4), 2),
     ],
 )
-def test_the_largest_share_gives_way(
-    waiting: list[tuple[str, str, int]], new: tuple[str, str, int], expected: int
+def test_source_with_most_pending_accounts_is_evicted(
+    pending: list[tuple[str, str, int]], new: tuple[str, str, int], expected: int
 ) -> None:
-    assert choose_account_to_evict([client_at(*one) for one in waiting], client_at(*new)).created_at == expected
+    assert choose_account_to_evict([client_at(*fields) for fields in pending], client_at(*new)).created_at == expected
 
 
-async def test_administrators_decide_on_a_page() -> None:
-    async with open_audited(approval=True) as house:
-        api = Api(world=house.world, services=house.world.services, app=house.http.app)  # type: ignore[arg-type]
-        token, admin = await house.token(purpose="NAS"), await administrator(api)
+async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
+    async with open_audited(approval=True) as server:
+        api = Api(world=server.world, services=server.world.services, app=server.http.app)  # type: ignore[arg-type]
+        token = await server.token(purpose="NAS")
+        admin = await administrator(api)
         assert "No clients are waiting" in (await admin.get("acme-clients")).text
-        client = await registered(house, **{"User-Agent": "truenas/1"})
+        client = await registered(server, **{"User-Agent": "truenas/1"})
         assert "1 ACME client is pending approval" in (await admin.get()).text
         page = await admin.get("acme-clients")
         assert "truenas/1" in page.id("client-list").text
@@ -212,22 +218,22 @@ async def test_administrators_decide_on_a_page() -> None:
         assert "The ACME client has been approved" in (await admin.get(done.goes_to)).said
         assert (await client.order("www.example.com"))[0].status_code == 201
         for action in ("acme-client-refuse", "acme-clients-clear"):
-            await registered(house)
+            await registered(server)
             done = await admin.submit((await admin.get("acme-clients")).form(action))
             assert "No clients are waiting" in (await admin.get(done.goes_to)).text
 
 
-async def test_a_client_of_the_last_release_that_waits_can_be_approved() -> None:
-    """Its record has no address. As a leader, that release also reads what this one writes, and refuses all clients."""
-    async with open_audited(approval=True) as house:
+async def test_pending_client_of_last_release_can_be_approved() -> None:
+    """The old record has no address. As leader, that release also reads the new records, and denies all clients."""
+    async with open_audited(approval=True) as server:
         key = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
-        client = Client(http=house.http, key=key)
+        client = Client(http=server.http, key=key)
         await client.post("new-account", {}, kid="")
-        ((place, _),) = house.world.cluster.items("acme-pending/")
-        id = place.removeprefix("acme-pending/")
+        ((map_key, _),) = server.world.cluster.items("acme-pending/")
+        id = map_key.removeprefix("acme-pending/")
         record = b'{"id":"%s","key":%s,"contact":["mailto:a@example.com"],"client":"acmetool/0.2","created_at":%d}'
-        pending = house.acme.accounts.pending.require_account(id)
-        house.world.cluster.put(place, record % (id.encode(), encode(pending.key), pending.created_at))
-        ((one,), token) = await waiting(house), await house.token()
-        assert (one["client"], one["address"]) == ("acmetool/0.2", "")
-        assert (await decide(house, "approve", account=id, token=token.id)).status_code == 204
+        pending = server.acme.accounts.pending.require_account(id)
+        server.world.cluster.put(map_key, record % (id.encode(), encode(pending.key), pending.created_at))
+        ((pending_client,), token) = await waiting(server), await server.token()
+        assert (pending_client["client"], pending_client["address"]) == ("acmetool/0.2", "")
+        assert (await decide(server, "approve", account=id, token=token.id)).status_code == 204

@@ -1,4 +1,4 @@
-"""The certificate of the listener: ordered once, and renewed while connections come in."""
+"""Tests that the ACME listener's certificate is ordered once and renewed while the listener runs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from tests.unit.acme_server.world import open_house
 
 
 async def shown(endpoint: AcmeTlsEndpoint) -> str:
-    """The serial number of what a client sees."""
+    """Return the serial number of the certificate that the endpoint presents."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
     context = await endpoint.wait_for_tls_context()
     assert context is not None
     return f"{x509.load_der_x509_certificate(perform_in_memory_handshake(context, client)).serial_number:x}"
@@ -27,18 +28,19 @@ async def shown(endpoint: AcmeTlsEndpoint) -> str:
 async def suites(endpoint: AcmeTlsEndpoint) -> list[str]:
     context = await endpoint.wait_for_tls_context()
     assert context is not None
-    return [one["name"] for one in context.get_ciphers()]
+    return [cipher["name"] for cipher in context.get_ciphers()]
 
 
 async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
-    async with open_house(common=CommonConfig(server_managed_keys=False)) as house, trio.open_nursery() as nursery:
-        state, certificates = house.world.state, house.world.certificates
-        endpoint = AcmeTlsEndpoint(house.acme, state, certificates)
+    async with open_house(common=CommonConfig(server_managed_keys=False)) as server, trio.open_nursery() as nursery:
+        state = server.world.state
+        certificates = server.world.certificates
+        endpoint = AcmeTlsEndpoint(server.acme, state, certificates)
         nursery.start_soon(endpoint.certificate.run_load_loop)
         nursery.start_soon(endpoint.certificate.run_order_loop)
         first = await shown(endpoint)
-        assert [one for one in await suites(endpoint) if "GCM" not in one and "POLY1305" not in one] == []
-        (own,) = [one for _, one in state.certificates.items()]
+        assert [suite for suite in await suites(endpoint) if "GCM" not in suite and "POLY1305" not in suite] == []
+        (own,) = [certificate for _, certificate in state.certificates.items()]
         assert (own.id.key, own.domain, own.serial) == (f"{SERVER_OWNER}/acme.house.test", "acme.house.test", first)
         renewed = await certificates.renew(own.id, "due")
         with trio.fail_after(PATIENCE):

@@ -1,4 +1,4 @@
-"""A client that adds a name, and does not say what it replaces, leaves no certificate behind that looks forgotten."""
+"""Tests that a client that adds a name without `replaces` leaves no old certificate that is reported as overdue."""
 
 from __future__ import annotations
 
@@ -11,72 +11,74 @@ from tests.unit.acme_server.test_revocation import revoke, valid
 from tests.unit.acme_server.world import House, csr_for, open_house
 from tests.unit.services.world import MovableClock
 
-WWW, SHOP = "www.example.com", "shop.example.com"
+WWW = "www.example.com"
+SHOP = "shop.example.com"
 
 
 async def late(house: House) -> dict[str, str]:
-    """What the metric says of each certificate, by its names."""
+    """Return the value of the `client_late` metric of each certificate, keyed by its names."""
     text = b"".join(await house.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
-    names = {one.name: f"{one.domain} {one.san}".strip() for _, one in house.world.state.certificates.items()}
+    names = {
+        certificate.name: f"{certificate.domain} {certificate.san}".strip()
+        for _, certificate in house.world.state.certificates.items()
+    }
     return {names[line.partition('name="')[2].partition('"')[0]]: line.rpartition(" ")[2] for line in lines}
 
 
-async def test_a_certificate_whose_client_has_one_with_more_names_is_forgotten_and_can_still_be_revoked() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        house.world.ca.now = clock.now
-        client = await house.registered(duration="1y")
+async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revocable() -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        server.world.ca.now = clock.now
+        client = await server.registered(duration="1y")
         _, old = await client.certificate(WWW)
         clock.at += timedelta(days=40)
         _, new = await client.certificate(WWW, SHOP)
-        await house.world.services.fetches.flush()
-        await house.acme.clean_up_expired_records()
-        assert await late(house) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
+        await server.world.services.fetches.flush()
+        await server.acme.clean_up_expired_records()
+        assert await late(server) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
         clock.at += timedelta(days=30, hours=12)
-        await house.acme.clean_up_expired_records()
+        await server.acme.clean_up_expired_records()
         clock.at += timedelta(days=2)
-        assert await late(house) == {f"{WWW} {SHOP}": "0"}
+        assert await late(server) == {f"{WWW} {SHOP}": "0"}
         assert await revoke(client, old) == (200, "")
-        assert valid(house, old, new) == [False, True]
+        assert valid(server, old, new) == [False, True]
 
 
 @pytest.mark.parametrize("new", ["on another host", "with another kind of key", "renewed before", "with other names"])
 async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        house.world.ca.now = clock.now
-        client, names = (
-            await house.registered(duration="1y"),
-            [SHOP if new == "with other names" else WWW, "example.com"],
-        )
+    async with open_house(clock=(clock := MovableClock())) as server:
+        server.world.ca.now = clock.now
+        client = await server.registered(duration="1y")
+        names = [SHOP if new == "with other names" else WWW, "example.com"]
         csr = csr_for(*names, key=generate_private_key(KeyType.RSA2048)) if new == "with another kind of key" else ""
         if new == "renewed before":
             await client.certificate(*names)
         await client.certificate(WWW)
         clock.at += timedelta(days=40)
         await client.certificate(*names, csr=csr)
-        services = house.world.services
+        services = server.world.services
         if new == "on another host":
-            (id,) = [one.id for _, one in house.world.state.certificates.items() if one.san]
+            (id,) = [certificate.id for _, certificate in server.world.state.certificates.items() if certificate.san]
             account = client.account.rpartition("/")[2]
             services.fetches.record_fetch(id, by=f"ACME account {account}", address="192.0.2.1", user_agent="certbot/5")
         await services.fetches.flush()
         clock.at += timedelta(days=32)
-        await house.acme.clean_up_expired_records()
-        assert (await late(house))[WWW] == "1"
+        await server.acme.clean_up_expired_records()
+        assert (await late(server))[WWW] == "1"
 
 
 async def test_certificates_follow_their_token_to_another_owner_as_clients_renew_them() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        house.world.ca.now = clock.now
-        client = await house.registered(duration="1y")
+    async with open_house(clock=(clock := MovableClock())) as server:
+        server.world.ca.now = clock.now
+        client = await server.registered(duration="1y")
         await client.certificate(WWW)
-        ((_, token),) = house.world.state.tokens.items()
+        ((_, token),) = server.world.state.tokens.items()
         params = {"id": token.id, "username": "web", "scope": ["create"], "domains": [WWW], "duration": "1y"}
-        assert (await house.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})).status_code == 200
+        assert (await server.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})).status_code == 200
         clock.at += timedelta(days=65)
         await client.certificate(WWW)
-        await house.world.services.fetches.flush()
+        await server.world.services.fetches.flush()
         clock.at += timedelta(days=10)
-        await house.acme.clean_up_expired_records()
+        await server.acme.clean_up_expired_records()
         await client.certificate(WWW)
-        assert [one.owner for _, one in house.world.state.certificates.items()] == ["web"]
+        assert [certificate.owner for _, certificate in server.world.state.certificates.items()] == ["web"]

@@ -43,17 +43,17 @@ EC: dict[str, Any] = JWKEC(key=ec.generate_private_key(ec.SECP256R1()).public_ke
         {"kty": ["EC"]},
     ],
 )
-def test_what_is_no_public_key_is_refused(jwk: Any) -> None:
+def test_invalid_jwk_is_rejected(jwk: Any) -> None:
     with pytest.raises(AcmeProblem):
         canonicalize_jwk(jwk)
 
 
-def test_a_key_is_the_same_whatever_is_said_about_it() -> None:
+def test_canonical_jwk_ignores_extra_members() -> None:
     assert canonicalize_jwk(EC) == canonicalize_jwk({**EC, "kid": "mine", "use": "sig", "d": "secret"})
 
 
 @pytest.mark.parametrize("kind", ["RSA", "EC", "OKP"])
-def test_a_key_is_the_same_however_it_is_spelled_and_in_a_csr(kind: str) -> None:
+def test_canonical_jwk_ignores_encoding_and_matches_public_key(kind: str) -> None:
     key: Any = {
         "RSA": generate_private_key(KeyType.RSA2048),
         "EC": generate_private_key(KeyType.EC256),

@@ -1,4 +1,4 @@
-"""What is refused, in words that the client shows to a person; and that nothing is left of it."""
+"""Tests that rejected requests get a helpful error and leave no state behind."""
 
 from __future__ import annotations
 
@@ -46,66 +46,69 @@ def kind(problem: Any) -> str:
     return str(problem["type"]).removeprefix("urn:ietf:params:acme:error:")
 
 
-async def test_a_name_that_the_token_may_not_have_is_named() -> None:
-    async with open_house() as house:
-        answer, problem = await (await house.registered()).order("www.example.com", "www.example.org")
-        assert (answer.status_code, kind(problem)) == (403, "rejectedIdentifier")
+async def test_error_names_the_identifier_that_token_may_not_request() -> None:
+    async with open_house() as server:
+        response, problem = await (await server.registered()).order("www.example.com", "www.example.org")
+        assert (response.status_code, kind(problem)) == (403, "rejectedIdentifier")
         assert "may not request www.example.org" in problem["detail"]
         assert "allowed names: *.example.com, example.com" in problem["detail"]
-        assert f"(request {answer.headers['X-Request-ID']})" in problem["detail"]
-        assert [one["identifier"]["value"] for one in problem["subproblems"]] == ["www.example.org"]
-        assert "Replay-Nonce" in answer.headers
+        assert f"(request {response.headers['X-Request-ID']})" in problem["detail"]
+        assert [subproblem["identifier"]["value"] for subproblem in problem["subproblems"]] == ["www.example.org"]
+        assert "Replay-Nonce" in response.headers
 
 
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
-    async with open_house() as house:
-        client, teams = await house.registered(), house.world.services.teams
+    async with open_house() as server:
+        client = await server.registered()
+        teams = server.world.services.teams
         await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
-        answer, problem = await client.order("pay.example.com")
-        assert (answer.status_code, kind(problem)) == (403, "rejectedIdentifier")
+        response, problem = await client.order("pay.example.com")
+        assert (response.status_code, kind(problem)) == (403, "rejectedIdentifier")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
-        approvals = house.world.services.approvals
+        approvals = server.world.services.approvals
         (request,) = approvals.list_requests()
         await approvals.approve(request.id, ApprovalParticipant(name="sam", is_admin=True))
         order, _ = await client.certificate("pay.example.com")
         assert order["status"] == "valid"
-        await teams.save_team("alice", Team(names=("*.shop.example",), most_certificates=1))  # what it has stays
-        again = await house.registered()  # it has lost its account
+        await teams.save_team(
+            "alice", Team(names=("*.shop.example",), most_certificates=1)
+        )  # existing certificates stay allowed
+        again = await server.registered()  # the client has lost its account
         assert (await again.order("pay.example.com"))[0].status_code == 201
         assert (await again.order("www.example.com"))[0].status_code == 403
 
 
-async def test_a_team_that_may_order_no_more_this_week_still_has_its_clients_renew() -> None:
-    async with open_house() as house:
-        client = await house.registered()
-        await house.world.services.teams.save_team("alice", Team(orders_a_week=1))
+async def test_weekly_order_limit_does_not_block_renewals() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        await server.world.services.teams.save_team("alice", Team(orders_a_week=1))
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
-        answer, problem = await client.order("mail.example.com")
-        assert (answer.status_code, "'alice' has a weekly order limit of 1" in problem["detail"]) == (429, True)
+        response, problem = await client.order("mail.example.com")
+        assert (response.status_code, "'alice' has a weekly order limit of 1" in problem["detail"]) == (429, True)
 
 
 async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
     csr = encode_base64url(old_csr("www.example.com"))
-    async with open_house() as house:
-        client = await house.registered()
+    async with open_house() as server:
+        client = await server.registered()
         _, order = await client.order("www.example.com")
         with monkeypatch.context() as patch:
-            patch.setattr(type(house.world.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
-            answer, problem = await client.post(order["finalize"], {"csr": csr})
-            assert (answer.status_code, kind(problem)) == (400, "badCSR")
+            patch.setattr(type(server.world.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
+            response, problem = await client.post(order["finalize"], {"csr": csr})
+            assert (response.status_code, kind(problem)) == (400, "badCSR")
             assert "nodes of an older release" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr})
         assert order["status"] == "valid"
 
 
-async def test_a_revoked_token_ends_its_accounts_at_once() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+async def test_revoking_token_disables_its_accounts_immediately() -> None:
+    async with open_house() as server:
+        client = await server.registered()
         order, _ = await client.certificate("www.example.com")
-        (token,) = house.world.tokens.list_tokens()
-        await house.world.tokens.revoke_token(token.id)
-        before = dict(house.world.cluster.items("acme-account/"))
+        (token,) = server.world.tokens.list_tokens()
+        await server.world.tokens.revoke_token(token.id)
+        before = dict(server.world.cluster.items("acme-account/"))
         for url, payload in (
             ("new-order", {"identifiers": [{"type": "dns", "value": "a.example.com"}]}),
             (order["certificate"], None),
@@ -113,39 +116,39 @@ async def test_a_revoked_token_ends_its_accounts_at_once() -> None:
             (client.account, {"status": "deactivated"}),
             ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
-            answer, problem = await client.post(url, payload)
-            assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+            response, problem = await client.post(url, payload)
+            assert (response.status_code, kind(problem)) == (403, "unauthorized")
             assert "was revoked" in problem["detail"]
-        assert dict(house.world.cluster.items("acme-account/")) == before
+        assert dict(server.world.cluster.items("acme-account/")) == before
 
 
 async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile() -> None:
     async def revoke(step: str) -> None:
         if step == "validate":
-            await house.world.tokens.revoke_token(house.world.tokens.list_tokens()[0].id)
+            await server.world.tokens.revoke_token(server.world.tokens.list_tokens()[0].id)
 
-    async with open_house(before=revoke) as house:
-        client = await house.registered()
+    async with open_house(before=revoke) as server:
+        client = await server.registered()
         _, order = await client.order("www.example.com")
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
-        answer, problem = await client.post(order["certificate"])
-        assert (answer.status_code, "was revoked" in problem["detail"]) == (403, True)
-        assert len(house.world.state.certificates) == 1
+        response, problem = await client.post(order["certificate"])
+        assert (response.status_code, "was revoked" in problem["detail"]) == (403, True)
+        assert len(server.world.state.certificates) == 1
 
 
-async def test_a_ca_that_is_away_is_named_unless_another_one_stands_in() -> None:
-    async def away(_step: str) -> None:
+async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None:
+    async def fail_unavailable(_step: str) -> None:
         raise AcmeDirectoryUnavailable("the CA does not answer")
 
     for fallback in ({}, {"second": MemoryCa()}):
-        async with open_house(before=away, fallback=fallback) as house:
-            client = await house.registered()
-            house.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+        async with open_house(before=fail_unavailable, fallback=fallback) as server:
+            client = await server.registered()
+            server.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
             if fallback:
                 await client.certificate("www.example.com")
             else:
-                answer, problem = await client.order("www.example.com")
-                assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (
+                response, problem = await client.order("www.example.com")
+                assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (
                     503,
                     "serverInternal",
                     "60",
@@ -153,23 +156,25 @@ async def test_a_ca_that_is_away_is_named_unless_another_one_stands_in() -> None
                 assert "the CA 'test' is unavailable, try again later: the CA does not answer" in problem["detail"]
 
 
-async def test_a_client_of_a_closed_ca_gets_its_certificate_where_that_was_moved_to() -> None:
+async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
     closed = False
 
-    async def away(_step: str) -> None:
+    async def fail_unavailable(_step: str) -> None:
         if closed:
             raise AcmeDirectoryUnavailable("the CA does not answer")
 
     second = MemoryCa()
-    async with open_house(before=away, fallback={"second": second}) as house:
-        client, settings = await house.registered(issuers=("test",)), house.world.services.settings
+    async with open_house(before=fail_unavailable, fallback={"second": second}) as server:
+        client = await server.registered(issuers=("test",))
+        settings = server.world.services.settings
         alone = attrs.evolve(settings.issuers["test"], fallback=())
-        issuers, acme = {**settings.issuers, "test": alone}, AcmeServerConfig(url=URL)
+        issuers = {**settings.issuers, "test": alone}
+        acme = AcmeServerConfig(url=URL)
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
         await client.certificate("www.example.com")
         closed = True
-        house.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
-        await house.world.operations.start_operation(
+        server.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
+        await server.world.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="second"), "a test"
         )
         for _ in range(2):
@@ -177,34 +182,38 @@ async def test_a_client_of_a_closed_ca_gets_its_certificate_where_that_was_moved
         assert len(second.placed) == 2
 
 
-async def test_a_client_stays_with_its_ca_though_another_one_is_the_first_by_now() -> None:
+async def test_renewal_keeps_its_issuer_when_default_issuer_changes() -> None:
     second = MemoryCa()
-    async with open_house(fallback={"second": second}) as house:
-        client, settings = await house.registered(), house.world.services.settings
+    async with open_house(fallback={"second": second}) as server:
+        client = await server.registered()
+        settings = server.world.services.settings
         for names in (("test", "second"), ("second", "test")):
-            issuers, acme = {name: settings.issuers[name] for name in names}, AcmeServerConfig(url=URL)
+            issuers = {name: settings.issuers[name] for name in names}
+            acme = AcmeServerConfig(url=URL)
             settings.apply_config(attrs.evolve(settings.config, issuers=issuers, acme_server=acme))
             await client.certificate("www.example.com")
-        assert (len(house.world.ca.placed), len(second.placed)) == (2, 0)
+        assert (len(server.world.ca.placed), len(second.placed)) == (2, 0)
         _, order = await client.order("new.example.com")
-        assert house.acme.orders.get(order["finalize"].split("/")[-2]).issuer == "second"
+        assert server.acme.orders.get(order["finalize"].split("/")[-2]).issuer == "second"
 
 
-async def test_a_limit_of_the_ca_is_told_before_the_order() -> None:
-    async with open_house() as house:
-        client, names = await house.registered(), [parse_identifier("www.example.com")]
-        said = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many certificates")
-        house.world.budgets.record_failure("test", names, IssuerRateLimited("too many", said, retry_after=7200))
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "7200")
+async def test_ca_rate_limit_is_reported_on_new_order() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        names = [parse_identifier("www.example.com")]
+        ca_problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many certificates")
+        server.world.budgets.record_failure("test", names, IssuerRateLimited("too many", ca_problem, retry_after=7200))
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "7200")
         assert "would exceed a rate limit of the CA 'test'" in problem["detail"]
 
 
-async def test_the_limits_spare_what_the_ca_wants_renewed_now() -> None:
-    async with open_house() as house:
-        state, budgets = house.world.state, house.world.budgets
-        with_limits(house.world.base.context.settings, "letsencrypt")
-        client = await house.registered()
+async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
+    async with open_house() as server:
+        state = server.world.state
+        budgets = server.world.budgets
+        with_limits(server.world.base.context.settings, "letsencrypt")
+        client = await server.registered()
         await client.certificate("www.example.com")
         www = PlannedOrder(identifiers=(parse_identifier("www.example.com"),))
         while not budgets.delay_for_order("test", www)[0]:
@@ -218,74 +227,78 @@ async def test_the_limits_spare_what_the_ca_wants_renewed_now() -> None:
 
 
 async def test_a_token_that_may_only_read_orders_nothing() -> None:
-    async with open_house() as house:
-        client, tokens = await house.registered(), house.world.state.tokens
+    async with open_house() as server:
+        client = await server.registered()
+        tokens = server.world.state.tokens
         ((id, token),) = tokens.items()
         tokens.put(id, attrs.evolve(token, scope=(Scope.READ,)))
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, problem["detail"].partition(" (")[0]) == (
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, problem["detail"].partition(" (")[0]) == (
             403,
             "the token of this ACME account lacks the scope 'create': ask an administrator to add the scope",
         )
 
 
-async def test_an_acme_key_needs_a_token_with_names_and_ends_with_its_secret() -> None:
-    async with open_house() as house:
-        unlimited = await house.token(domains=())
-        refused = await house.http.post(f"/api/v1/token/{unlimited.id}/acme-key", headers={"X-API-Key": "admin"})
+async def test_eab_credentials_need_token_with_domains_and_end_with_its_secret() -> None:
+    async with open_house() as server:
+        unlimited = await server.token(domains=())
+        refused = await server.http.post(f"/api/v1/token/{unlimited.id}/acme-key", headers={"X-API-Key": "admin"})
         assert (refused.status_code, "domains" in await refused.get_data(as_text=True)) == (400, True)
-        reading = await house.token(scope=(Scope.READ,))
-        refused = await house.http.post(f"/api/v1/token/{reading.id}/acme-key", headers={"X-API-Key": "admin"})
+        reading = await server.token(scope=(Scope.READ,))
+        refused = await server.http.post(f"/api/v1/token/{reading.id}/acme-key", headers={"X-API-Key": "admin"})
         assert (refused.status_code, "scope 'create'" in await refused.get_data(as_text=True)) == (400, True)
 
-        token = await house.token()
-        eab = await house.eab(token)
-        assert await house.eab(token) == eab
+        token = await server.token()
+        eab = await server.eab(token)
+        assert await server.eab(token) == eab
         params = {"id": token.id, "username": "alice", "scope": ["create"], "domains": ["*.example.com"]}
-        await house.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})
-        answer, problem = await house.client().register(eab)
-        assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+        await server.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})
+        response, problem = await server.client().register(eab)
+        assert (response.status_code, kind(problem)) == (403, "unauthorized")
         assert "get new EAB credentials" in problem["detail"]
 
 
-async def test_a_holder_reads_the_key_of_its_own_token_only() -> None:
-    async with open_house() as house:
-        mine, other = await house.token(), await house.token("bob")
-        bearer = await house.http.put(
+async def test_token_holder_gets_only_own_eab_credentials() -> None:
+    async with open_house() as server:
+        mine = await server.token()
+        other = await server.token("bob")
+        bearer = await server.http.put(
             "/api/v1/token",
             json={"id": mine.id, "username": "alice", "scope": ["create"], "domains": ["*.example.com"]},
             headers={"X-API-Key": "admin"},
         )
         headers = {"Authorization": f"Bearer {(await bearer.get_json())['token']}"}
-        assert (await house.http.post("/api/v1/token/self/acme-key", headers=headers)).status_code == 200
-        assert (await house.http.post(f"/api/v1/token/{other.id}/acme-key", headers=headers)).status_code == 404
-        assert (await house.http.post(f"/api/v1/token/{mine.id}/acme-key")).status_code == 401
+        assert (await server.http.post("/api/v1/token/self/acme-key", headers=headers)).status_code == 200
+        assert (await server.http.post(f"/api/v1/token/{other.id}/acme-key", headers=headers)).status_code == 404
+        assert (await server.http.post(f"/api/v1/token/{mine.id}/acme-key")).status_code == 401
 
 
-async def test_clients_have_the_share_of_their_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_per_owner_request_limit_applies_to_acme_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         ConnectionLimits,
         "for_current_process",
         lambda: ConnectionLimits(max_connections=1, spare_connections=0, max_requests=1, max_requests_per_owner=0),
     )
-    async with open_house() as house:
-        client = await house.registered()
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (503, "serverInternal", "10")
+    async with open_house() as server:
+        client = await server.registered()
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (503, "serverInternal", "10")
 
 
-async def test_without_a_binding_there_is_no_account() -> None:
-    async with open_house() as house:
-        client = house.client()
-        answer, problem = await client.post("new-account", {}, kid="")
-        assert (answer.status_code, kind(problem)) == (403, "externalAccountRequired")
-        place = next(word for word in problem["detail"].split() if word.startswith("/"))  # also where clients come
-        assert b"## Get EAB credentials" in await (await house.http.get(place)).get_data(as_text=False)
-        answer, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
-        assert (answer.status_code, kind(problem)) == (400, "accountDoesNotExist")
-        eab = await house.eab(await house.token())
-        answer, problem = await client.register({**eab, "hmac_key": encode_base64url(bytes(32))})
-        assert (answer.status_code, kind(problem)) == (403, "unauthorized")
+async def test_new_account_requires_eab() -> None:
+    async with open_house() as server:
+        client = server.client()
+        response, problem = await client.post("new-account", {}, kid="")
+        assert (response.status_code, kind(problem)) == (403, "externalAccountRequired")
+        manual_path = next(
+            word for word in problem["detail"].split() if word.startswith("/")
+        )  # also served on the ACME listener
+        assert b"## Get EAB credentials" in await (await server.http.get(manual_path)).get_data(as_text=False)
+        response, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
+        assert (response.status_code, kind(problem)) == (400, "accountDoesNotExist")
+        eab = await server.eab(await server.token())
+        response, problem = await client.register({**eab, "hmac_key": encode_base64url(bytes(32))})
+        assert (response.status_code, kind(problem)) == (403, "unauthorized")
 
 
 @pytest.mark.parametrize(
@@ -299,13 +312,13 @@ async def test_without_a_binding_there_is_no_account() -> None:
     ],
 )
 async def test_misdirected_requests_are_refused(changes: dict[str, str], status: int, type: str) -> None:
-    async with open_house() as house:
-        client = await house.registered()
-        answer, problem = await client.post("new-order", {"identifiers": []}, **changes)
-        assert (answer.status_code, kind(problem)) == (status, type)
+    async with open_house() as server:
+        client = await server.registered()
+        response, problem = await client.post("new-order", {"identifiers": []}, **changes)
+        assert (response.status_code, kind(problem)) == (status, type)
         if type == "badNonce":  # acme.sh looks for these words
             assert "JWS has an invalid anti-replay nonce" in problem["detail"]
-        assert house.acme.orders.list_account_orders(client.account.rpartition("/")[2]) == []
+        assert server.acme.orders.list_account_orders(client.account.rpartition("/")[2]) == []
 
 
 async def repeated(house: House) -> tuple[Client, bytes]:
@@ -314,25 +327,28 @@ async def repeated(house: House) -> tuple[Client, bytes]:
     return client, body
 
 
-async def test_a_request_is_accepted_once() -> None:
-    async with open_house() as house:
-        client, body = await repeated(house)
+async def test_replayed_request_is_rejected() -> None:
+    async with open_house() as server:
+        client, body = await repeated(server)
         assert kind((await client.send("/acme/new-order", body))[1]) == "malformed"  # it has no names
         assert kind((await client.send("/acme/new-order", body))[1]) == "badNonce"
 
 
 @pytest.mark.parametrize("alg", ["none", "HS256", "RS256", 5, None])
-async def test_a_signature_must_be_one(alg: object) -> None:
-    async with open_house() as house:
-        client = await house.registered()
+async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
+    async with open_house() as server:
+        client = await server.registered()
         header = {"alg": alg, "kid": client.account, "nonce": await client.nonce(), "url": f"{URL}/acme/new-order"}
-        said = {
+        jws = {
             "protected": encode_base64url(json.dumps(header).encode()),
             "payload": encode_base64url(b"{}"),
             "signature": "",
         }
-        answer, problem = await client.send("/acme/new-order", json.dumps(said).encode())
-        assert (answer.status_code, kind(problem)) == (400, "malformed" if alg == "RS256" else "badSignatureAlgorithm")
+        response, problem = await client.send("/acme/new-order", json.dumps(jws).encode())
+        assert (response.status_code, kind(problem)) == (
+            400,
+            "malformed" if alg == "RS256" else "badSignatureAlgorithm",
+        )
 
 
 @pytest.mark.parametrize(
@@ -347,31 +363,31 @@ async def test_a_signature_must_be_one(alg: object) -> None:
         b"x" * 70000,
     ],
 )
-async def test_anything_else_is_malformed(body: bytes) -> None:
-    async with open_house() as house:
-        answer, problem = await house.client().send("/acme/new-order", body)
-        assert (answer.status_code, kind(problem)) == (413 if len(body) > 65536 else 400, "malformed")
+async def test_invalid_jws_body_is_malformed(body: bytes) -> None:
+    async with open_house() as server:
+        response, problem = await server.client().send("/acme/new-order", body)
+        assert (response.status_code, kind(problem)) == (413 if len(body) > 65536 else 400, "malformed")
 
 
 async def test_a_csr_must_have_the_names_of_its_order() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+    async with open_house() as server:
+        client = await server.registered()
         _, order = await client.order("www.example.com")
         for csr in (csr_for("other.example.com"), "AAAA", None):
-            answer, problem = await client.post(order["finalize"], {"csr": csr})
-            assert answer.status_code == 400
+            response, problem = await client.post(order["finalize"], {"csr": csr})
+            assert response.status_code == 400
             assert kind(problem) in {"badCSR", "malformed"}
-        assert not house.world.ca.placed
+        assert not server.world.ca.placed
 
 
 async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() -> None:
-    async with open_house() as house:
-        house.world.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
-        client = await house.registered()
+    async with open_house() as server:
+        server.world.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
+        client = await server.registered()
         _, order = await client.order("www.example.com")
-        wrong = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
-        answer, problem = await client.post(order["finalize"], {"csr": wrong})
-        assert (answer.status_code, kind(problem)) == (400, "badCSR")
+        unsupported_csr = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
+        response, problem = await client.post(order["finalize"], {"csr": unsupported_csr})
+        assert (response.status_code, kind(problem)) == (400, "badCSR")
         assert "does not accept keys of type ECDSA-521. Use one of: ECDSA-256" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
         assert order["status"] == "valid"
@@ -379,149 +395,155 @@ async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() ->
 
 @pytest.mark.parametrize(("ca", "refused"), [("letsencrypt.org", True), ("ca.house.test", False)])
 async def test_an_address_as_common_name_is_refused_before_the_ca_does_so(ca: str, refused: bool) -> None:
-    """As uacme, and some versions of lego, dehydrated and nginx, send it."""
+    """uacme, and some versions of lego, dehydrated and nginx, send such a CSR."""
     address = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("192.0.2.1"))])
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "192.0.2.1")])
     request = x509.CertificateSigningRequestBuilder(subject).add_extension(address, critical=False)
     pem = request.sign(generate_private_key(KeyType.EC256), hashes.SHA256()).public_bytes(Encoding.PEM)
     csr = base64.b64encode(pem).decode()
-    async with open_house() as house:
-        house.world.ca.said = IssuerMetadata(caa_identities=(ca,))
+    async with open_house() as server:
+        server.world.ca.said = IssuerMetadata(caa_identities=(ca,))
         with pytest.raises(AcmeProblem, match="an IP address as the common name") if refused else nullcontext():
-            await house.acme.order_service.check_ca_accepts_csr("test", parse_csr(csr))
-        found = await preflight(house.world).check_request(ALICE, wish(domain="192.0.2.1", csr=csr))
-        assert any(one.ok is False and "common name" in one.detail for one in found if one.check == "key") is refused
+            await server.acme.order_service.check_ca_accepts_csr("test", parse_csr(csr))
+        results = await preflight(server.world).check_request(ALICE, wish(domain="192.0.2.1", csr=csr))
+        assert (
+            any(result.ok is False and "common name" in result.detail for result in results if result.check == "key")
+            is refused
+        )
 
 
-async def test_what_caa_records_forbid_is_refused_before_the_order() -> None:
+async def test_order_forbidden_by_caa_is_rejected_early() -> None:
     records = {"example.com CAA": ['0 issue "other.test"'], "free.example.com CAA": ['0 issue "ca.test"']}
     ca = MemoryCa()
     ca.said = IssuerMetadata(caa_identities=("ca.test",))
-    async with open_house(ca=ca, lookup=MemoryLookup(records)) as house:
-        client = await house.registered()
-        answer, problem = await client.order("free.example.com", "www.example.com")
-        assert (answer.status_code, kind(problem)) == (403, "caa")
+    async with open_house(ca=ca, lookup=MemoryLookup(records)) as server:
+        client = await server.registered()
+        response, problem = await client.order("free.example.com", "www.example.com")
+        assert (response.status_code, kind(problem)) == (403, "caa")
         assert 'www.example.com: CAA 0 issue "other.test" at example.com is for a different CA' in problem["detail"]
         await client.certificate("free.example.com")
 
 
-async def test_our_own_limit_is_told_before_the_order_unless_the_answer_was_missed() -> None:
-    async with open_house(common=CommonConfig(rate_limit_enabled=True)) as house:
-        client = await house.registered()
+async def test_own_order_limit_applies_unless_certificate_was_never_fetched() -> None:
+    async with open_house(common=CommonConfig(rate_limit_enabled=True)) as server:
+        client = await server.registered()
         await client.certificate("www.example.com")
         await client.certificate("other.example.com")
-        assert (await client.order("www.example.com"))[0].status_code == 201  # nobody is known to have the certificate
-        await house.world.services.fetches.flush()
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (429, "rateLimited", "3600")
+        assert (await client.order("www.example.com"))[0].status_code == 201  # no download has been recorded yet
+        await server.world.services.fetches.flush()
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "3600")
         assert "this server's own order limit" in problem["detail"]
 
 
-async def test_a_limit_that_is_soon_free_again_only_takes_time(autojump_clock: object) -> None:
+async def test_order_waits_for_short_rate_limit(autojump_clock: object) -> None:
     times = iter((15.0, 0.0))
 
     async def busy(step: str) -> None:
         if step == "order" and (wait := next(times)):
             raise BudgetSpent("the limit is used up", retry_after=wait)
 
-    async with open_house(before=busy) as house:
-        await (await house.registered()).certificate("www.example.com")
+    async with open_house(before=busy) as server:
+        await (await server.registered()).certificate("www.example.com")
 
 
-async def test_when_it_is_off_a_client_is_told() -> None:
-    async with open_house() as house:
-        token, settings = await house.token(), house.world.services.settings
+async def test_disabled_acme_server_returns_404_naming_the_setting() -> None:
+    async with open_house() as server:
+        token = await server.token()
+        settings = server.world.services.settings
         settings.apply_config(attrs.evolve(settings.config, acme_server=AcmeServerConfig()))
-        key = await house.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
-        for answer in (await house.http.get("/acme/directory"), key):
-            assert (answer.status_code, "acme_server.url" in (await answer.get_json())["detail"]) == (404, True)
+        key = await server.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
+        for response in (await server.http.get("/acme/directory"), key):
+            assert (response.status_code, "acme_server.url" in (await response.get_json())["detail"]) == (404, True)
 
 
 def test_nonces_are_good_on_every_node_for_an_hour() -> None:
-    here, there = ReplayNonceManager(b"k" * 32), ReplayNonceManager(b"k" * 32)
-    nonce = here.issue_nonce(1000)
-    assert there.consume_nonce(nonce, 1000)
-    assert not there.consume_nonce(nonce, 1001)
-    assert here.consume_nonce(nonce, 1000 + NONCE_LIFETIME_SECONDS - 1)
-    assert not here.consume_nonce(here.issue_nonce(1000), 1001 + NONCE_LIFETIME_SECONDS)
-    assert not ReplayNonceManager(b"x" * 32).consume_nonce(here.issue_nonce(1000), 1000)
-    assert not here.consume_nonce("", 1000)
+    this_node = ReplayNonceManager(b"k" * 32)
+    other_node = ReplayNonceManager(b"k" * 32)
+    nonce = this_node.issue_nonce(1000)
+    assert other_node.consume_nonce(nonce, 1000)
+    assert not other_node.consume_nonce(nonce, 1001)
+    assert this_node.consume_nonce(nonce, 1000 + NONCE_LIFETIME_SECONDS - 1)
+    assert not this_node.consume_nonce(this_node.issue_nonce(1000), 1001 + NONCE_LIFETIME_SECONDS)
+    assert not ReplayNonceManager(b"x" * 32).consume_nonce(this_node.issue_nonce(1000), 1000)
+    assert not this_node.consume_nonce("", 1000)
 
 
 def test_a_used_nonce_is_remembered_as_long_as_it_is_fresh() -> None:
     nonces = ReplayNonceManager(b"k" * 32)
-    nonces.consume_nonce(nonces.issue_nonce(10_000), 10_000)  # the first turn
+    nonces.consume_nonce(nonces.issue_nonce(10_000), 10_000)  # the first rotation
     late = nonces.issue_nonce(10_000 + NONCE_LIFETIME_SECONDS)
     assert nonces.consume_nonce(late, 10_000 + NONCE_LIFETIME_SECONDS)
     assert nonces.consume_nonce(
         nonces.issue_nonce(10_001 + NONCE_LIFETIME_SECONDS), 10_001 + NONCE_LIFETIME_SECONDS
-    )  # the second
+    )  # the second rotation
     assert not nonces.consume_nonce(late, 10_002 + NONCE_LIFETIME_SECONDS)
 
 
 async def test_a_short_rsa_key_is_refused() -> None:
-    async with open_house() as house:
-        client = Client(http=house.http, key=AccountKey.from_private_key(rsa.generate_private_key(65537, 1024)))
-        answer, problem = await client.register(await house.eab(await house.token()))
-        assert (answer.status_code, kind(problem)) == (400, "badPublicKey")
+    async with open_house() as server:
+        client = Client(http=server.http, key=AccountKey.from_private_key(rsa.generate_private_key(65537, 1024)))
+        response, problem = await client.register(await server.eab(await server.token()))
+        assert (response.status_code, kind(problem)) == (400, "badPublicKey")
 
 
-async def test_it_waits_until_no_node_of_an_older_release_can_lead(
+async def test_orders_are_unavailable_while_older_nodes_can_lead(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
-    async with open_house() as house:
-        client = await house.registered()
-        monkeypatch.setattr(house.world.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
-        answer, problem = await client.order("www.example.com")
-        assert (answer.status_code, kind(problem), answer.headers["Retry-After"]) == (503, "serverInternal", "60")
+    async with open_house() as server:
+        client = await server.registered()
+        monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
+        response, problem = await client.order("www.example.com")
+        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (503, "serverInternal", "60")
 
 
-async def test_the_key_of_an_account_is_none_for_a_certificate() -> None:
-    async with open_house() as house:
+async def test_csr_with_account_key_is_rejected() -> None:
+    async with open_house() as server:
         keys = [generate_private_key(KeyType.EC256), generate_private_key(KeyType.RSA2048)]
-        clients = [Client(http=house.http, key=AccountKey.from_private_key(key)) for key in keys]
+        clients = [Client(http=server.http, key=AccountKey.from_private_key(key)) for key in keys]
         for client in clients:
-            await client.register(await house.eab(await house.token()))
+            await client.register(await server.eab(await server.token()))
         for key in keys:
             _, order = await clients[0].order("www.example.com")
             csr = csr_for("www.example.com", key=key)
-            answer, problem = await clients[0].post(order["finalize"], {"csr": csr})
-            assert (answer.status_code, kind(problem)) == (400, "badCSR")
+            response, problem = await clients[0].post(order["finalize"], {"csr": csr})
+            assert (response.status_code, kind(problem)) == (400, "badCSR")
             assert "the key of an ACME account" in problem["detail"]
 
 
-async def test_a_key_that_others_know_gets_no_certificate_whichever_version_had_it() -> None:
-    async with open_house() as house:
-        client, key = await house.registered(), generate_private_key(KeyType.EC256)
+async def test_csr_with_compromised_key_of_earlier_version_is_rejected() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        key = generate_private_key(KeyType.EC256)
         _, first = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
         await client.certificate("www.example.com")
-        answer, _ = await client.post("revoke-cert", {"certificate": der(first), "reason": 1})
-        assert answer.status_code == 200
+        response, _ = await client.post("revoke-cert", {"certificate": der(first), "reason": 1})
+        assert response.status_code == 200
         _, order = await client.order("www.example.com")
-        answer, problem = await client.post(order["finalize"], {"csr": csr_for("www.example.com", key=key)})
-        assert (answer.status_code, kind(problem)) == (400, "badCSR")
+        response, problem = await client.post(order["finalize"], {"csr": csr_for("www.example.com", key=key)})
+        assert (response.status_code, kind(problem)) == (400, "badCSR")
         assert "keyCompromise" in problem["detail"]
 
 
-async def test_other_addresses_and_methods_are_refused_in_the_words_of_the_protocol() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+async def test_unknown_paths_and_methods_get_acme_errors() -> None:
+    async with open_house() as server:
+        client = await server.registered()
         for method, path, status in (
             ("GET", "new-order", 405),
             ("GET", "nowhere/at/all", 404),
             ("PUT", "key-change", 405),
         ):
-            answer = await house.http.open(f"/acme/{path}", method=method)
-            assert (answer.status_code, kind(await answer.get_json())) == (status, "malformed")
-            assert answer.headers["Replay-Nonce"]
+            response = await server.http.open(f"/acme/{path}", method=method)
+            assert (response.status_code, kind(await response.get_json())) == (status, "malformed")
+            assert response.headers["Replay-Nonce"]
         assert (await client.post("new-nonce"))[0].status_code == 204
-        answer, found = await client.post("directory")
-        assert found["newOrder"]
-        assert "Link" not in answer.headers
+        response, directory = await client.post("directory")
+        assert directory["newOrder"]
+        assert "Link" not in response.headers
 
 
-async def test_a_label_that_only_looks_internationalized_is_refused() -> None:
-    async with open_house() as house:
-        client = await house.registered()
+async def test_invalid_punycode_label_is_rejected() -> None:
+    async with open_house() as server:
+        client = await server.registered()
         assert kind((await client.order("xn--99999999999999.example.com"))[1]) == "rejectedIdentifier"
         assert (await client.order("xn--bcher-kva.example.com"))[0].status_code == 201

@@ -1,7 +1,7 @@
-"""What is revoked when somebody asks for it: as the CA sees it, whichever way it was asked for.
+"""Tests which certificates the CA revokes for each kind of revocation request.
 
-A certificate may be in use although there is a later one for the same names: on another host, or with another type of
-key. So what nobody has named stays valid, and nobody is told "already revoked" about a certificate that is valid.
+A certificate may be in use although there is a later one for the same names: on another host, or with another key type.
+So certificates that a request does not name stay valid, and a valid certificate is never reported as "already revoked".
 """
 
 from __future__ import annotations
@@ -42,33 +42,34 @@ def leaf(chain: str) -> x509.Certificate:
 
 
 def name_of(chain: str) -> str:
-    """How a client names a certificate in `replaces` and in questions about its renewal."""
+    """Return the ID that a client uses for a certificate in `replaces` and ARI requests."""
     return f"{encode_base64url(b'issuer')}.{encode_base64url(encode_der_integer(leaf(chain).serial_number))}"
 
 
 async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) -> tuple[int, str]:
-    """Revoke for an account, or with the certificate's own key: the status, and the kind of the problem."""
-    wanted = {"certificate": der(chain), **more}
+    """Revoke with the account's key or the certificate's own key. Return the status and the problem type."""
+    payload = {"certificate": der(chain), **more}
     if key is not None:
-        client, more = Client(http=client.http, key=AccountKey.from_private_key(key)), {"kid": ""}
-    answer, problem = await client.post("revoke-cert", wanted, **({"kid": ""} if key is not None else {}))
-    return answer.status_code, str(problem["type"]).rpartition(":")[2] if answer.status_code >= 400 else ""
+        client = Client(http=client.http, key=AccountKey.from_private_key(key))
+        more = {"kid": ""}
+    response, problem = await client.post("revoke-cert", payload, **({"kid": ""} if key is not None else {}))
+    return response.status_code, str(problem["type"]).rpartition(":")[2] if response.status_code >= 400 else ""
 
 
 def valid(house: House, *chains: str) -> list[bool]:
-    """What the CA says."""
+    """Return whether each certificate is unrevoked at the CA."""
     return [not house.world.ca.has_revoked(chain) for chain in chains]
 
 
 def for_api(csr: str) -> str:
-    """A CSR as our API takes it."""
+    """Convert an ACME CSR into the format of the REST API."""
     return base64.b64encode(x509.load_der_x509_csr(decode_base64url(csr, "it")).public_bytes(Encoding.PEM)).decode()
 
 
 async def bearer(house: House, **more: Any) -> dict[str, str]:
-    wanted = {"username": "alice", "scope": ["create", "read", "update", "delete"], "duration": "1d", **more}
-    answer = await house.http.post("/api/v1/token", json=wanted, headers=ADMIN)
-    return {"Authorization": f"Bearer {(await answer.get_json())['token']}"}
+    payload = {"username": "alice", "scope": ["create", "read", "update", "delete"], "duration": "1d", **more}
+    response = await house.http.post("/api/v1/token", json=payload, headers=ADMIN)
+    return {"Authorization": f"Bearer {(await response.get_json())['token']}"}
 
 
 async def listed(house: House, headers: Mapping[str, str]) -> list[dict[str, Any]]:
@@ -78,156 +79,157 @@ async def listed(house: House, headers: Mapping[str, str]) -> list[dict[str, Any
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("named", [0, 1, 2])
 async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key: bool) -> None:
-    async with open_house() as house:
-        client, keys = (
-            await house.registered(),
-            [generate_private_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)],
-        )
-        made = [(await client.certificate(WWW, csr=csr_for(WWW, key=key)))[1] for key in keys]
-        assert await revoke(client, made[named], key=keys[named] if by_key else None) == (200, "")
-        assert valid(house, *made) == [number != named for number in range(3)]
-        assert await revoke(client, made[named]) == (400, "alreadyRevoked")
-        for chain, key in zip(made, keys, strict=True):
+    async with open_house() as server:
+        client = await server.registered()
+        keys = [generate_private_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)]
+        chains = [(await client.certificate(WWW, csr=csr_for(WWW, key=key)))[1] for key in keys]
+        assert await revoke(client, chains[named], key=keys[named] if by_key else None) == (200, "")
+        assert valid(server, *chains) == [number != named for number in range(3)]
+        assert await revoke(client, chains[named]) == (400, "alreadyRevoked")
+        for chain, key in zip(chains, keys, strict=True):
             await revoke(client, chain, key=key)
-        assert valid(house, *made) == [False] * 3
+        assert valid(server, *chains) == [False] * 3
 
 
-async def test_of_two_cas_that_number_certificates_alike_the_right_one_is_asked() -> None:
-    async with open_house(fallback={"other": (other := MemoryCa())}) as house:
-        house.world.ca.next_serial = other.next_serial = lambda: 3
-        client = await house.registered()
+async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
+    async with open_house(fallback={"other": (other := MemoryCa())}) as server:
+        server.world.ca.next_serial = other.next_serial = lambda: 3
+        client = await server.registered()
         _, first = await client.certificate(WWW)
         await client.certificate("mail.example.com", issuer="other")
         assert await revoke(client, first) == (200, "")
-        assert (valid(house, first), other.revoked) == ([False], [])
+        assert (valid(server, first), other.revoked) == ([False], [])
 
 
-async def test_once_a_host_has_revoked_its_certificate_that_of_another_host_is_the_current_one() -> None:
-    async with open_house() as house:
-        client, headers = await house.registered(), await bearer(house)
-        _, here = await client.certificate(WWW)
-        _, there = await client.certificate(WWW)  # the same account, and another key
-        assert await revoke(client, there, reason=5) == (200, "")
-        (left,) = await listed(house, headers)
-        assert int(left["serial"], 16) == leaf(here).serial_number
-        assert (await house.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(here)}")).status_code == 200
-        assert await revoke(client, here, reason=5) == (200, "")
-        assert await listed(house, headers) == []
+async def test_revoking_current_certificate_promotes_other_hosts_certificate() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        headers = await bearer(server)
+        _, first = await client.certificate(WWW)
+        _, second = await client.certificate(WWW)  # the same account, and another key
+        assert await revoke(client, second, reason=5) == (200, "")
+        (remaining,) = await listed(server, headers)
+        assert int(remaining["serial"], 16) == leaf(first).serial_number
+        assert (await server.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(first)}")).status_code == 200
+        assert await revoke(client, first, reason=5) == (200, "")
+        assert await listed(server, headers) == []
 
 
-@pytest.mark.parametrize("says_so", [False, True])
-async def test_what_a_client_has_replaced_does_not_come_back(says_so: bool) -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        house.world.ca.now = clock.now
-        client, headers = await house.registered(), await bearer(house, duration="90d")
+@pytest.mark.parametrize("with_replaces", [False, True])
+async def test_replaced_certificate_is_not_promoted_after_revocation(with_replaces: bool) -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        server.world.ca.now = clock.now
+        client = await server.registered()
+        headers = await bearer(server, duration="90d")
         _, old = await client.certificate(WWW)
-        clock.at += timedelta(days=0 if says_so else 60)
-        _, new = await client.certificate(WWW, **({"replaces": name_of(old)} if says_so else {}))
+        clock.at += timedelta(days=0 if with_replaces else 60)
+        _, new = await client.certificate(WWW, **({"replaces": name_of(old)} if with_replaces else {}))
         assert await revoke(client, new) == (200, "")
-        assert (await listed(house, headers), valid(house, old, new)) == ([], [True, False])
+        assert (await listed(server, headers), valid(server, old, new)) == ([], [True, False])
         clock.at += timedelta(days=8)
-        house.acme.orders.remove_expired_orders()
+        server.acme.orders.remove_expired_orders()
         assert await revoke(client, old) == (200, "")
 
 
-async def test_others_revoke_only_what_they_may_delete() -> None:
-    async with open_house() as house:
-        _, chain = await (await house.registered()).certificate(WWW)
-        assert await revoke(await house.registered(username="bob"), chain) == (403, "unauthorized")
-        assert await revoke(await house.registered(scope=(Scope.CREATE,)), chain) == (403, "unauthorized")
-        assert await revoke(Client(http=house.http), chain, key=generate_private_key(KeyType.EC256)) == (
+async def test_other_accounts_need_delete_permission_to_revoke() -> None:
+    async with open_house() as server:
+        _, chain = await (await server.registered()).certificate(WWW)
+        assert await revoke(await server.registered(username="bob"), chain) == (403, "unauthorized")
+        assert await revoke(await server.registered(scope=(Scope.CREATE,)), chain) == (403, "unauthorized")
+        assert await revoke(Client(http=server.http), chain, key=generate_private_key(KeyType.EC256)) == (
             403,
             "unauthorized",
         )
-        assert valid(house, chain) == [True]
-        assert await revoke(await house.registered(), chain) == (200, "")
+        assert valid(server, chain) == [True]
+        assert await revoke(await server.registered(), chain) == (200, "")
 
 
 @pytest.mark.parametrize("later", [timedelta(), timedelta(days=10)])
 @pytest.mark.parametrize("by_key", [False, True])
-@pytest.mark.parametrize("gone", ["deleted", "more names", "other names", "twelve renewals"])
+@pytest.mark.parametrize("record_change", ["deleted", "more names", "other names", "twelve renewals"])
 async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
-    gone: str, by_key: bool, later: timedelta
+    record_change: str, by_key: bool, later: timedelta
 ) -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        client, headers, key = (
-            await house.registered(),
-            await bearer(house, duration="90d"),
-            generate_private_key(KeyType.EC256),
-        )
+    async with open_house(clock=(clock := MovableClock())) as server:
+        client = await server.registered()
+        headers = await bearer(server, duration="90d")
+        key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
-        if gone == "deleted":
-            ((_, one),) = house.world.state.certificates.items()
-            assert (await house.http.delete(f"/api/v1/certificate/{one.name}", headers=headers)).status_code == 204
-        elif gone == "twelve renewals":
+        if record_change == "deleted":
+            ((_, record),) = server.world.state.certificates.items()
+            assert (await server.http.delete(f"/api/v1/certificate/{record.name}", headers=headers)).status_code == 204
+        elif record_change == "twelve renewals":
             for _ in range(12):
                 await client.certificate(WWW)
         else:
-            names = [WWW, "a.example.com"] if gone == "more names" else ["b.example.com"]
+            names = [WWW, "a.example.com"] if record_change == "more names" else ["b.example.com"]
             await client.certificate(*names, replaces=name_of(chain))
-            assert len(house.world.state.certificates) == (1 if WWW in names else 2)
+            assert len(server.world.state.certificates) == (1 if WWW in names else 2)
         clock.at += later
-        house.acme.orders.remove_expired_orders()
+        server.acme.orders.remove_expired_orders()
         assert await revoke(client, chain, key=key if by_key else None, reason=1) == (200, "")
-        assert len(house.world.ca.revoked) == 1
-        assert valid(house, chain) == [False]
+        assert len(server.world.ca.revoked) == 1
+        assert valid(server, chain) == [False]
 
 
-async def test_already_revoked_is_said_of_what_the_ca_says_it_of() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        client, headers = await house.registered(), await bearer(house)
+async def test_already_revoked_follows_the_ca() -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        client = await server.registered()
+        headers = await bearer(server)
         _, by_owner = await client.certificate(WWW)
-        ((_, one),) = house.world.state.certificates.items()
-        await house.http.delete(f"/api/v1/certificate/{one.name}?revoke=true", headers=headers)
+        ((_, record),) = server.world.state.certificates.items()
+        await server.http.delete(f"/api/v1/certificate/{record.name}?revoke=true", headers=headers)
         assert await revoke(client, by_owner) == (400, "alreadyRevoked")
         _, by_ca = await client.certificate(WWW)
-        house.world.ca.revoked.append((by_ca, 1))  # which nobody has told us
+        server.world.ca.revoked.append((by_ca, 1))  # revoked at the CA without this server's knowledge
         assert await revoke(client, by_ca) == (400, "alreadyRevoked")
         clock.at += timedelta(days=8)
-        house.acme.orders.remove_expired_orders()
-        assert await revoke(client, by_owner) == (404, "malformed")  # nothing here tells what it was
+        server.acme.orders.remove_expired_orders()
+        assert await revoke(client, by_owner) == (404, "malformed")  # no record of the certificate remains
 
 
-async def test_everything_is_revoked_beyond_what_storage_keeps() -> None:
-    async with open_house() as house:
-        headers, wanted = await bearer(house), {"domain": WWW, "issuer": "test"}
+async def test_revocation_covers_versions_beyond_storage_retention() -> None:
+    async with open_house() as server:
+        headers = await bearer(server)
+        payload = {"domain": WWW, "issuer": "test"}
 
-        async def made(method: str, path: str = "", **more: Any) -> str:
-            call = getattr(house.http, method)
-            answer = await (await call(f"/api/v1/certificate{path}", json=wanted | more, headers=headers)).get_json()
-            return str(answer["cert"])
+        async def request_chain(method: str, path: str = "", **more: Any) -> str:
+            call = getattr(server.http, method)
+            response = await (await call(f"/api/v1/certificate{path}", json=payload | more, headers=headers)).get_json()
+            return str(response["cert"])
 
-        chains = [await made("post"), *[await made("post", "/renew") for _ in range(5)]]
+        chains = [await request_chain("post"), *[await request_chain("post", "/renew") for _ in range(5)]]
         for number in range(12):
-            assert await made("put", labels=f"n={number}") == chains[-1]
-        chains += [await made("post", "/renew") for _ in range(7)]
-        done = await house.http.delete(f"/api/v1/certificate/test/{WWW}", headers=headers)
+            assert await request_chain("put", labels=f"n={number}") == chains[-1]
+        chains += [await request_chain("post", "/renew") for _ in range(7)]
+        done = await server.http.delete(f"/api/v1/certificate/test/{WWW}", headers=headers)
         assert done.headers["Still-Valid"].startswith("13 versions are still valid")
-        done = await house.http.delete(f"/api/v1/certificate/test/{WWW}?revoke=true", headers=headers)
+        done = await server.http.delete(f"/api/v1/certificate/test/{WWW}?revoke=true", headers=headers)
         assert (done.status_code, "Still-Valid" in done.headers) == (204, False)
-        assert valid(house, *chains) == [False] * 13
-        assert await house.world.storage.list("certificates/.acme-manager/unrevoked") == []
+        assert valid(server, *chains) == [False] * 13
+        assert await server.world.storage.list("certificates/.acme-manager/unrevoked") == []
 
 
 async def test_an_equal_update_writes_nothing() -> None:
-    async with open_house() as house:
-        headers, wanted = await bearer(house), {"domain": WWW, "issuer": "test", "labels": "team=web"}
-        await house.http.post("/api/v1/certificate", json=wanted, headers=headers)
+    async with open_house() as server:
+        headers = await bearer(server)
+        payload = {"domain": WWW, "issuer": "test", "labels": "team=web"}
+        await server.http.post("/api/v1/certificate", json=payload, headers=headers)
         key = f"certificates/alice/test/{WWW}"
-        before = await house.world.storage.list_versions(key)
+        before = await server.world.storage.list_versions(key)
         tags = {
-            (await house.http.put("/api/v1/certificate", json=wanted, headers=headers)).headers["ETag"] for _ in "12"
+            (await server.http.put("/api/v1/certificate", json=payload, headers=headers)).headers["ETag"] for _ in "12"
         }
-        assert (len(tags), await house.world.storage.list_versions(key)) == (1, before)
-        await house.http.put("/api/v1/certificate", json={**wanted, "labels": "team=shop"}, headers=headers)
-        assert len(await house.world.storage.list_versions(key)) == len(before) + 1
+        assert (len(tags), await server.world.storage.list_versions(key)) == (1, before)
+        await server.http.put("/api/v1/certificate", json={**payload, "labels": "team=shop"}, headers=headers)
+        assert len(await server.world.storage.list_versions(key)) == len(before) + 1
 
 
 @attrs.frozen(kw_only=True)
 class Case:
-    """A certificate with a key that somebody else has, and what then helps."""
+    """Who generated a compromised key, and the advice that the owner should get."""
 
-    made: str  # by whom the key was made
+    made: str
     advice: str
 
 
@@ -240,142 +242,154 @@ class Case:
     ],
     ids=lambda case: case.made,
 )
-async def test_whoever_has_the_key_revokes_its_certificate_and_the_owner_hears_of_it(case: Case) -> None:
-    async with open_house() as house:
-        services, headers, key = house.world.services, await bearer(house), generate_private_key(KeyType.EC256)
-        client, wanted, reader = await house.registered(), {"domain": WWW, "issuer": "test"}, Client(http=house.http)
+async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
+    async with open_house() as server:
+        services = server.world.services
+        headers = await bearer(server)
+        key = generate_private_key(KeyType.EC256)
+        client = await server.registered()
+        payload = {"domain": WWW, "issuer": "test"}
+        reader = Client(http=server.http)
         if case.made == "client":
             _, old = await client.certificate(WWW)
             _, new = await client.certificate(WWW, csr=csr_for(WWW, key=key))
         else:
             if case.made == "host":
-                wanted["csr"] = for_api(csr_for(WWW, key=key))
-            made = [
-                await house.http.post(f"/api/v1/certificate{path}", json=wanted, headers=headers)
+                payload["csr"] = for_api(csr_for(WWW, key=key))
+            responses = [
+                await server.http.post(f"/api/v1/certificate{path}", json=payload, headers=headers)
                 for path in ("", "/renew")
             ]
-            old, new = [(await one.get_json())["cert"] for one in made]
+            old, new = [(await issued.get_json())["cert"] for issued in responses]
             if case.made == "server":
-                key = load_pem_private_key((await made[1].get_json())["private_key"].encode(), None)
-        async with run_in_background(lambda: house.world.audit(1)):
+                key = load_pem_private_key((await responses[1].get_json())["private_key"].encode(), None)
+        async with run_in_background(lambda: server.world.audit(1)):
             assert await revoke(reader, new, key=key, reason=0) == (200, "")
-            (entry, *_) = (await (await house.http.get("/api/v1/audit", headers=headers)).get_json())["entries"]
-        assert valid(house, old, new) == [True, False]
-        (one,) = await listed(house, headers)
-        assert (int(one["serial"], 16), one["revoked_at"]) == (leaf(new).serial_number, 1795521600000)
-        told = {name: entry[name] for name in ("action", "actor", "owner", "object")}
-        assert told == {
+            (entry, *_) = (await (await server.http.get("/api/v1/audit", headers=headers)).get_json())["entries"]
+        assert valid(server, old, new) == [True, False]
+        (record,) = await listed(server, headers)
+        assert (int(record["serial"], 16), record["revoked_at"]) == (leaf(new).serial_number, 1795521600000)
+        audited = {name: entry[name] for name in ("action", "actor", "owner", "object")}
+        assert audited == {
             "action": "certificate.revoke",
             "actor": "holder of the certificate's private key",
             "owner": "alice",
-            "object": "alice/" + (one.get("name") or f"test/{WWW}"),
+            "object": "alice/" + (record.get("name") or f"test/{WWW}"),
         }
         with services.catalogue.watch_state():
             (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).wrong
             assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
-            (trouble,) = services.alerts.compute_alerts(
+            (alert,) = services.alerts.compute_alerts(
                 await services.alerts.take_snapshot(), lambda owner: owner == "alice"
             ).values()
-            assert "revoked" in trouble.title
+            assert "revoked" in alert.title
 
         # The same key gets no other certificate, and a new one ends the problem.
         if case.made == "client":
             for name in (WWW, "mail.example.com"):
                 _, order = await client.order(name)
-                answer, refusal = await client.post(order["finalize"], {"csr": csr_for(name, key=key)})
-                assert (answer.status_code, "create another key" in refusal["detail"]) == (400, True)
+                response, refusal = await client.post(order["finalize"], {"csr": csr_for(name, key=key)})
+                assert (response.status_code, "create another key" in refusal["detail"]) == (400, True)
             await client.certificate(WWW)
         elif case.made == "host":
-            refused = await house.http.post("/api/v1/certificate/renew", json=wanted, headers=headers)
+            refused = await server.http.post("/api/v1/certificate/renew", json=payload, headers=headers)
             assert (refused.status_code, "create a new key on the host" in await refused.get_data(as_text=True)) == (
                 400,
                 True,
             )
-            await house.http.put("/api/v1/certificate", json={**wanted, "csr": for_api(csr_for(WWW))}, headers=headers)
+            await server.http.put(
+                "/api/v1/certificate", json={**payload, "csr": for_api(csr_for(WWW))}, headers=headers
+            )
         else:
-            await house.http.post("/api/v1/certificate/renew", json=wanted, headers=headers)
-        (one,) = await listed(house, headers)
-        assert "revoked_at" not in one
-        assert house.world.ca.has_revoked(old) is False
+            await server.http.post("/api/v1/certificate/renew", json=payload, headers=headers)
+        (record,) = await listed(server, headers)
+        assert "revoked_at" not in record
+        assert server.world.ca.has_revoked(old) is False
 
 
-async def test_a_compromised_key_gets_no_certificate_whoever_says_so() -> None:
-    async with open_house() as house:
-        client, key = await house.registered(), generate_private_key(KeyType.EC256)
+async def test_compromised_key_is_rejected_in_new_orders() -> None:
+    async with open_house() as server:
+        client = await server.registered()
+        key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
         assert await revoke(client, chain, reason=1) == (200, "")
         _, order = await client.order(WWW)
-        answer, problem = await client.post(order["finalize"], {"csr": csr_for(WWW, key=key)})
-        assert (answer.status_code, problem["type"].rpartition(":")[2]) == (400, "badCSR")
+        response, problem = await client.post(order["finalize"], {"csr": csr_for(WWW, key=key)})
+        assert (response.status_code, problem["type"].rpartition(":")[2]) == (400, "badCSR")
         await client.certificate(WWW)
 
 
 async def replace_all(house: House, reason: str) -> str:
-    wanted = OperationParams(all=True, revoke=True, reason=reason)
-    return (await house.world.operations.start_operation(BulkOperationKind.REPLACE, wanted, "a test")).id
+    payload = OperationParams(all=True, revoke=True, reason=reason)
+    return (await house.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
 
 
-async def test_a_bulk_replacement_leaves_alone_what_a_client_may_still_use_and_says_so() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        client = await house.registered()
+async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        client = await server.registered()
         _, rsa = await client.certificate(WWW)
         _, ecdsa = await client.certificate(WWW)
         clock.at += timedelta(minutes=1)
-        operations, id = house.world.operations, await replace_all(house, "superseded")
+        operations = server.world.operations
+        id = await replace_all(server, "superseded")
         with capture_logs() as logs:
             _, new = await client.certificate(WWW, replaces=name_of(ecdsa))
         assert [len(line["serials"]) for line in logs if "serials" in line] == [1]
-        assert valid(house, rsa, ecdsa, new) == [True, False, True]
+        assert valid(server, rsa, ecdsa, new) == [True, False, True]
         await operations.mark_finished(id)
-        found = await operations.get_progress(operations.get_operation(id))
-        assert (found.done, found.failed, found.spared) == (1, 0, 1)
-        assert found.summary == "1 of 1 done, 1 with earlier versions that were not revoked"
-        (left,) = found.failures
-        assert "has not confirmed the replacement" in left.error
-        await house.world.removal.revoke_replaced_versions(CertificateId.from_key(left.key))  # people have decided
-        assert valid(house, rsa, ecdsa, new) == [False, False, True]
+        progress = await operations.get_progress(operations.get_operation(id))
+        assert (progress.done, progress.failed, progress.spared) == (1, 0, 1)
+        assert progress.summary == "1 of 1 done, 1 with earlier versions that were not revoked"
+        (remaining,) = progress.failures
+        assert "has not confirmed the replacement" in remaining.error
+        await server.world.removal.revoke_replaced_versions(
+            CertificateId.from_key(remaining.key)
+        )  # an administrator's decision
+        assert valid(server, rsa, ecdsa, new) == [False, False, True]
 
 
-async def test_a_certificate_whose_key_has_leaked_is_revoked_whatever_its_client_says() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        client = await house.registered()
+async def test_key_compromise_revokes_current_certificate_without_replaces() -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        client = await server.registered()
         _, rsa = await client.certificate(WWW)
         _, ecdsa = await client.certificate(WWW)
         clock.at += timedelta(minutes=1)
-        id = await replace_all(house, "keyCompromise")
+        id = await replace_all(server, "keyCompromise")
         _, new = await client.certificate(WWW)
-        assert valid(house, rsa, ecdsa, new) == [True, False, True]
-        assert (await house.world.operations.get_progress(house.world.operations.get_operation(id))).spared == 1
+        assert valid(server, rsa, ecdsa, new) == [True, False, True]
+        assert (await server.world.operations.get_progress(server.world.operations.get_operation(id))).spared == 1
 
 
-async def test_a_bulk_revocation_means_all_of_them() -> None:
-    async with open_house(clock=(clock := MovableClock())) as house:
-        client = await house.registered()
-        made = [(await client.certificate(WWW))[1] for _ in range(12)]
+async def test_bulk_revocation_revokes_all_versions() -> None:
+    async with open_house(clock=(clock := MovableClock())) as server:
+        client = await server.registered()
+        chains = [(await client.certificate(WWW))[1] for _ in range(12)]
         clock.at += timedelta(minutes=1)
-        wanted = OperationParams(all=True)
-        await house.world.operations.start_operation(BulkOperationKind.REVOKE, wanted, "a test")
-        _, new = await client.certificate(WWW)  # before its turn
-        assert valid(house, *made, new) == [False] * 12 + [True]
+        payload = OperationParams(all=True)
+        await server.world.operations.start_operation(BulkOperationKind.REVOKE, payload, "a test")
+        _, new = await client.certificate(WWW)  # before the operation reaches the certificate
+        assert valid(server, *chains, new) == [False] * 12 + [True]
 
 
 async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_its_own_key() -> None:
-    """Somebody whose host was taken over may do these in either order."""
-    async with open_house() as house:
-        client, key = await house.registered(), generate_private_key(KeyType.EC256)
+    """The operator of a compromised host may deactivate and revoke in either order."""
+    async with open_house() as server:
+        client = await server.registered()
+        key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
         await client.post(client.account, {"status": "deactivated"})
         assert await revoke(client, chain) == (401, "unauthorized")
-        assert valid(house, chain) == [True]
+        assert valid(server, chain) == [True]
         assert await revoke(client, chain, key=key) == (200, "")
-        assert valid(house, chain) == [False]
+        assert valid(server, chain) == [False]
 
 
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
-    """Whoever sees a certificate knows its number and names, and can sign another one like it."""
-    async with open_house() as house:
-        client, key = await house.registered(), generate_private_key(KeyType.EC256)
+    """Anyone who sees a certificate knows its serial number and names, and can sign a lookalike."""
+    async with open_house() as server:
+        client = await server.registered()
+        key = generate_private_key(KeyType.EC256)
         _, old = await client.certificate(WWW)
         _, new = await client.certificate(WWW)
         for chain in (old, new):
@@ -391,5 +405,5 @@ async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes
             )
             forged = builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
             assert await revoke(client, forged, key=key) == (404, "malformed")
-            assert await revoke(await house.registered(username="bob"), forged) == (404, "malformed")
-        assert valid(house, old, new) == [True, True]
+            assert await revoke(await server.registered(username="bob"), forged) == (404, "malformed")
+        assert valid(server, old, new) == [True, True]

@@ -1,4 +1,4 @@
-"""The ACME server on a whole node in memory, and a client that says exactly what a test wants."""
+"""An ACME server on a complete in-memory node, and a client that sends exactly the requests that a test specifies."""
 
 from __future__ import annotations
 
@@ -60,24 +60,26 @@ class Client:
     async def post(self, url: str, payload: Any = None, **changes: Any) -> tuple[Response, Any]:
         """Send a signed request; `changes` are other values for its header."""
         url = url if url.startswith("http") else f"{self.url}/acme/{url}"
-        said = b"" if payload is None else json.dumps(payload).encode()
+        content = b"" if payload is None else json.dumps(payload).encode()
         signing = {"nonce": await self.nonce(), "kid": self.account, **changes}
-        return await self.send(url, self.key.sign_jws(signing.pop("signed_url", url), said, **signing))
+        return await self.send(url, self.key.sign_jws(signing.pop("signed_url", url), content, **signing))
 
     async def send(self, url: str, body: bytes) -> tuple[Response, Any]:
         path = url.removeprefix(self.url)
-        answer = await self.http.post(path, data=body, headers={"Content-Type": "application/jose+json"})
-        text = await answer.get_data(as_text=True)
-        return answer, json.loads(text) if "json" in answer.headers.get("Content-Type", "") else text
+        response = await self.http.post(path, data=body, headers={"Content-Type": "application/jose+json"})
+        text = await response.get_data(as_text=True)
+        return response, json.loads(text) if "json" in response.headers.get("Content-Type", "") else text
 
     def binding(self, eab: Mapping[str, str]) -> Any:
         return build_external_account_binding(self.key, f"{self.url}/acme/new-account", eab["kid"], eab["hmac_key"])
 
     async def register(self, eab: Mapping[str, str]) -> tuple[Response, Any]:
-        wanted = {"termsOfServiceAgreed": True, "contact": ["mailto:a@example.com"]}
-        answer, record = await self.post("new-account", {**wanted, "externalAccountBinding": self.binding(eab)}, kid="")
-        self.account = answer.headers.get("Location", "")
-        return answer, record
+        payload = {"termsOfServiceAgreed": True, "contact": ["mailto:a@example.com"]}
+        response, record = await self.post(
+            "new-account", {**payload, "externalAccountBinding": self.binding(eab)}, kid=""
+        )
+        self.account = response.headers.get("Location", "")
+        return response, record
 
     async def order(self, *names: str, issuer: str = "", **more: Any) -> tuple[Response, Any]:
         identifiers = [{"type": parse_identifier(name).type.value, "value": name} for name in names]
@@ -88,15 +90,15 @@ class Client:
         _, order = await self.order(*names, **more)
         _, order = await self.post(order["finalize"], {"csr": csr or csr_for(*names)})
         assert order["status"] == "valid", order
-        answer, chain = await self.post(order["certificate"])
-        assert answer.status_code == 200, chain
+        response, chain = await self.post(order["certificate"])
+        assert response.status_code == 200, chain
         return order, chain
 
 
 def key_change(client: Client, key: AccountKey) -> Any:
-    """What a client sends to give its account another key."""
-    said = {"account": client.account, "oldKey": dict(client.key.jwk)}
-    return json.loads(key.sign_jws(f"{client.url}/acme/key-change", json.dumps(said).encode()))
+    """Build the inner JWS of a request that changes the account's key."""
+    content = {"account": client.account, "oldKey": dict(client.key.jwk)}
+    return json.loads(key.sign_jws(f"{client.url}/acme/key-change", json.dumps(content).encode()))
 
 
 @attrs.frozen(kw_only=True)
@@ -113,27 +115,29 @@ class House:
         return (await self.world.tokens.create_token(TokenParams(username=username, **params)))[0]
 
     async def eab(self, token: Token) -> dict[str, str]:
-        answer = await self.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
-        return cast("dict[str, str]", await answer.get_json())
+        response = await self.http.post(f"/api/v1/token/{token.id}/acme-key", headers={"X-API-Key": "admin"})
+        return cast("dict[str, str]", await response.get_json())
 
     async def registered(self, **token: Any) -> Client:
         client = self.client()
-        answer, record = await client.register(await self.eab(await self.token(**token)))
-        assert answer.status_code == 201, record
+        response, record = await client.register(await self.eab(await self.token(**token)))
+        assert response.status_code == 201, record
         return client
 
 
 @asynccontextmanager
 async def open_house(*, serve: bool = True, wait: float = 20.0, **world: Any) -> AsyncIterator[House]:
-    """A node with the ACME server on; without `serve`, nobody fulfils its orders."""
+    """Open a node with the ACME server enabled. If `serve` is false, orders are not processed."""
     async with open_world(**world) as opened:
         services = opened.services
         config = AcmeServerConfig(url=URL, longest_wait=wait, issuer="test")
         services.settings.apply_config(attrs.evolve(services.settings.config, acme_server=config))
         dns = attrs.evolve(services.settings.issuers["test"], dns_challenge="memory", http_challenge="")
         issuers = services.settings.issuers
-        known = {name: ConfiguredIssuer(one, services.issuers.get(name)) for name, one in issuers.items()}
-        services.issuers.replace_all({**known, "test": ConfiguredIssuer(dns, opened.ca)})
+        configured = {
+            name: ConfiguredIssuer(issuer_config, services.issuers.get(name)) for name, issuer_config in issuers.items()
+        }
+        services.issuers.replace_all({**configured, "test": ConfiguredIssuer(dns, opened.ca)})
         acme = AcmeServer(services, opened.state, opened.storage, opened.acme_clients)
         async with (
             open_leader_forwarder(services.cluster, ServerTlsManager(Flags())) as forwarder,

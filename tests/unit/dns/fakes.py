@@ -1,4 +1,4 @@
-"""A provider in memory whose failures and delays a test chooses."""
+"""An in-memory DNS provider with configurable failures and delays."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class MemoryProvider:
     delay: float = 0.0
     failing: set[tuple[str, str]] = attrs.field(factory=set)  # (action, value)
     refusal: str = "can't {action} {value}"
-    foreign: set[str] = attrs.field(factory=set)  # names in zones of others
+    foreign: set[str] = attrs.field(factory=set)  # names in zones that the provider does not host
     broken: bool = False
     busy: int = 0
     busiest: int = 0

@@ -23,7 +23,8 @@ _NAME = re.compile(rb"[A-Z0-9_]+_(?:PROPAGATION_TIMEOUT|POLLING_INTERVAL)")
 _VERSION = re.compile(rb"github\.com/go-acme/lego/v\d+\tv([0-9.]+)\t")
 _HEAD = re.compile(r"^(\S+) (\S+) [0-9]+/[0-9]+", re.MULTILINE)
 _OTHERS = PropagationTiming(timeout=60, interval=2)  # lego's, for providers without variables of their own
-_LOADED, _EXECUTABLE = 1, 1
+_LOADED = 1
+_EXECUTABLE = 1
 
 
 @attrs.frozen
@@ -40,43 +41,54 @@ def _segments(library: bytes) -> list[Segment]:
     """Read the program headers of an ELF file for x86-64."""
     (start,), (size, count) = struct.unpack_from("<Q", library, 32), struct.unpack_from("<HH", library, 54)
     headers = (struct.unpack_from("<IIQQQQ", library, start + size * number) for number in range(count))
-    return [Segment(bool(one[1] & _EXECUTABLE), one[2], one[3], one[5]) for one in headers if one[0] == _LOADED]
+    return [
+        Segment(bool(header[1] & _EXECUTABLE), header[2], header[3], header[5])
+        for header in headers
+        if header[0] == _LOADED
+    ]
 
 
 def installed() -> bytes:
     """The library that plugins/lego uses."""
-    found = find_spec("lego_bridge")
-    assert found is not None
-    assert found.origin is not None
-    return Path(found.origin).read_bytes()
+    spec = find_spec("lego_bridge")
+    assert spec is not None
+    assert spec.origin is not None
+    return Path(spec.origin).read_bytes()
 
 
 def defaults(library: bytes) -> dict[str, int]:
-    """The seconds that each variable for a time has if it is not set."""
-    segments, found = _segments(library), dict[str, int]()
-    for code in (one for one in segments if one.executable):
+    """Return the default value of each timing variable, in seconds."""
+    segments = _segments(library)
+    seconds_by_variable = dict[str, int]()
+    for code in (segment for segment in segments if segment.executable):
         for match in _LOADS.finditer(library, code.offset, code.offset + code.size):
             distance, length = struct.unpack("<iI", match[1] + match[2])
             address = match.end(1) - code.offset + code.address + distance
-            data = next((one for one in segments if 0 <= address - one.address < one.size), None)
+            data = next((segment for segment in segments if 0 <= address - segment.address < segment.size), None)
             if data is None:
                 continue
             start = address - data.address + data.offset
             if length < 100 and _NAME.fullmatch(name := library[start : start + length]):
                 seconds = int.from_bytes(match[3] or match[4], "little") // 10**9
-                found[name.decode()] = max(seconds, found.get(name.decode(), 0))  # Hetzner has two APIs
-    return found
+                seconds_by_variable[name.decode()] = max(
+                    seconds, seconds_by_variable.get(name.decode(), 0)
+                )  # Hetzner has two APIs
+    return seconds_by_variable
 
 
 def updated(text: str, library: bytes) -> str:
     """Return the text of data/lego_providers.txt with the version and the timing of a library."""
-    known, version = defaults(library), _VERSION.search(library)
+    default_seconds = defaults(library)
+    version = _VERSION.search(library)
     assert version is not None
 
     def timed(head: re.Match[str]) -> str:
         prefixes = load_lego_providers()[head[1].split(",")[0]].prefixes
         timeout, interval = (
-            next((known[f"{one}_{name}"] for one in prefixes if f"{one}_{name}" in known), default)
+            next(
+                (default_seconds[f"{prefix}_{name}"] for prefix in prefixes if f"{prefix}_{name}" in default_seconds),
+                default,
+            )
             for name, default in (
                 ("PROPAGATION_TIMEOUT", _OTHERS.timeout),
                 ("POLLING_INTERVAL", _OTHERS.interval),

@@ -40,7 +40,7 @@ NAME = "_acme-challenge.www.corp.example"
 
 
 def sets(*credentials: DnsCredentials) -> dict[str, DnsCredentials]:
-    return {one.name: one for one in credentials}
+    return {entry.name: entry for entry in credentials}
 
 
 def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsCredentials:
@@ -48,7 +48,7 @@ def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsC
 
 
 @pytest.mark.parametrize(
-    ("wanted", "expected"),
+    ("requested", "expected"),
     [
         ("memory", DnsProviderBinding("memory", "corp")),
         (AUTO, DnsProviderBinding("memory", "corp")),
@@ -58,70 +58,70 @@ def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsC
         ("third", DnsProviderBinding("third")),
     ],
 )
-def test_the_set_is_the_one_named_or_that_of_the_provider_for_the_longest_zone(
-    wanted: str, expected: DnsProviderBinding
+def test_credentials_are_selected_by_name_or_longest_matching_zone(
+    requested: str, expected: DnsProviderBinding
 ) -> None:
-    known = sets(
+    credential_sets = sets(
         a_set("wide", "example"),
         a_set("corp", "corp.example"),
         a_set("elsewhere", "www.corp.test"),
         a_set("other-example", "example", provider="other"),
         a_set("unbound"),
     )
-    assert select_provider_bindings(known, wanted, NAME, "alice") == [expected]
+    assert select_provider_bindings(credential_sets, requested, NAME, "alice") == [expected]
 
 
-def test_a_set_is_used_for_its_zones_and_by_its_owners_only() -> None:
-    known = sets(a_set("corp", "corp.example", owners=("team-*",)), a_set("wide", "example"))
-    assert select_provider_bindings(known, AUTO, NAME, "team-web") == [DnsProviderBinding("memory", "corp")]
-    assert select_provider_bindings(known, AUTO, NAME, "alice") == [DnsProviderBinding("memory", "wide")]
+def test_credentials_are_limited_to_their_zones_and_owners() -> None:
+    credential_sets = sets(a_set("corp", "corp.example", owners=("team-*",)), a_set("wide", "example"))
+    assert select_provider_bindings(credential_sets, AUTO, NAME, "team-web") == [DnsProviderBinding("memory", "corp")]
+    assert select_provider_bindings(credential_sets, AUTO, NAME, "alice") == [DnsProviderBinding("memory", "wide")]
     with pytest.raises(
         DnsFailed, match=r"'corp' are limited to corp\.example, which does not include _acme-challenge\.b\.test"
     ):
-        select_provider_bindings(known, "corp", "_acme-challenge.b.test", "team-web")
+        select_provider_bindings(credential_sets, "corp", "_acme-challenge.b.test", "team-web")
     unknown = r"no DNS credentials are configured for the zone of _acme-challenge\.b\.test"
     with pytest.raises(DnsFailed, match=unknown) as caught:
-        select_provider_bindings(known, AUTO, "_acme-challenge.b.test", "alice")
+        select_provider_bindings(credential_sets, AUTO, "_acme-challenge.b.test", "alice")
     assert classify_issuance_error(caught.value).name == "unknown_zone"
 
 
 def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
-    known = sets(a_set("corp", "example.com", owners=("team-*",)))
+    credential_sets = sets(a_set("corp", "example.com", owners=("team-*",)))
     with pytest.raises(DnsFailed, match=r"; did you mean '_acme-challenge\.example\.com'\?"):
-        select_provider_bindings(known, AUTO, "_acme-challenge.exmaple.com", "team-web")
+        select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "team-web")
     with pytest.raises(DnsFailed, match=r"dns_credentials in config\.yml$"):
-        select_provider_bindings(known, AUTO, "_acme-challenge.exmaple.com", "alice")
+        select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "alice")
 
 
-def test_a_set_does_not_exist_for_owners_who_may_not_use_it() -> None:
-    known = sets(a_set("corp", owners=("bob",)), a_set("rfc2136", owners=("bob",)))
-    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
+def test_credentials_are_hidden_from_other_owners() -> None:
+    credential_sets = sets(a_set("corp", owners=("bob",)), a_set("rfc2136", owners=("bob",)))
+    factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=credential_sets)
     refusals = []
     for name in ("corp", "gone"):
         with pytest.raises(InvalidRequest, match=f"DNS provider '{name}' does not exist; ") as refused:
-            shared.create_solver(name, "alice")
+            factory.create_solver(name, "alice")
         refusals.append(str(refused.value).replace(name, "…"))
     assert refusals[0] == refusals[1]
     with pytest.raises(InvalidRequest):  # not with the variables of the environment instead
-        shared.create_solver("rfc2136", "alice")
-    assert shared.create_solver("corp", "bob").type == "dns-01"
+        factory.create_solver("rfc2136", "alice")
+    assert factory.create_solver("corp", "bob").type == "dns-01"
 
 
-def test_owners_are_told_apart_by_case_only_if_both_exist() -> None:
-    known = sets(a_set("corp", owners=("eve", "team-*")), a_set("sloppy", owners=("EVE",)))
-    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=known)
-    assert {shared.create_solver("corp", owner).type for owner in ("eve", "Eve", "team-a", "Team-A")} == {"dns-01"}
+def test_owner_match_is_case_sensitive_only_if_both_spellings_exist() -> None:
+    credential_sets = sets(a_set("corp", owners=("eve", "team-*")), a_set("sloppy", owners=("EVE",)))
+    factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=credential_sets)
+    assert {factory.create_solver("corp", owner).type for owner in ("eve", "Eve", "team-a", "Team-A")} == {"dns-01"}
     twins = {"eve": ["Eve"], "Eve": ["eve"]}
-    shared.find_confusable_owners = lambda owner: twins.get(owner, [])
-    assert shared.create_solver("corp", "eve").type == shared.create_solver("corp", "Team-A").type == "dns-01"
+    factory.find_confusable_owners = lambda owner: twins.get(owner, [])
+    assert factory.create_solver("corp", "eve").type == factory.create_solver("corp", "Team-A").type == "dns-01"
     with pytest.raises(InvalidRequest, match="'corp' does not exist"):
-        shared.create_solver("corp", "Eve")
-    assert {shared.create_solver("sloppy", owner).type for owner in twins} == {"dns-01"}, (
+        factory.create_solver("corp", "Eve")
+    assert {factory.create_solver("sloppy", owner).type for owner in twins} == {"dns-01"}, (
         "nobody knows which one is meant"
     )
     zoned = sets(a_set("corp", "corp.example", owners=("eve",)), a_set("wide", "example"))
     chosen = {
-        owner: select_provider_bindings(zoned, AUTO, NAME, owner, shared.find_confusable_owners)[0].credentials
+        owner: select_provider_bindings(zoned, AUTO, NAME, owner, factory.find_confusable_owners)[0].credentials
         for owner in twins
     }
     assert chosen == {"eve": "corp", "Eve": "wide"}
@@ -129,7 +129,7 @@ def test_owners_are_told_apart_by_case_only_if_both_exist() -> None:
 
 @attrs.define
 class Place:
-    """Providers that say which variables they were made with."""
+    """Creates in-memory providers and records the variables that each was created with."""
 
     made: list[tuple[str, Mapping[str, str]]] = attrs.field(factory=list)
     providers: dict[str, MemoryProvider] = attrs.field(factory=dict)
@@ -146,53 +146,54 @@ class Place:
 
 
 async def test_one_order_in_two_zones_is_written_with_two_sets_and_removed_by_another_process() -> None:
-    place = Place()
+    recorder = Place()
     both = (a_set("a", "a.test", env={"WHO": "a"}), a_set("b", "b.test", env={"WHO": "b"}))
-    solver = place.solvers(*both).create_solver("memory", "alice")
+    solver = recorder.solvers(*both).create_solver("memory", "alice")
     challenges = [
         Challenge(parse_identifier(f"www.{zone}"), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")
     ]
     planned = await solver.plan_records(challenges)
     assert [trace["credentials"] for trace in planned] == ["a", "b"]
     async with solver.present(planned):
-        assert [name for name, _ in place.providers["a"].records] == ["_acme-challenge.www.a.test"]
-        assert [name for name, _ in place.providers["b"].records] == ["_acme-challenge.www.b.test"]
-        before = {who: set(one.records) for who, one in place.providers.items()}
-    for who, records in before.items():
-        place.providers[who].records |= records  # as if the process had died
-    await place.solvers(*both).create_solver("memory", "alice").remove_records(planned)
-    assert {who: one.records for who, one in place.providers.items()} == {"a": set(), "b": set()}
-    assert all("SECRET_OF_THE_PROCESS" not in environ for _, environ in place.made)
+        assert [name for name, _ in recorder.providers["a"].records] == ["_acme-challenge.www.a.test"]
+        assert [name for name, _ in recorder.providers["b"].records] == ["_acme-challenge.www.b.test"]
+        before = {name: set(provider.records) for name, provider in recorder.providers.items()}
+    for name, records in before.items():
+        recorder.providers[name].records |= records  # as if the process had died
+    await recorder.solvers(*both).create_solver("memory", "alice").remove_records(planned)
+    assert {name: provider.records for name, provider in recorder.providers.items()} == {"a": set(), "b": set()}
+    assert all("SECRET_OF_THE_PROCESS" not in environ for _, environ in recorder.made)
 
 
 async def test_nothing_is_written_unless_every_secret_can_be_read() -> None:
-    place = Place()
+    recorder = Place()
     broken = a_set("b", "b.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = place.solvers(a_set("a", "a.test", env={"WHO": "a"}), broken).create_solver("memory")
+    solver = recorder.solvers(a_set("a", "a.test", env={"WHO": "a"}), broken).create_solver("memory")
     challenges = [Challenge(parse_identifier(zone), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")]
     planned = await solver.plan_records(challenges)
     with pytest.raises(DnsFailed, match="DNS credentials 'b': TOKEN from file:/nowhere/token: No such file"):
         async with solver.present(planned):
             pytest.fail("not reached")
-    assert place.providers["a"].calls == []
+    assert recorder.providers["a"].calls == []
 
 
-async def test_a_second_set_for_a_zone_that_no_longer_works_ends_no_order() -> None:
-    place = Place()
-    good, gone = a_set("a", "a.test", env={"WHO": "a"}), a_set("b", "a.test", env={"WHO": "b"})
+async def test_failure_of_additional_credentials_does_not_fail_order() -> None:
+    recorder = Place()
+    good = a_set("a", "a.test", env={"WHO": "a"})
+    gone = a_set("b", "a.test", env={"WHO": "b"})
     unread = a_set("c", "a.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = place.solvers(good, gone, unread).create_solver("memory")
+    solver = recorder.solvers(good, gone, unread).create_solver("memory")
     planned = await solver.plan_records([Challenge(parse_identifier("a.test"), "dns-01", "t", "t.key")])
-    place.providers["b"] = MemoryProvider(foreign={"_acme-challenge.a.test"})
+    recorder.providers["b"] = MemoryProvider(foreign={"_acme-challenge.a.test"})
     with capture_logs() as logs:
         async with solver.present(planned):
-            assert len(place.providers["a"].records) == 1
-    told = [one["reason"] for one in logs if "additional DNS provider did not write" in one["event"]]
-    assert sorted(told) == [
+            assert len(recorder.providers["a"].records) == 1
+    reasons = [line["reason"] for line in logs if "additional DNS provider did not write" in line["event"]]
+    assert sorted(reasons) == [
         "DNS credentials 'c': TOKEN from file:/nowhere/token: No such file or directory",
         "_acme-challenge.a.test is in no zone of ours",
     ]
-    assert place.providers["a"].records == set()
+    assert recorder.providers["a"].records == set()
 
 
 class Vault(MemoryStorage):
@@ -215,15 +216,16 @@ async def test_values_come_from_the_file_from_vault_and_from_the_configuration(t
         env_from={"B": SecretSource(str(tmp_path / "key")), "C": SecretSource("dns/corp", "token")},
         vault="dns/corp",
     )
-    found = await DnsCredentialsReader(storage).read_variables(credentials)
-    assert found == {"token": "t0ken", "TTL": "60", "A": "of the configuration", "B": "from a file", "C": "t0ken"}
+    variables = await DnsCredentialsReader(storage).read_variables(credentials)
+    assert variables == {"token": "t0ken", "TTL": "60", "A": "of the configuration", "B": "from a file", "C": "t0ken"}
     assert storage.reads == ["dns/corp"]
 
 
 async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClock) -> None:
     storage = Vault()
     await storage.put("dns/corp", {"T": "old"}, expected=0)
-    secrets, credentials = DnsCredentialsReader(storage), a_set("corp", vault="dns/corp")
+    secrets = DnsCredentialsReader(storage)
+    credentials = a_set("corp", vault="dns/corp")
     assert await secrets.read_variables(credentials) == {"T": "old"}
     await storage.put("dns/corp", {"T": "new"}, expected=1)
     await trio.sleep(5)
@@ -253,7 +255,7 @@ async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClo
         ),
     ],
 )
-async def test_an_error_names_set_variable_and_place_and_no_value(more: dict[str, Any], message: str) -> None:
+async def test_error_names_credentials_variable_and_source_but_no_value(more: dict[str, Any], message: str) -> None:
     storage = Vault()
     await storage.put("dns/corp", {"odd": ["s3cret"], "fine": "s3cret"}, expected=0)
     with pytest.raises(DnsFailed) as caught:
@@ -261,7 +263,7 @@ async def test_an_error_names_set_variable_and_place_and_no_value(more: dict[str
     assert str(caught.value) == f"DNS credentials 'corp': {message}"
 
 
-async def test_a_change_of_the_configuration_that_breaks_a_set_is_refused_without_showing_it() -> None:
+async def test_reload_with_invalid_credentials_is_rejected_without_leaking_secret() -> None:
     vault = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="kv", certificate_prefix="c")
     issuer = IssuerConfig(name="le", ca_dir_url="https://ca.example/dir", dns_challenge="corp")
     old = Config(
@@ -270,17 +272,17 @@ async def test_a_change_of_the_configuration_that_breaks_a_set_is_refused_withou
         vault=vault,
         dns_credentials=sets(a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "192.0.2.1"})),
     )
-    shared = DnsSolverFactory(old.dns, {}, DnsMetrics(CollectorRegistry()), credentials=old.dns_credentials)
+    factory = DnsSolverFactory(old.dns, {}, DnsMetrics(CollectorRegistry()), credentials=old.dns_credentials)
     bad = a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "a b", "RFC2136_TSIG_SECRET": "s3cret"})
     gone = a_set("lost", provider="nope", vault="v")
     with pytest.raises(ConfigInvalid) as caught, capture_logs() as logs:
-        async with shared.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=sets(bad, gone))):
+        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=sets(bad, gone))):
             pytest.fail("it was taken to be ready")
-    assert sorted(one.where for one in caught.value.validation_errors) == [
+    assert sorted(error.where for error in caught.value.validation_errors) == [
         "dns_credentials.corp.env",
         "dns_credentials.lost.provider",
     ]
     assert "s3cret" not in str(caught.value) + str(logs)
     with pytest.raises(ConfigInvalid, match=r"issuer\.le\.dns_challenge: DNS provider 'corp' does not exist"):
-        async with shared.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials={})):
+        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials={})):
             pytest.fail("it was taken to be ready")

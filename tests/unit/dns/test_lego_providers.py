@@ -1,4 +1,4 @@
-"""lego's names and variables: which belong to a provider, and what a `.env` of the Go original becomes."""
+"""Tests lego's provider names, which variables belong to each provider, and `.env` files of the Go original."""
 
 from __future__ import annotations
 
@@ -28,29 +28,33 @@ for name in json.load(sys.stdin):
     said = json.loads(cmd(json.dumps({"action": "configure", "provider": name, "credentials": {}})))
     print(json.dumps([name, said.get("error", "")]), flush=True)
 """
-ASKS_THE_NETWORK = {"azure", "azuredns", "gcloud"}  # when it is set up, for credentials of the machine
+ASKS_THE_NETWORK = {"azure", "azuredns", "gcloud"}  # these fetch the machine's credentials at setup
 
 
 def test_there_are_more_than_200_providers_and_no_name_is_used_twice() -> None:
     table = load_lego_providers()
-    names = [name for one in set(table.values()) for name in (one.name, *one.aliases)]
+    names = [name for provider in set(table.values()) for name in (provider.name, *provider.aliases)]
     assert len(names) == len(set(names)) == len(table)
-    assert len({one.name for one in table.values()}) > 200
+    assert len({provider.name for provider in table.values()}) > 200
 
 
-def test_lego_knows_every_name_of_the_table_and_misses_no_variable_that_the_table_lacks() -> None:
+def test_provider_table_matches_lego_names_and_required_variables() -> None:
     names = sorted(set(load_lego_providers()) - ASKS_THE_NETWORK)
     command = [sys.executable, "-I", "-c", PROBE]
     env = {"HOME": "/nonexistent"}
     done = subprocess.run(command, input=json.dumps(names), env=env, capture_output=True, text=True, check=True)
-    said = dict(map(json.loads, done.stdout.splitlines()))
-    assert set(said) == set(names)
-    assert not {name for name, error in said.items() if "unrecognized" in error}
+    errors = dict(map(json.loads, done.stdout.splitlines()))
+    assert set(errors) == set(names)
+    assert not {name for name, error in errors.items() if "unrecognized" in error}
     missing = {
         name: variables
-        for name, error in said.items()
-        for found in re.findall(r"information are missing: ([A-Z0-9_,]+)", error)
-        if (variables := [one for one in found.split(",") if not load_lego_providers()[name].reads_variable(one)])
+        for name, error in errors.items()
+        for listed in re.findall(r"information are missing: ([A-Z0-9_,]+)", error)
+        if (
+            variables := [
+                variable for variable in listed.split(",") if not load_lego_providers()[name].reads_variable(variable)
+            ]
+        )
     }
     assert not missing
 
@@ -92,14 +96,12 @@ def test_a_env_file_of_the_go_original_gives_a_provider_its_own_variables(
         ("desec", "DESEC_TOKN_FILE", "did you mean DESEC_TOKEN?"),
     ],
 )
-def test_a_variable_that_is_meant_for_a_provider_and_means_nothing_to_it_is_named(
-    name: str, variable: str, hint: str
-) -> None:
+def test_unknown_provider_variable_is_reported_with_hint(name: str, variable: str, hint: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         collect_provider_variables(load_lego_providers()[name], {variable: "the secret"})
-    (complaint,) = caught.value.validation_errors
-    assert complaint.where == variable
-    assert hint in complaint.message
+    (error,) = caught.value.validation_errors
+    assert error.where == variable
+    assert hint in error.message
     assert "the secret" not in str(caught.value)
 
 
@@ -110,7 +112,8 @@ def test_a_variable_that_is_meant_for_a_provider_and_means_nothing_to_it_is_name
 def test_a_file_can_have_the_value_of_every_variable_whichever_library_reads_it(
     tmp_path: Path, name: str, variable: str
 ) -> None:
-    provider, file = load_lego_providers()[name], tmp_path / "secret"
+    provider = load_lego_providers()[name]
+    file = tmp_path / "secret"
     file.write_text("made-up\n")
     assert collect_provider_variables(provider, {f"{variable}_FILE": str(file)}) == {variable: "made-up"}
     assert collect_provider_variables(provider, {f"{variable}_FILE": str(file), variable: "set"}) == {variable: "set"}
@@ -118,17 +121,17 @@ def test_a_file_can_have_the_value_of_every_variable_whichever_library_reads_it(
         collect_provider_variables(provider, {f"{variable}_FILE": str(tmp_path / "missing")})
 
 
-def test_variables_that_specify_a_file_by_themselves_stay_as_they_are() -> None:
+def test_native_file_variables_are_unchanged() -> None:
     environ = {"AWS_WEB_IDENTITY_TOKEN_FILE": "/token", "AWS_SHARED_CREDENTIALS_FILE": "/credentials"}
     assert collect_provider_variables(load_lego_providers()["route53"], environ) == environ
 
 
-def test_a_misspelt_variable_of_a_cloud_is_named_and_those_of_its_other_programs_are_not() -> None:
+def test_only_misspelled_cloud_variables_are_reported() -> None:
     others = {"AWS_STS_REGIONAL_ENDPOINTS": "regional", "AWS_ENDPOINT_URL_SQS": "http://sqs", "AWS_PAGER": "less"}
     environ = {"AWS_HOSTED_ZONEID": "Z1", "AWS_REGION": "eu-west-1", **others}
     assert collect_provider_variables(load_lego_providers()["route53"], environ) == environ
-    (found,) = find_misspelled_cloud_variables("route53", environ)
-    assert (found.where, found.message.rpartition("; ")[2]) == ("AWS_HOSTED_ZONEID", "did you mean AWS_HOSTED_ZONE_ID?")
+    (error,) = find_misspelled_cloud_variables("route53", environ)
+    assert (error.where, error.message.rpartition("; ")[2]) == ("AWS_HOSTED_ZONEID", "did you mean AWS_HOSTED_ZONE_ID?")
     assert (
         find_misspelled_cloud_variables("ovh", environ)
         == find_misspelled_cloud_variables("no-such-provider", environ)
@@ -137,8 +140,8 @@ def test_a_misspelt_variable_of_a_cloud_is_named_and_those_of_its_other_programs
 
 
 def test_files_have_absolute_names_since_a_plugin_runs_elsewhere() -> None:
-    found = collect_provider_variables(load_lego_providers()["transip"], {"TRANSIP_PRIVATE_KEY_PATH": "key.pem"})
-    assert found == {"TRANSIP_PRIVATE_KEY_PATH": str(Path("key.pem").absolute())}
+    variables = collect_provider_variables(load_lego_providers()["transip"], {"TRANSIP_PRIVATE_KEY_PATH": "key.pem"})
+    assert variables == {"TRANSIP_PRIVATE_KEY_PATH": str(Path("key.pem").absolute())}
 
 
 @pytest.mark.skipif(

@@ -43,7 +43,7 @@ def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pyt
 
 
 @pytest.mark.parametrize(
-    ("name", "places"),
+    ("name", "targets"),
     [
         ("_acme-challenge.example.test", ["_acme-challenge.example.test", "www.cloud.test"]),
         ("_acme-challenge.new.example.test", ["_acme-challenge.new.example.test", "www.cloud.test"]),
@@ -54,9 +54,7 @@ def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pyt
         ("_acme-challenge.lost.test", ["_acme-challenge.lost.test"]),
     ],
 )
-async def test_an_alias_for_all_hosts_is_followed_only_by_who_can_not_write_at_the_name_itself(
-    name: str, places: list[str]
-) -> None:
+async def test_wildcard_cname_target_is_only_a_fallback(name: str, targets: list[str]) -> None:
     zone = """
 * CNAME www.cloud.test.
 there A 192.0.2.7
@@ -71,11 +69,11 @@ _acme-challenge.one CNAME one.wild.test.
         "lost.test": "* CNAME a.circle.test.",
         "circle.test": "a CNAME b\nb CNAME a",
     }
-    assert await ServedLookup({"example.test": zone, **others}).find_txt_record_targets(name) == tuple(places)
+    assert await ServedLookup({"example.test": zone, **others}).find_txt_record_targets(name) == tuple(targets)
 
 
 class HalfReached(ServedLookup):
-    """Routes exist, but what is sent to name servers over one family is lost."""
+    """Has routes for both IP families, but loses the queries to name servers over the family `lost`."""
 
     lost = 0
 
@@ -86,7 +84,7 @@ class HalfReached(ServedLookup):
 
 
 @pytest.mark.parametrize(
-    ("routed", "lost", "asked"),
+    ("routed", "lost", "expected_address"),
     [
         ({4, 6}, 0, "127.0.0.1"),
         ({4}, 0, "127.0.0.1"),
@@ -97,7 +95,7 @@ class HalfReached(ServedLookup):
     ],
 )
 async def test_name_servers_are_asked_at_an_address_that_this_host_can_reach(
-    monkeypatch: pytest.MonkeyPatch, routed: set[int], lost: int, asked: str
+    monkeypatch: pytest.MonkeyPatch, routed: set[int], lost: int, expected_address: str
 ) -> None:
     async def has_route(server: DnsServer) -> bool:
         await trio.lowlevel.checkpoint()
@@ -107,10 +105,10 @@ async def test_name_servers_are_asked_at_an_address_that_this_host_can_reach(
     lookup = HalfReached({"example.test": "ns AAAA 2001:db8::1"})
     lookup.lost = lost
     servers = await lookup.find_authoritative_servers("www.example.test")
-    assert [one.address for one in servers] == [asked]
+    assert [server.address for server in servers] == [expected_address]
 
 
-async def test_a_way_to_a_server_is_known_without_sending_anything() -> None:
+async def test_has_route_sends_no_packet() -> None:
     with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as silent:
         await silent.bind(("127.0.0.1", 0))
         assert await has_route(DnsServer(*silent.getsockname()))
@@ -118,13 +116,13 @@ async def test_a_way_to_a_server_is_known_without_sending_anything() -> None:
             await silent.recv(1)
 
 
-async def test_signatures_that_a_resolver_rejects_are_told_from_a_resolver_that_fails() -> None:
+async def test_dnssec_failure_is_distinguished_from_resolver_failure() -> None:
     lookup = ServedLookup({"example.test": "", "other.test": ""})
     await lookup.check_dnssec_signatures("www.example.test")
     lookup.bogus = {"example.test"}
-    for look in (lookup.check_dnssec_signatures, lookup.find_txt_record_targets):
+    for query in (lookup.check_dnssec_signatures, lookup.find_txt_record_targets):
         with pytest.raises(DnsFailed) as caught:
-            await look("www.example.test")
+            await query("www.example.test")
         assert caught.value.cause == "dnssec"
         assert str(caught.value).endswith(
             "127.0.0.1:53 rejects the DNSSEC signatures (SERVFAIL, but it answers with validation disabled): "
@@ -133,7 +131,7 @@ async def test_signatures_that_a_resolver_rejects_are_told_from_a_resolver_that_
     await lookup.check_dnssec_signatures("www.other.test")
 
 
-async def test_a_resolver_that_fails_for_a_name_without_records_is_asked_for_those_above() -> None:
+async def test_servfail_falls_back_to_parent_names() -> None:
     lookup = ServedLookup({"example.test": "_acme-challenge.st CNAME st.auth.test.", "auth.test": ""})
     lookup.failing = {"st.example.test"}
     assert await lookup.find_txt_record_targets("_acme-challenge.st.example.test") == ("st.auth.test",)
@@ -143,31 +141,31 @@ async def test_a_resolver_that_fails_for_a_name_without_records_is_asked_for_tho
 
 
 class BehindRouter(ServedLookup):
-    """The resolver keeps `home.test` for its own network; the server of `test` refers to the one in the world."""
+    """The resolver hides `home.test` for its own network, while the server of `test` refers to the public server."""
 
     async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
         if not name.endswith("home.test") or server.name == "ns.world.test":
             return await super().ask(server, name, kind, recurse=recurse, **more)
-        answer = make_response(make_query(name, kind))
+        response = make_response(make_query(name, kind))
         if recurse:
-            answer.set_rcode(NXDOMAIN)
+            response.set_rcode(NXDOMAIN)
         else:
-            answer.authority.append(rrset.from_text("home.test.", 300, "IN", "NS", "ns.world.test."))
-        return answer
+            response.authority.append(rrset.from_text("home.test.", 300, "IN", "NS", "ns.world.test."))
+        return response
 
 
-async def test_a_zone_that_the_resolver_hides_is_found_where_its_parent_says(autojump_clock: MockClock) -> None:
+async def test_zone_hidden_by_resolver_is_found_through_parent_referral(autojump_clock: MockClock) -> None:
     lookup = BehindRouter({"test": "", "world.test": "", "home.test": ""})
     name = "_acme-challenge.nas.home.test"
     assert await lookup.find_zone(name) == "home.test"
     for _ in range(2):
-        assert [one.name for one in await lookup.find_authoritative_servers(name)] == ["ns.world.test"]
-        assert [one.name for one in await lookup.select_servers_for_zone_detection(name)] == ["ns.world.test"]
-        await trio.sleep(301)  # what was found is forgotten
+        assert [server.name for server in await lookup.find_authoritative_servers(name)] == ["ns.world.test"]
+        assert [server.name for server in await lookup.select_servers_for_zone_detection(name)] == ["ns.world.test"]
+        await trio.sleep(301)  # the cache expires
 
 
 class Reported(ServedLookup):
-    """Names that resolvers were asked for. `lost`: only these can be reached."""
+    """Records the names that resolvers were asked for. If `lost` is set, only resolvers can be reached."""
 
     remembered: set[str]
     lost = False
@@ -184,17 +182,16 @@ class Reported(ServedLookup):
 
 
 @pytest.mark.parametrize("wait", [0.0, 60.0])
-async def test_no_resolver_learns_that_a_record_is_missing_just_before_it_is_written(
-    autojump_clock: MockClock, wait: float
-) -> None:
-    """A CA of the same network asks the same resolvers, and gets their memory for an answer."""
-    name, config = "_acme-challenge.www.example.test", DnsConfig(resolvers=(("127.0.0.1", 53),), propagation_wait=wait)
+async def test_target_lookup_does_not_cause_negative_caching(autojump_clock: MockClock, wait: float) -> None:
+    """A CA in the same network uses the same resolvers, and would get their cached negative answer."""
+    name = "_acme-challenge.www.example.test"
+    config = DnsConfig(resolvers=(("127.0.0.1", 53),), propagation_wait=wait)
     lookup = Reported({"example.test": "www A 192.0.2.7"}, config)
     lookup.remembered = set()
     assert await lookup.find_txt_record_targets(name) == (name,)
     assert name not in lookup.remembered
     lookup.lost = True
-    if wait:  # which is for networks that reach nothing else
+    if wait:  # a fixed wait is for networks that reach only resolvers
         assert await lookup.find_txt_record_targets(name) == (name,)
         assert name in lookup.remembered
         assert elapsed() < 3

@@ -1,4 +1,4 @@
-"""dns-persist-01: which records let our account have certificates, and what is told where none does."""
+"""Tests dns-persist-01: which records authorize the account, and the error if none does."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def challenge(name: str, *, wildcard: bool = False, issuers: tuple[str, ...] = G
 
 
 @pytest.mark.parametrize(
-    ("grant", "value", "given"),
+    ("grant", "value", "granted"),
     [
         (GRANT, f"ca.test; accounturi={ACCOUNT}", True),
         (GRANT, f"OTHER.test.;accounturi={ACCOUNT}", True),
@@ -66,42 +66,42 @@ def challenge(name: str, *, wildcard: bool = False, issuers: tuple[str, ...] = G
         (WIDE, f"ca.test; accounturi={ACCOUNT}; policy=all", False),
     ],
 )
-def test_what_a_record_gives(grant: DnsPersistGrant, value: str, given: bool) -> None:
-    assert grant.is_granted_by(value, AT) is given
+def test_record_value_grants_authorization(grant: DnsPersistGrant, value: str, granted: bool) -> None:
+    assert grant.is_granted_by(value, AT) is granted
 
 
 @given(value=st.text())
-def test_no_text_is_more_than_a_no(value: str) -> None:
+def test_arbitrary_text_grants_nothing(value: str) -> None:
     assert GRANT.is_granted_by(value, AT) is False
 
 
 @pytest.mark.parametrize("grant", [GRANT, WIDE])
-def test_the_record_that_is_asked_for_is_enough(grant: DnsPersistGrant) -> None:
+def test_suggested_record_grants_authorization(grant: DnsPersistGrant) -> None:
     assert grant.is_granted_by(grant.format_txt_value(), AT)
 
 
-async def test_all_records_that_are_missing_are_told_and_the_others_not() -> None:
+async def test_error_lists_only_missing_records() -> None:
     lookup = MemoryLookup({"_validation-persist.a.test TXT": [f'"ca.test; " "accounturi={ACCOUNT}"']})
     solver = DnsPersistSolver(lambda: lookup, At())
     assert await solver.plan_records([challenge("a.test")]) == ()
-    wanted = (
+    advice = (
         f'create: _validation-persist.a.test. IN TXT "ca.test; accounturi={ACCOUNT}; policy=wildcard",'
         f' _validation-persist.b.test. IN TXT "ca.test; accounturi={ACCOUNT}"'
     )
     with pytest.raises(DnsFailed) as caught:
         await solver.plan_records([challenge("a.test", wildcard=True), challenge("b.test")])
-    assert str(caught.value).endswith(wanted)
+    assert str(caught.value).endswith(advice)
     assert caught.value.cause == "input"
 
 
-async def test_a_ca_that_does_not_say_its_name_and_an_address_are_told() -> None:
+async def test_ca_without_issuer_names_and_ip_address_are_rejected() -> None:
     solver = DnsPersistSolver(lambda: MemoryLookup({}), At())
-    for one in (challenge("a.test", issuers=()), challenge("192.0.2.1")):
+    for sample in (challenge("a.test", issuers=()), challenge("192.0.2.1")):
         with pytest.raises(DnsFailed, match="needed to create a TXT record for"):
-            await solver.plan_records([one])
+            await solver.plan_records([sample])
 
 
-async def test_nothing_is_written_and_nothing_of_others_is_taken_for_removed() -> None:
+async def test_solver_writes_nothing_and_rejects_records_of_other_challenge_types() -> None:
     solver = DnsPersistSolver(lambda: MemoryLookup({}), At())
     async with solver.present(()):
         await solver.remove_records(())
@@ -111,15 +111,15 @@ async def test_nothing_is_written_and_nothing_of_others_is_taken_for_removed() -
 
 def test_the_name_of_dns_account_01_is_the_draft_s() -> None:
     """The example of draft-ietf-acme-dns-account-label."""
-    one = Challenge(
+    sample = Challenge(
         parse_identifier("example.org"),
         "dns-account-01",
         "t",
         "t.k",
         account="https://example.com/acme/acct/ExampleAccount",
     )
-    assert get_challenge_record_name(one) == "_ujmmovf2vn55tgye._acme-challenge.example.org"
-    assert get_challenge_record_name(attrs.evolve(one, type="dns-01")) == "_acme-challenge.example.org"
+    assert get_challenge_record_name(sample) == "_ujmmovf2vn55tgye._acme-challenge.example.org"
+    assert get_challenge_record_name(attrs.evolve(sample, type="dns-01")) == "_acme-challenge.example.org"
 
 
 @pytest.mark.parametrize(

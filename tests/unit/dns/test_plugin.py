@@ -55,12 +55,12 @@ def config(*plugins: Plugin, **issuer: Any) -> Config:
     return Config(common=CommonConfig(plugins=plugins), issuers={"le": ca}, vault=vault)
 
 
-async def test_a_plugin_is_told_the_change_by_its_arguments_and_by_its_input(tmp_path: Path) -> None:
-    told = tmp_path / "told"
-    writer = provider(plugin(tmp_path, f'printf "%s|" "$@" >>{told}; cat >>{told}'))
+async def test_plugin_receives_change_in_arguments_and_stdin(tmp_path: Path) -> None:
+    capture_file = tmp_path / "told"
+    writer = provider(plugin(tmp_path, f'printf "%s|" "$@" >>{capture_file}; cat >>{capture_file}'))
     await writer.put_txt(NAME, "value")
     await provider(writer.plugin, MemoryLookup({})).remove_txt(NAME, "value")
-    first, second = told.read_text().splitlines()
+    first, second = capture_file.read_text().splitlines()
     arguments, _, document = first.rpartition("|")
     assert arguments == f"present|{NAME}.|value|example.com."
     assert json.loads(document) == {
@@ -71,16 +71,16 @@ async def test_a_plugin_is_told_the_change_by_its_arguments_and_by_its_input(tmp
     assert json.loads(document)["zone"] == ""
 
 
-async def test_a_zone_that_can_t_be_found_keeps_nobody_from_writing(tmp_path: Path) -> None:
-    class Lost(MemoryLookup):
+async def test_failed_zone_lookup_does_not_prevent_writing(tmp_path: Path) -> None:
+    class FailingLookup(MemoryLookup):
         async def find_zone(self, name: str) -> str:
             raise DnsFailed(f"{name} can't be looked up")
 
-    await provider(plugin(tmp_path, '[ -z "$4" ]'), Lost({})).put_txt(NAME, "value")
+    await provider(plugin(tmp_path, '[ -z "$4" ]'), FailingLookup({})).put_txt(NAME, "value")
 
 
 @pytest.mark.parametrize(
-    ("body", "said", "cause", "retry_after"),
+    ("body", "message", "cause", "retry_after"),
     [
         ("exit 3", f"exit code 3; {LEADER_LOG_HINT}", "dns", None),
         ("echo 'planted nonsense'; exit 1", "exit code 1; ", "dns", None),
@@ -91,26 +91,26 @@ async def test_a_zone_that_can_t_be_found_keeps_nobody_from_writing(tmp_path: Pa
         ("echo '{\"error\": \"it says '$TOKEN'\"}'; exit 1", "it says ****", "dns", None),
     ],
 )
-async def test_a_failure_has_the_plugin_s_own_words_where_it_has_any(
-    tmp_path: Path, body: str, said: str, cause: str, retry_after: float | None
+async def test_failure_quotes_plugin_error_and_cause(
+    tmp_path: Path, body: str, message: str, cause: str, retry_after: float | None
 ) -> None:
     writer = provider(plugin(tmp_path, f"echo planted-stderr >&2; {body}", env={"TOKEN": "planted"}))
     with pytest.raises(DnsFailed) as caught:
         await writer.put_txt(NAME, "value")
-    assert f"plugin 'p' failed to present the TXT record {NAME}: {said}" in str(caught.value)
+    assert f"plugin 'p' failed to present the TXT record {NAME}: {message}" in str(caught.value)
     assert "planted" not in str(caught.value)
-    found = classify_issuance_error(caught.value)
-    assert (found.name, found.retry_after) == (cause, retry_after)
+    result = classify_issuance_error(caught.value)
+    assert (result.name, result.retry_after) == (cause, retry_after)
 
 
-async def test_a_plugin_need_not_name_the_cause_of_too_many_requests(tmp_path: Path) -> None:
-    for words, cause in (("Rate limit exceeded", "unavailable"), ("no such zone", "")):
+async def test_rate_limit_is_inferred_from_plugin_error_text(tmp_path: Path) -> None:
+    for message, cause in (("Rate limit exceeded", "unavailable"), ("no such zone", "")):
         with pytest.raises(DnsFailed) as caught:
-            await provider(plugin(tmp_path, f"""echo '{{"error": "{words}"}}'; exit 1""")).put_txt(NAME, "value")
+            await provider(plugin(tmp_path, f"""echo '{{"error": "{message}"}}'; exit 1""")).put_txt(NAME, "value")
         assert caught.value.cause == cause
 
 
-async def test_a_plugin_that_hangs_is_a_dns_failure_by_its_name(tmp_path: Path) -> None:
+async def test_plugin_timeout_error_names_the_plugin(tmp_path: Path) -> None:
     with pytest.raises(DnsFailed, match=r"plugin 'p' did not finish within 0\.1 s"):
         await provider(plugin(tmp_path, "exec sleep 100", timeout=0.1)).put_txt(NAME, "value")
 
@@ -118,7 +118,7 @@ async def test_a_plugin_that_hangs_is_a_dns_failure_by_its_name(tmp_path: Path) 
 @pytest.mark.parametrize(
     "text", [b"", b"[]", b"{", b"[" * 100_000, b'{"error": 5}', b'{"error": "  "}', b"\xff\xfe", b'{"error": NaN}']
 )
-def test_nothing_that_a_plugin_writes_is_taken_for_more_than_it_is(text: bytes) -> None:
+def test_invalid_plugin_output_is_ignored(text: bytes) -> None:
     assert parse_plugin_failure(said(text)) is None
     assert parse_plugin_description(said(text)) is None
 
@@ -126,18 +126,18 @@ def test_nothing_that_a_plugin_writes_is_taken_for_more_than_it_is(text: bytes) 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 def test_a_reason_is_read_in_any_encoding(encoding: str) -> None:
     text = '{"error": "Zugriff verweigert für example.com", "cause": "credentials"}'.encode(encoding)
-    found = parse_plugin_failure(said(text))
-    assert found is not None
-    assert found.cause == "credentials"
-    assert found.error.startswith("Zugriff verweigert f")
+    result = parse_plugin_failure(said(text))
+    assert result is not None
+    assert result.cause == "credentials"
+    assert result.error.startswith("Zugriff verweigert f")
 
 
-def test_a_description_of_another_version_says_nothing_and_odd_members_of_one_are_left_out() -> None:
+def test_description_ignores_other_versions_and_invalid_members() -> None:
     assert parse_plugin_description(said(b'{"version": 2, "name": "x"}')) is None
     text = b'{"version": 1, "name": 5, "required": ["A", 5], "timing": {"timeout": -1, "interval": true}}'
-    found = parse_plugin_description(said(text))
-    assert found is not None
-    assert (found.name, found.required, found.timeout, found.interval) == ("", ("A",), 0.0, 0.0)
+    result = parse_plugin_description(said(text))
+    assert result is not None
+    assert (result.name, result.required, result.timeout, result.interval) == ("", ("A",), 0.0, 0.0)
 
 
 DESCRIBED = """[ "$1" = describe ] || exit 1; echo x >>"$COUNT"
@@ -145,60 +145,64 @@ echo '{"version": 1, "summary": "Mine", "timing": {"timeout": 300, "interval": 7
 
 
 async def described(descriptions: DnsPluginDescriptionCache, *plugins: Plugin) -> None:
-    """Return once each has been asked."""
+    """Configure the plugins, and wait until the description of each is cached."""
     descriptions.reconfigure(config(*plugins))
     with trio.fail_after(PATIENCE):
         while not all(map(descriptions._has_cached_description, plugins)):  # noqa: ASYNC110 processes set no event of ours
             await trio.sleep(0.01)
 
 
-async def test_each_plugin_is_asked_once_about_itself_and_again_when_it_changes_or_could_not_start(
+async def test_description_is_cached_and_refreshed_after_change_or_start_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("acme_manager.dns.plugin._DESCRIBE_RETRY_SECONDS", 0.01)
     count = tmp_path / "count"
-    mine = plugin(tmp_path, DESCRIBED, "mine", env={"COUNT": str(count)})
-    silent, late = plugin(tmp_path, "exit 1", "silent"), plugin(tmp_path, "", "late")
+    configured_plugin = plugin(tmp_path, DESCRIBED, "mine", env={"COUNT": str(count)})
+    silent = plugin(tmp_path, "exit 1", "silent")
+    late = plugin(tmp_path, "", "late")
     away = late.path.rename(tmp_path / "away")
     descriptions = DnsPluginDescriptionCache(plugin_runner())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(descriptions.refresh_descriptions_forever)
         with capture_logs() as logs, trio.fail_after(PATIENCE):
-            await described(descriptions, mine, silent)
-            descriptions.reconfigure(config(mine, silent, late))
-            while not (warned := [one for one in logs if one["log_level"] == "warning"]):  # noqa: ASYNC110 as above
+            await described(descriptions, configured_plugin, silent)
+            descriptions.reconfigure(config(configured_plugin, silent, late))
+            while not (warned := [line for line in logs if line["log_level"] == "warning"]):  # noqa: ASYNC110 as above
                 await trio.sleep(0.01)
         assert warned[0]["event"].startswith("can't read the plugin's description")
         assert warned[0]["plugin"] == "late"
         away.rename(late.path)
-        await described(descriptions, mine, silent, late)
-        source = ConfiguredPluginSource(plugin_runner(), descriptions).with_config(config(mine, silent, late))
-        assert [one.summary for one in source.list_providers()] == [str(late.path), "Mine", str(silent.path)]
+        await described(descriptions, configured_plugin, silent, late)
+        source = ConfiguredPluginSource(plugin_runner(), descriptions).with_config(
+            config(configured_plugin, silent, late)
+        )
+        assert [info.summary for info in source.list_providers()] == [str(late.path), "Mine", str(silent.path)]
         timings = {name: source.create_provider(name, {}, LOOKUP) for name in ("mine", "silent", "late")}
-        assert {name: found and found.timing for name, found in timings.items()} == {
+        assert {name: result and result.timing for name, result in timings.items()} == {
             "mine": PropagationTiming(timeout=300.0, interval=7.0), "silent": PropagationTiming(),
             "late": PropagationTiming(),
         }  # fmt: skip
 
-        await described(descriptions, mine)
-        changed = attrs.evolve(mine, timeout=3.0)
+        await described(descriptions, configured_plugin)
+        changed = attrs.evolve(configured_plugin, timeout=3.0)
         await described(descriptions, changed)
-        assert (descriptions.get_description(mine), descriptions.get_description(changed) is None) == (None, False)
+        assert (descriptions.get_description(configured_plugin), descriptions.get_description(changed) is None) == (
+            None,
+            False,
+        )
         nursery.cancel_scope.cancel()
     assert count.read_text().count("x") == 2
 
 
-async def test_what_a_plugin_says_about_itself_has_no_value_of_its_variables(tmp_path: Path) -> None:
+async def test_description_masks_variable_values(tmp_path: Path) -> None:
     body = """echo '{"version": 1, "name": "'$API_TOKEN'", "summary": "uses '$API_TOKEN'"}'"""
-    mine, descriptions = (
-        plugin(tmp_path, body, env={"API_TOKEN": "planted-secret"}),
-        DnsPluginDescriptionCache(plugin_runner()),
-    )
+    configured_plugin = plugin(tmp_path, body, env={"API_TOKEN": "planted-secret"})
+    descriptions = DnsPluginDescriptionCache(plugin_runner())
     async with run_in_background(descriptions.refresh_descriptions_forever):
-        await described(descriptions, mine)
-    found = descriptions.get_description(mine)
-    assert found is not None
-    assert (found.name, found.summary) == ("****", "uses ****")
+        await described(descriptions, configured_plugin)
+    result = descriptions.get_description(configured_plugin)
+    assert result is not None
+    assert (result.name, result.summary) == ("****", "uses ****")
 
 
 def registry(*plugins: Plugin, **factories: MemoryProvider) -> DnsProviderRegistry:
@@ -209,44 +213,47 @@ def registry(*plugins: Plugin, **factories: MemoryProvider) -> DnsProviderRegist
     ).with_config(config(*plugins))
 
 
-def test_a_plugin_of_the_configuration_comes_before_what_has_the_same_name(tmp_path: Path) -> None:
-    found = registry(plugin(tmp_path, "", "same"), same=MemoryProvider(), other=MemoryProvider())
-    assert isinstance(found.create_provider("same", {}, LOOKUP), PluginDnsProvider)
-    assert isinstance(found.create_provider("other", {}, LOOKUP), MemoryProvider)
-    assert [(one.name, one.source) for one in found.list_providers()] == [("same", "plugin"), ("other", "built in")]
+def test_configured_plugin_overrides_built_in_provider(tmp_path: Path) -> None:
+    providers = registry(plugin(tmp_path, "", "same"), same=MemoryProvider(), other=MemoryProvider())
+    assert isinstance(providers.create_provider("same", {}, LOOKUP), PluginDnsProvider)
+    assert isinstance(providers.create_provider("other", {}, LOOKUP), MemoryProvider)
+    assert [(info.name, info.source) for info in providers.list_providers()] == [
+        ("same", "plugin"),
+        ("other", "built in"),
+    ]
 
 
-def test_the_log_says_once_and_at_each_change_where_a_name_was_found(tmp_path: Path) -> None:
+def test_provider_source_is_logged_once_per_change(tmp_path: Path) -> None:
     with capture_logs() as logs:
-        found = registry(same=MemoryProvider())
+        providers = registry(same=MemoryProvider())
         for _ in range(2):
-            found.create_provider("same", {}, LOOKUP)
-        found.validate_provider("same", {}, LOOKUP)
-        found = found.with_config(config(plugin(tmp_path, "", "same")))
+            providers.create_provider("same", {}, LOOKUP)
+        providers.validate_provider("same", {}, LOOKUP)
+        providers = providers.with_config(config(plugin(tmp_path, "", "same")))
         for _ in range(2):
-            found.create_provider("same", {}, LOOKUP)
-    told = [(line["provider"], line["source"]) for line in logs if line["event"] == "DNS provider found"]
-    assert told == [("same", "built in"), ("same", "plugin")]
+            providers.create_provider("same", {}, LOOKUP)
+    logged = [(line["provider"], line["source"]) for line in logs if line["event"] == "DNS provider found"]
+    assert logged == [("same", "built in"), ("same", "plugin")]
 
 
-def test_a_name_that_nobody_has_is_answered_with_what_may_have_been_meant(tmp_path: Path) -> None:
+def test_unknown_provider_error_suggests_alternatives(tmp_path: Path) -> None:
     hook = plugin(tmp_path, "", "hook", type="hook")
-    found = registry(hook, powerdns=MemoryProvider(), knot=MemoryProvider())
-    for name, words in {"powerdn": "did you mean 'powerdns'?", "hook": "available providers: knot, powerdns"}.items():
+    providers = registry(hook, powerdns=MemoryProvider(), knot=MemoryProvider())
+    for name, message in {"powerdn": "did you mean 'powerdns'?", "hook": "available providers: knot, powerdns"}.items():
         with pytest.raises(InvalidRequest) as caught:
-            found.create_provider(name, {}, LOOKUP)
-        assert words in str(caught.value)
+            providers.create_provider(name, {}, LOOKUP)
+        assert message in str(caught.value)
         assert caught.value.where == "dns_challenge"
 
 
-async def test_who_removes_all_values_of_a_name_does_so_once_no_order_needs_any(tmp_path: Path) -> None:
-    """As lego does at Azure, Google Cloud, NS1 and many others."""
+async def test_provider_that_removes_all_values_waits_for_other_orders(tmp_path: Path) -> None:
+    """lego removes all values of a name at Azure, Google Cloud, NS1 and many other providers."""
     zone = tmp_path / "zone"
-    mine = plugin(tmp_path, f'case $1 in present) echo "$3" >>{zone} ;; cleanup) rm {zone} ;; esac')
-    sweeping = replace(provider(mine), removes_all_values=True, locks=KeyedLocks())
-    found = DnsProviderRegistry([BuiltInProviderSource({"mine": lambda _name, _environ, _lookup: sweeping})])
+    configured_plugin = plugin(tmp_path, f'case $1 in present) echo "$3" >>{zone} ;; cleanup) rm {zone} ;; esac')
+    sweeping = replace(provider(configured_plugin), removes_all_values=True, locks=KeyedLocks())
+    providers = DnsProviderRegistry([BuiltInProviderSource({"mine": lambda _name, _environ, _lookup: sweeping})])
     settings = DnsConfig(follow_cname=False, ask_authoritative=False)
-    solvers = DnsSolverFactory(settings, {}, DnsMetrics(CollectorRegistry()), found)
+    solvers = DnsSolverFactory(settings, {}, DnsMetrics(CollectorRegistry()), providers)
     first, second = (TxtRecord("mine", NAME, value) for value in ("first", "second"))
     async with solvers.create_solver("mine").present([second.to_challenge_record()]):
         async with solvers.create_solver("mine").present([first.to_challenge_record()]):
@@ -258,9 +265,10 @@ async def test_who_removes_all_values_of_a_name_does_so_once_no_order_needs_any(
     assert not zone.exists()
 
 
-async def test_plugins_come_and_go_with_the_configuration(tmp_path: Path) -> None:
-    mine = plugin(tmp_path, "", "mine")
-    before, after = config(), config(mine, dns_challenge="mine")
+async def test_plugins_follow_configuration_reload(tmp_path: Path) -> None:
+    configured_plugin = plugin(tmp_path, "", "mine")
+    before = config()
+    after = config(configured_plugin, dns_challenge="mine")
     runner = plugin_runner()
     solvers = DnsSolverFactory(
         before.dns,
@@ -274,9 +282,9 @@ async def test_plugins_come_and_go_with_the_configuration(tmp_path: Path) -> Non
         step()
     written = solvers.create_provider_from_environment("mine")
     assert isinstance(written, PluginDnsProvider)
-    assert written.plugin == mine
+    assert written.plugin == configured_plugin
     with pytest.raises(ConfigInvalid) as caught:
         async with solvers.prepare_reconfiguration(after, config(dns_challenge="mine")):
             pytest.fail("it was taken to be ready")
-    assert [one.where for one in caught.value.validation_errors] == ["issuer.le.dns_challenge"]
+    assert [error.where for error in caught.value.validation_errors] == ["issuer.le.dns_challenge"]
     assert solvers.create_provider_from_environment("mine") == written

@@ -1,4 +1,4 @@
-"""The examples of docs/reference/plugin-protocol.md do what the page says."""
+"""Tests that the examples in docs/reference/plugin-protocol.md work as documented."""
 
 from __future__ import annotations
 
@@ -34,46 +34,46 @@ def provider(plugin: Plugin) -> PluginDnsProvider:
     )
 
 
-def test_the_examples_are_no_longer_than_they_have_to_be() -> None:
+def test_examples_have_at_most_22_lines() -> None:
     assert max(text.count("\n") for text in (DNS, HOOK)) <= 22
 
 
-async def test_the_example_says_what_it_is(tmp_path: Path) -> None:
-    done = await plugin_runner().run(example(tmp_path, DNS, API_TOKEN="t"), "describe", ["describe"])
-    found = parse_plugin_description(done.output)
-    assert found is not None
-    assert len(found.required) == 1
+async def test_dns_example_describes_itself(tmp_path: Path) -> None:
+    result = await plugin_runner().run(example(tmp_path, DNS, API_TOKEN="t"), "describe", ["describe"])
+    description = parse_plugin_description(result.output)
+    assert description is not None
+    assert len(description.required) == 1
     with capture_logs() as logs:
-        done = await plugin_runner().run(example(tmp_path, DNS, API_TOKEN="t"), "nonsense", ["nonsense"])
-    assert done.returncode > 0
+        result = await plugin_runner().run(example(tmp_path, DNS, API_TOKEN="t"), "nonsense", ["nonsense"])
+    assert result.returncode > 0
     assert "usage:" in logs[0]["stderr"]
 
 
 @asynccontextmanager
 async def api(status: int, asked: list[str]) -> AsyncIterator[str]:
-    """Something that answers each request with a status."""
+    """Run an HTTP server that responds to each request with `status`, and yield its URL."""
 
-    async def answer(stream: trio.SocketStream) -> None:
+    async def respond(stream: trio.SocketStream) -> None:
         asked.append((await stream.receive_some(65536)).decode())
         await stream.send_all(f"HTTP/1.1 {status} X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
         await stream.aclose()
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    async with run_in_background(partial(trio.serve_listeners, answer, [listener])):
+    async with run_in_background(partial(trio.serve_listeners, respond, [listener])):
         yield f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
 
 
-async def test_the_example_calls_the_api_and_tells_apart_what_it_answers(tmp_path: Path) -> None:
-    asked: list[str] = []
-    async with api(200, asked) as url:
+async def test_dns_example_calls_api_and_reports_error_statuses(tmp_path: Path) -> None:
+    requests: list[str] = []
+    async with api(200, requests) as url:
         writer = provider(example(tmp_path, DNS, API_TOKEN="planted", API_URL=url))
         await writer.put_txt(NAME, "one")
         await writer.remove_txt(NAME, "one")
-    assert [text.split(" HTTP")[0] for text in asked] == [f"PUT /txt/{NAME}.", f"DELETE /txt/{NAME}."]
-    assert all("Authorization: Bearer planted" in text and text.endswith("value=one") for text in asked)
-    for status, words in ((403, "does not accept the token"), (500, "answered with status 500")):
-        async with api(status, asked) as url:
-            with pytest.raises(DnsFailed, match=words):
+    assert [text.split(" HTTP")[0] for text in requests] == [f"PUT /txt/{NAME}.", f"DELETE /txt/{NAME}."]
+    assert all("Authorization: Bearer planted" in text and text.endswith("value=one") for text in requests)
+    for status, message in ((403, "does not accept the token"), (500, "answered with status 500")):
+        async with api(status, requests) as url:
+            with pytest.raises(DnsFailed, match=message):
                 await provider(example(tmp_path, DNS, API_TOKEN="planted", API_URL=url)).put_txt(NAME, "one")
     with pytest.raises(DnsFailed, match="answered with status 000"):
         await provider(example(tmp_path, DNS, API_TOKEN="t", API_URL=url)).put_txt(NAME, "one")
@@ -88,12 +88,12 @@ async def test_the_example_calls_the_api_and_tells_apart_what_it_answers(tmp_pat
         ("badexample.com", False),
     ],
 )
-async def test_the_example_of_a_hook_refuses_what_it_should(tmp_path: Path, names: str, passes: bool) -> None:
-    done = await plugin_runner().run(example(tmp_path, HOOK), "hook", [names, "letsencrypt", "dns"])
-    assert (done.returncode == 0) is passes
+async def test_hook_example_rejects_foreign_domains(tmp_path: Path, names: str, passes: bool) -> None:
+    result = await plugin_runner().run(example(tmp_path, HOOK), "hook", [names, "letsencrypt", "dns"])
+    assert (result.returncode == 0) is passes
 
 
-async def test_a_script_for_lego_is_a_plugin_as_it_stands(tmp_path: Path) -> None:
+async def test_lego_exec_script_works_unchanged(tmp_path: Path) -> None:
     records = tmp_path / "records"
     script = f"""
 case "$1" in

@@ -1,4 +1,4 @@
-"""Records that go with the process that wrote them."""
+"""Tests plugin sessions: records that exist only as long as the process that wrote them."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_record_is_there_until_it_is_removed(tmp_path: Path) -> None:
         assert not (tmp_path / "zone").exists()
 
 
-async def test_an_order_that_is_given_up_still_has_its_record_removed(tmp_path: Path) -> None:
+async def test_record_is_removed_after_order_is_cancelled(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()")
     with trio.CancelScope() as order:
         async with holding.open_session_scope():
@@ -77,7 +77,7 @@ async def test_an_order_that_is_given_up_still_has_its_record_removed(tmp_path: 
     assert not (tmp_path / "zone").exists()
 
 
-async def test_what_nobody_removed_ends_with_the_block(tmp_path: Path) -> None:
+async def test_open_sessions_end_with_their_scope(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()\nimport time\ntime.sleep(3600)")
     with trio.fail_after(PATIENCE):
         async with holding.open_session_scope():
@@ -99,7 +99,7 @@ async def test_a_record_that_was_not_written_is_an_error(tmp_path: Path, body: s
             await holding.put_txt(NAME, "one")
 
 
-async def test_a_process_that_dies_while_it_holds_is_reported_when_the_record_is_to_go(tmp_path: Path) -> None:
+async def test_session_process_crash_is_reported_on_removal(tmp_path: Path) -> None:
     holding = provider(tmp_path, "os.remove = lambda _: os.kill(os.getpid(), 9)\nhold()")
     async with holding.open_session_scope():
         await holding.put_txt(NAME, "one")

@@ -22,7 +22,8 @@ from acme_manager.errors import DnsFailed
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
 
-FIRST, SECOND = DnsServer("192.0.2.1", 53, "ns1.test"), DnsServer("192.0.2.2", 53, "ns2.test")
+FIRST = DnsServer("192.0.2.1", 53, "ns1.test")
+SECOND = DnsServer("192.0.2.2", 53, "ns2.test")
 NO = TxtQueryResult(has_all_values=False, description="says no")
 YES = TxtQueryResult(has_all_values=True, description="returns the record")
 
@@ -35,7 +36,7 @@ def test_the_error_names_only_servers_that_did_not_show_the_record() -> None:
     assert error.server == str(SECOND)
 
 
-def test_a_long_list_of_complaints_is_cut() -> None:
+def test_timeout_error_truncates_long_server_list() -> None:
     error = make_propagation_timeout_error({(f"{number}.test", FIRST): NO for number in range(20)}, 60)
     assert str(error).count("does not return") == 5
     assert "; and 15 more." in str(error)
@@ -46,7 +47,7 @@ def partly(*values: str, **more: bool) -> TxtQueryResult:
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "gone"),
+    ("first", "second", "displaced"),
     [
         (partly("b"), partly("b"), {"a"}),
         (partly("b"), partly("b", "of another order"), {"a"}),
@@ -58,19 +59,19 @@ def partly(*values: str, **more: bool) -> TxtQueryResult:
         (partly(is_inconclusive=True), partly(is_inconclusive=True), set()),
     ],
 )
-def test_a_value_counts_as_replaced_only_if_every_server_has_another_one_instead(
-    first: TxtQueryResult, second: TxtQueryResult, gone: set[str]
+def test_value_is_displaced_only_if_every_server_has_another_value(
+    first: TxtQueryResult, second: TxtQueryResult, displaced: set[str]
 ) -> None:
-    answers = {("a.test", FIRST): first, ("a.test", SECOND): second}
+    results = {("a.test", FIRST): first, ("a.test", SECOND): second}
     records = {"a.test": ExpectedTxtRecord({"a", "b"}, PropagationTiming())}
-    assert find_displaced_values(["a.test"], answers, records) == {("a.test", value) for value in gone}
+    assert find_displaced_values(["a.test"], results, records) == {("a.test", value) for value in displaced}
 
 
 def test_an_address_of_version_6_is_written_with_brackets() -> None:
     assert str(DnsServer("2001:db8::1", 5353)) == "[2001:db8::1]:5353"
 
 
-async def test_lost_time_before_any_server_is_known_says_so(
+async def test_timeout_while_finding_name_servers_is_reported(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never(_self: DnsLookup, _name: str) -> tuple[DnsServer, ...]:
@@ -84,7 +85,7 @@ async def test_lost_time_before_any_server_is_known_says_so(
         )
 
 
-async def test_resolvers_are_asked_within_the_time_out_however_long_the_pauses_are(autojump_clock: MockClock) -> None:
+async def test_resolvers_are_queried_before_timeout_despite_long_interval(autojump_clock: MockClock) -> None:
     config = DnsConfig(resolvers=(("127.0.0.1", 53),), ask_authoritative=False, ask_resolvers=True)
     lookup = ServedLookup({"a.test": "_acme-challenge TXT v"}, config)
     await DnsPropagationChecker(lookup).wait_for_propagation(
@@ -93,21 +94,22 @@ async def test_resolvers_are_asked_within_the_time_out_however_long_the_pauses_a
     assert elapsed() == 3.5
 
 
-@pytest.mark.parametrize(("serial", "told"), [(1, True), (2, False)])
-async def test_a_record_that_came_without_a_new_serial_is_told(
-    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, serial: int, told: bool
+@pytest.mark.parametrize(("serial", "mentioned"), [(1, True), (2, False)])
+async def test_error_mentions_unchanged_soa_serial(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, serial: int, mentioned: bool
 ) -> None:
-    """PowerDNS does that in zones that were not made over its API: secondaries never fetch the record."""
+    """PowerDNS keeps the serial in zones that were not created through its API, so secondaries never get the record."""
     zone = DnsZone(name="a.test", servers=(("192.0.2.1", 53), ("192.0.2.2", 53)))
     lookup = ServedLookup({"a.test": ""}, DnsConfig(zones={"a.test": zone}))
-    primary, secondary = ServedLookup({"a.test": "_acme-challenge TXT v"}, serial=serial), lookup.ask
+    primary = ServedLookup({"a.test": "_acme-challenge TXT v"}, serial=serial)
+    secondary = lookup.ask
 
-    async def ask(server: DnsServer, *asked: Any, **how: Any) -> Message:
-        return await (primary.ask if server.address == "192.0.2.1" else secondary)(server, *asked, **how)
+    async def ask(server: DnsServer, *args: Any, **kwargs: Any) -> Message:
+        return await (primary.ask if server.address == "192.0.2.1" else secondary)(server, *args, **kwargs)
 
     monkeypatch.setattr(lookup.client, "query_server", ask)
     with pytest.raises(DnsFailed) as caught:
         await DnsPropagationChecker(lookup).wait_for_propagation(
             {"_acme-challenge.a.test": ExpectedTxtRecord({"v"}, PropagationTiming(timeout=7))}, print
         )
-    assert ("the same SOA serial" in str(caught.value)) is told
+    assert ("the same SOA serial" in str(caught.value)) is mentioned

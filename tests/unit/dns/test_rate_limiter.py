@@ -1,4 +1,4 @@
-"""How changes are paced: in virtual time, on a provider that refuses what a test chooses."""
+"""Tests rate limiting of DNS changes in virtual time, with a provider whose errors each test controls."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.services.world import ALICE, open_world, wish
 
 @attrs.define
 class Busy(MemoryProvider):
-    """Refuses a change while `refuses` returns a reason to."""
+    """A provider that fails each change for which `refuses` returns an error."""
 
     refuses: Callable[[], DnsFailed | None] = lambda: None
 
@@ -49,7 +49,7 @@ def unavailable(retry_after: float | None = None) -> DnsFailed:
     return DnsFailed("HTTP status 500: database is locked", cause="unavailable", retry_after=retry_after)
 
 
-async def test_a_provider_that_takes_few_changes_at_once_gets_few_and_that_is_remembered(
+async def test_concurrency_adapts_to_provider_and_is_remembered(
     shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable() if provider.busy > 2 else None
@@ -73,7 +73,7 @@ async def test_a_provider_that_takes_few_changes_at_once_gets_few_and_that_is_re
     )  # 4 were tried again, and refused
 
 
-async def test_an_outage_is_outlasted_for_half_of_the_time_that_the_order_has(
+async def test_outage_is_retried_for_half_of_order_timeout(
     shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 60
@@ -90,7 +90,7 @@ async def test_an_outage_is_outlasted_for_half_of_the_time_that_the_order_has(
     assert 30 < trio.current_time() - began < 60
 
 
-async def test_a_provider_that_says_when_to_come_again_is_left_alone_by_all_orders_until_then(
+async def test_retry_after_pauses_all_orders(
     shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 30
@@ -107,7 +107,7 @@ async def test_a_provider_that_says_when_to_come_again_is_left_alone_by_all_orde
     assert sorted(value for action, _, value in provider.calls if action == "put") == ["a", "a", "b"]
 
 
-async def test_who_has_too_little_time_is_told_at_once_when_to_come_again(
+async def test_retry_after_beyond_order_timeout_fails_immediately(
     shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable(300)
@@ -122,7 +122,7 @@ async def test_who_has_too_little_time_is_told_at_once_when_to_come_again(
     assert len(provider.calls) == 1
 
 
-async def test_a_refusal_that_will_not_pass_is_told_at_once(
+async def test_permanent_error_is_not_retried(
     shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: DnsFailed("the key is wrong", cause="credentials")

@@ -24,21 +24,21 @@ def solvers(config: Config = CONFIG) -> DnsSolverFactory:
     return DnsSolverFactory(config.dns, config.environ, DnsMetrics(CollectorRegistry()))
 
 
-async def test_other_variables_count_from_the_step_on_and_held_records_stay_held() -> None:
-    shared = solvers()
+async def test_new_variables_apply_on_commit_and_record_references_are_kept() -> None:
+    factory = solvers()
     record = TxtRecord("rfc2136", "_acme-challenge.example.com", "value")
-    shared.record_state.ref_counts.add_reference(record)
-    lookup = shared.lookup
+    factory.record_state.ref_counts.add_reference(record)
+    lookup = factory.lookup
     other = {**VARIABLES, "RFC2136_POLLING_INTERVAL": "7"}
-    async with shared.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, environ=other)) as step:
-        assert shared.create_provider_from_environment("rfc2136").timing.interval == 2
+    async with factory.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, environ=other)) as step:
+        assert factory.create_provider_from_environment("rfc2136").timing.interval == 2
         step()
-    assert shared.create_provider_from_environment("rfc2136").timing.interval == 7
-    assert shared.lookup is lookup
-    async with shared.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, dns=DnsConfig(timeout=1.0))) as step:
+    assert factory.create_provider_from_environment("rfc2136").timing.interval == 7
+    assert factory.lookup is lookup
+    async with factory.prepare_reconfiguration(CONFIG, attrs.evolve(CONFIG, dns=DnsConfig(timeout=1.0))) as step:
         step()
-    assert shared.lookup is not lookup
-    assert record in shared.record_state.ref_counts
+    assert factory.lookup is not lookup
+    assert record in factory.record_state.ref_counts
 
 
 @pytest.mark.parametrize(
@@ -53,10 +53,10 @@ async def test_a_change_that_takes_a_provider_away_is_refused(config: Config, wh
     with pytest.raises(ConfigInvalid) as caught:
         async with solvers().prepare_reconfiguration(CONFIG, config):
             pytest.fail("it was taken to be ready")
-    assert [one.where for one in caught.value.validation_errors] == [where]
+    assert [error.where for error in caught.value.validation_errors] == [where]
 
 
-async def test_a_provider_that_did_not_work_before_hinders_no_other_change() -> None:
+async def test_already_broken_provider_does_not_block_other_changes() -> None:
     broken = attrs.evolve(CONFIG, environ={})
     async with solvers(broken).prepare_reconfiguration(
         broken, attrs.evolve(broken, common=CommonConfig(cert_timeout=9.0))

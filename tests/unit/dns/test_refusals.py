@@ -1,4 +1,7 @@
-"""What errors of providers mean. The words are those of their documentation, as the libraries pass them on."""
+"""Tests classification of DNS provider errors.
+
+The texts are from the providers' documentation, as the libraries pass them on.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ from acme_manager.dns.providers import classify_provider_error
         "rpc error: code = ResourceExhausted desc = Quota limit dns.apiRequests.rate exceeded",
     ],
 )
-def test_too_many_requests_are_no_refusal_whatever_the_provider_calls_them(error: str) -> None:
+def test_rate_limit_errors_are_classified_as_unavailable(error: str) -> None:
     assert classify_provider_error(error) == "unavailable"
 
 
@@ -56,5 +59,5 @@ def test_too_many_requests_are_no_refusal_whatever_the_provider_calls_them(error
         ("something else", ""),
     ],
 )
-def test_other_errors_are_told_apart_by_their_words(error: str, cause: str) -> None:
+def test_other_errors_are_classified_by_text(error: str, cause: str) -> None:
     assert classify_provider_error(error) == cause

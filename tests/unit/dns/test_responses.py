@@ -44,17 +44,17 @@ def test_a_record_in_two_strings_is_one_value() -> None:
     assert evaluate_txt_response(answer(f'{NAME}. 5 IN TXT "ab" "cd"'), {"abcd"}).has_all_values
 
 
-def test_every_value_must_show_and_others_may() -> None:
-    shown = answer(f'{NAME}. 5 IN TXT "a"\n{NAME}. 5 IN TXT "b"')
-    assert evaluate_txt_response(shown, {"a"}).has_all_values
-    assert evaluate_txt_response(shown, {"a", "b"}).has_all_values
-    partly = evaluate_txt_response(shown, {"a", "c"})
+def test_all_expected_values_must_be_present_and_others_are_allowed() -> None:
+    response = answer(f'{NAME}. 5 IN TXT "a"\n{NAME}. 5 IN TXT "b"')
+    assert evaluate_txt_response(response, {"a"}).has_all_values
+    assert evaluate_txt_response(response, {"a", "b"}).has_all_values
+    partly = evaluate_txt_response(response, {"a", "c"})
     assert not partly.has_all_values
     assert partly.description == "returns 1 of 2 values"
 
 
 @pytest.mark.parametrize(
-    ("message", "words"),
+    ("message", "description"),
     [
         (answer(rcode=dns.rcode.NXDOMAIN), "reports that the name does not exist (NXDOMAIN)"),
         (answer(rcode=dns.rcode.REFUSED), "refuses the query (REFUSED)"),
@@ -69,9 +69,9 @@ def test_every_value_must_show_and_others_may() -> None:
         ),
     ],
 )
-def test_what_a_server_showed_instead_is_put_in_words(message: dns.message.Message, words: str) -> None:
-    answer = evaluate_txt_response(message, {"wanted"})
-    assert (answer.has_all_values, answer.description) == (False, words)
+def test_unexpected_response_is_described(message: dns.message.Message, description: str) -> None:
+    result = evaluate_txt_response(message, {"wanted"})
+    assert (result.has_all_values, result.description) == (False, description)
 
 
 NOBODY = dns.flags.Flag(0)
@@ -91,20 +91,22 @@ NOBODY = dns.flags.Flag(0)
         (answer(f'{NAME}. 5 IN TXT "wanted"', flags=NOBODY), "has_all_values"),
     ],
 )
-def test_only_a_server_of_the_zone_can_prove_that_a_record_is_missing(message: dns.message.Message, kind: str) -> None:
-    answer = evaluate_txt_response(message, {"wanted"})
+def test_only_authoritative_response_proves_record_is_missing(message: dns.message.Message, kind: str) -> None:
+    result = evaluate_txt_response(message, {"wanted"})
     assert [
-        one for one in ("has_all_values", "is_record_missing", "is_inconclusive", "is_cached") if getattr(answer, one)
+        flag
+        for flag in ("has_all_values", "is_record_missing", "is_inconclusive", "is_cached")
+        if getattr(result, flag)
     ] == [kind]
 
 
-def test_only_a_statement_about_the_name_is_usable() -> None:
+def test_only_noerror_and_nxdomain_are_usable() -> None:
     assert is_usable_response(answer())
     assert is_usable_response(answer(rcode=dns.rcode.NXDOMAIN))
     assert not is_usable_response(answer(rcode=dns.rcode.SERVFAIL))
 
 
-def test_the_zone_shows_in_an_answer_and_in_a_denial() -> None:
+def test_zone_is_read_from_soa_in_answer_or_authority() -> None:
     assert get_zone_from_soa(answer(f"example.test. 5 IN {SOA}"), "example.test") == "example.test"
     assert (
         get_zone_from_soa(answer(authority=f"EXAMPLE.test. 5 IN {SOA}", rcode=dns.rcode.NXDOMAIN), NAME)
@@ -113,15 +115,15 @@ def test_the_zone_shows_in_an_answer_and_in_a_denial() -> None:
     assert get_zone_from_soa(answer(authority=f". 5 IN {SOA}"), NAME) == ""
 
 
-def test_the_zone_of_an_aliass_target_is_not_taken_for_the_names_own() -> None:
+def test_soa_of_cname_target_is_ignored() -> None:
     assert get_zone_from_soa(answer(f"{NAME}. 5 IN CNAME web.test.", f"test. 5 IN {SOA}"), NAME) is None
 
 
-def test_a_zone_elsewhere_is_not_taken_for_the_names_own() -> None:
+def test_soa_of_unrelated_zone_is_ignored() -> None:
     assert get_zone_from_soa(answer(authority=f"other.test. 5 IN {SOA}"), NAME) is None
 
 
-def test_an_alias_is_that_of_the_name_itself() -> None:
+def test_cname_target_is_resolved_one_step() -> None:
     chain = answer(f"{NAME}. 5 IN CNAME B.test.\nb.test. 5 IN CNAME c.test.")
     assert (get_cname_target(chain, NAME), get_cname_target(chain, "b.test"), get_cname_target(chain, "c.test")) == (
         "b.test",

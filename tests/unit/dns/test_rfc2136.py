@@ -17,7 +17,7 @@ def complaints(environ: dict[str, str], name: str = "rfc2136") -> dict[str, str]
     with pytest.raises(ConfigInvalid) as caught:
         read_rfc2136_settings(environ, name)
     assert SECRET not in str(caught.value)
-    return {complaint.where: complaint.message for complaint in caught.value.validation_errors}
+    return {error.where: error.message for error in caught.value.validation_errors}
 
 
 def test_defaults_are_those_of_the_go_original() -> None:
@@ -43,11 +43,11 @@ def test_the_name_server_is_a_host_with_or_without_port(text: str, host: str, po
 
 
 @pytest.mark.parametrize("text", ["ns:", ":53", "ns:dns", "ns:0", "ns:65536", "[::1]:", "[::1]x53", "[::1"])
-def test_a_name_server_that_is_none_is_refused(text: str) -> None:
+def test_invalid_name_server_is_rejected(text: str) -> None:
     assert "not of the form host or host:port" in complaints({"RFC2136_NAMESERVER": text})["RFC2136_NAMESERVER"]
 
 
-def test_a_missing_name_server_names_the_variable_of_the_provider_that_was_asked_for() -> None:
+def test_missing_name_server_error_names_variable_of_requested_provider() -> None:
     assert "is not set" in complaints({})["RFC2136_NAMESERVER"]
     assert "is not set" in complaints({}, "dnsupdate")["DNSUPDATE_NAMESERVER"]
 
@@ -58,7 +58,7 @@ def test_both_families_of_variables_work_and_the_providers_own_wins() -> None:
     assert read_rfc2136_settings(environ, "dnsupdate").host == "192.0.2.2"
 
 
-def test_all_that_is_wrong_is_said_at_once() -> None:
+def test_all_invalid_variables_are_reported_together() -> None:
     environ = {
         **NAMESERVER,
         "RFC2136_TTL": "-1",
@@ -69,9 +69,9 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
         "RFC2136_TSIG_SECRET": f"%{SECRET}",
         "RFC2136_TSIG_ALGORITHM": "hmac-md5",
     }
-    found = complaints(environ)
-    assert set(found) == set(environ) - {"RFC2136_NAMESERVER", "RFC2136_TSIG_KEY"}
-    assert "hmac-sha256" in found["RFC2136_TSIG_ALGORITHM"]
+    errors = complaints(environ)
+    assert set(errors) == set(environ) - {"RFC2136_NAMESERVER", "RFC2136_TSIG_KEY"}
+    assert "hmac-sha256" in errors["RFC2136_TSIG_ALGORITHM"]
 
 
 @pytest.mark.parametrize("spelling", ["hmac-sha256.", "hmac-sha256", "HMAC-SHA256."])
@@ -129,5 +129,5 @@ def test_a_file_variable_is_read_without_its_final_newline_and_loses_to_the_plai
 
 def test_a_file_that_can_not_be_read_names_the_variable(tmp_path: Path) -> None:
     (tmp_path / "octets").write_bytes(b"\xff\xfe\x00")
-    found = complaints({"RFC2136_NAMESERVER_FILE": str(tmp_path / "octets")})
-    assert "is not a text file" in found["RFC2136_NAMESERVER_FILE"]
+    errors = complaints({"RFC2136_NAMESERVER_FILE": str(tmp_path / "octets")})
+    assert "is not a text file" in errors["RFC2136_NAMESERVER_FILE"]

@@ -28,7 +28,9 @@ from acme_manager.ports.challenges import Challenge
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
 
-OFFLINE = DnsConfig(follow_cname=False, ask_authoritative=False, resolvers=(("127.0.0.1", 9),))  # nobody listens there
+OFFLINE = DnsConfig(
+    follow_cname=False, ask_authoritative=False, resolvers=(("127.0.0.1", 9),)
+)  # no server listens on this port
 
 
 @pytest.fixture
@@ -59,25 +61,25 @@ def traces(*values: str, provider: str = "memory") -> list[Any]:
     return [TxtRecord(provider, f"_acme-challenge.{value}.test", value).to_challenge_record() for value in values]
 
 
-async def test_a_plan_has_a_trace_for_each_challenge_in_order(solver: Dns01Solver) -> None:
+async def test_plan_has_a_record_for_each_challenge_in_order(solver: Dns01Solver) -> None:
     challenges = [Challenge(parse_identifier(f"{x}.test"), "dns-01", x, f"{x}.key") for x in "abc"]
     planned = await solver.plan_records(challenges)
-    assert [trace["name"] for trace in planned] == [f"_acme-challenge.{x}.test" for x in "abc"]
-    assert {trace["provider"] for trace in planned} == {"memory"}
+    assert [record["name"] for record in planned] == [f"_acme-challenge.{x}.test" for x in "abc"]
+    assert {record["provider"] for record in planned} == {"memory"}
 
 
-async def test_an_ip_address_is_refused_in_words(solver: Dns01Solver) -> None:
+async def test_ip_address_is_rejected(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="IP address"):
         await solver.plan_records([Challenge(parse_identifier("192.0.2.1"), "dns-01", "t", "t.key")])
 
 
-async def test_the_same_trace_twice_is_written_once(solver: Dns01Solver, provider: MemoryProvider) -> None:
+async def test_duplicate_record_is_written_once(solver: Dns01Solver, provider: MemoryProvider) -> None:
     async with solver.present(traces("a", "a")):
         pass
     assert [call[0] for call in provider.calls] == ["put", "remove"]
 
 
-async def test_a_failing_entry_removes_what_it_had_begun_and_nothing_else(
+async def test_failed_present_removes_exactly_the_attempted_records(
     solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
     provider.failing.add(("put", "v3"))
@@ -110,7 +112,7 @@ async def test_a_removal_that_fails_is_logged_and_counted_and_the_others_go_on(
     assert registry.get_sample_value("acme_manager_dns_records_left_behind_total", {"provider": "memory"}) == 1
 
 
-async def test_a_defect_in_a_removal_does_not_hide_the_error_of_the_body(
+async def test_unexpected_removal_error_does_not_mask_original_error(
     solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
     async def fail_inside() -> None:
@@ -133,7 +135,7 @@ async def test_a_removal_that_hangs_is_given_up_and_reported(
     assert logs[0]["reason"] == "timed out"
 
 
-async def test_a_removal_that_is_cancelled_has_some_seconds_left(
+async def test_cancelled_removal_gets_a_grace_period(
     solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     with capture_logs(), trio.move_on_after(20) as scope:
@@ -143,15 +145,13 @@ async def test_a_removal_that_is_cancelled_has_some_seconds_left(
     assert trio.current_time() == pytest.approx(scope.deadline + CANCELLED_REMOVAL_TIMEOUT_SECONDS)
 
 
-async def test_who_no_longer_leads_leaves_the_records_to_the_new_leader(
-    solver: Dns01Solver, provider: MemoryProvider
-) -> None:
+async def test_former_leader_leaves_records_to_new_leader(solver: Dns01Solver, provider: MemoryProvider) -> None:
     async with solver.present(traces("a")):
         solver._factory.is_leader = lambda: False
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 
-async def test_a_cancelled_entry_removes_what_may_have_been_written(
+async def test_cancelled_present_removes_attempted_records(
     solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 2
@@ -162,7 +162,7 @@ async def test_a_cancelled_entry_removes_what_may_have_been_written(
     assert sorted(call[0] for call in provider.calls) == ["put", "put", "remove", "remove"]
 
 
-async def test_changes_are_made_at_once_but_not_without_bound(
+async def test_changes_run_with_bounded_concurrency(
     solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 1
@@ -172,7 +172,7 @@ async def test_changes_are_made_at_once_but_not_without_bound(
     assert provider.busiest == 16
 
 
-async def test_a_record_shared_by_two_orders_goes_with_the_last(
+async def test_shared_record_is_removed_by_last_order(
     shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     async def order(seconds: float) -> None:
@@ -187,7 +187,7 @@ async def test_a_record_shared_by_two_orders_goes_with_the_last(
     assert provider.records == set()
 
 
-async def test_an_entry_during_the_removal_of_the_same_record_ends_with_the_record_in_place(
+async def test_present_during_removal_of_same_record_keeps_the_record(
     shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 1
@@ -204,29 +204,29 @@ async def test_an_entry_during_the_removal_of_the_same_record_ends_with_the_reco
     assert provider.records == set()
 
 
-async def test_removal_tries_all_and_then_says_what_failed(solver: Dns01Solver, provider: MemoryProvider) -> None:
-    provider.records = {(trace["name"], trace["value"]) for trace in traces("a", "b", "c")}
+async def test_removal_tries_all_records_then_reports_failures(solver: Dns01Solver, provider: MemoryProvider) -> None:
+    provider.records = {(record["name"], record["value"]) for record in traces("a", "b", "c")}
     provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed, match="can't remove a"):
         await solver.remove_records(traces("a", "b", "c"))
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 
-async def test_a_trace_of_a_provider_that_is_gone_says_so(solver: Dns01Solver) -> None:
+async def test_removing_record_of_unknown_provider_fails_with_reason(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="can't be changed: DNS provider 'gone' does not exist"):
         await solver.remove_records(traces("a", provider="gone"))
 
 
-async def test_a_trace_that_is_none_is_refused(solver: Dns01Solver) -> None:
+async def test_invalid_challenge_record_is_rejected(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="has no 'name'"):
         await solver.remove_records([{"type": "dns-01", "provider": "memory"}])
 
 
-async def test_a_fixed_wait_replaces_looking(provider: MemoryProvider, autojump_clock: MockClock) -> None:
+async def test_fixed_wait_replaces_propagation_check(provider: MemoryProvider, autojump_clock: MockClock) -> None:
     config = DnsConfig(follow_cname=False, propagation_wait=90.0)
-    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    factory = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     began = trio.current_time()
-    async with shared.create_solver("memory").present(traces("a")):
+    async with factory.create_solver("memory").present(traces("a")):
         assert trio.current_time() - began == pytest.approx(90)
 
 
@@ -247,22 +247,21 @@ async def test_changes_are_counted_by_outcome_from_zero(
     assert (count("put", "failed"), count("remove", "ok"), count("remove", "failed")) == (1, 1, 0)
 
 
-def test_an_unknown_provider_is_refused_with_those_that_exist(shared: DnsSolverFactory) -> None:
+def test_unknown_provider_error_lists_available_providers(shared: DnsSolverFactory) -> None:
     with pytest.raises(InvalidRequest, match="DNS provider 'other' does not exist; available providers: memory"):
         shared.create_solver("other")
 
 
-async def test_nothing_is_kept_about_records_once_they_are_gone(solver: Dns01Solver, shared: DnsSolverFactory) -> None:
+async def test_reference_counts_are_dropped_after_removal(solver: Dns01Solver, shared: DnsSolverFactory) -> None:
     async with solver.present(traces("a", "b")):
         assert len(shared.record_state.ref_counts) == 2
     assert len(shared.record_state.ref_counts) == 0
 
 
-async def test_who_can_not_write_at_a_name_writes_where_the_wildcard_leads(
-    shared: DnsSolverFactory, provider: MemoryProvider
-) -> None:
+async def test_record_falls_back_to_wildcard_cname_target(shared: DnsSolverFactory, provider: MemoryProvider) -> None:
     shared.lookup = ServedLookup({"example.test": "* CNAME www.cloud.test.", "cloud.test": "www A 192.0.2.8"})
-    solver, own = shared.create_solver("memory"), "_acme-challenge.example.test"
+    solver = shared.create_solver("memory")
+    own = "_acme-challenge.example.test"
     planned = await solver.plan_records([Challenge(parse_identifier("example.test"), "dns-01", "t", "t.key")])
     async with solver.present(planned):
         assert {name for name, _ in provider.records} == {own}
@@ -293,13 +292,13 @@ class ZonedProvider(MemoryProvider):
         return name.partition(".lan.")[2]
 
 
-async def test_a_record_in_another_zone_than_this_host_sees_is_told_with_the_setting_that_helps(
+async def test_split_horizon_error_names_the_resolvers_setting(
     registry: CollectorRegistry, autojump_clock: MockClock
 ) -> None:
-    shared = DnsSolverFactory(OFFLINE, {}, DnsMetrics(registry), memory_registry(ZonedProvider()))
-    shared.lookup = ServedLookup({"corp.test": "", "lan.corp.test": ""})
-    shared.propagation = DnsPropagationChecker(shared.lookup)
-    solver = shared.create_solver("memory")
+    factory = DnsSolverFactory(OFFLINE, {}, DnsMetrics(registry), memory_registry(ZonedProvider()))
+    factory.lookup = ServedLookup({"corp.test": "", "lan.corp.test": ""})
+    factory.propagation = DnsPropagationChecker(factory.lookup)
+    solver = factory.create_solver("memory")
     planned = await solver.plan_records([Challenge(parse_identifier("host.lan.corp.test"), "dns-01", "t", "t.key")])
     with pytest.raises(
         DnsFailed, match=r"its zone corp\.test: if the zone .* set dns_zones\.lan\.corp\.test\.resolvers"
@@ -309,38 +308,39 @@ async def test_a_record_in_another_zone_than_this_host_sees_is_told_with_the_set
 
 
 @pytest.mark.parametrize("refused", [False, True])
-async def test_an_expired_domain_is_named_whatever_the_provider_says(
+async def test_expired_domain_is_reported_regardless_of_provider_result(
     autojump_clock: MockClock, provider: MemoryProvider, refused: bool
 ) -> None:
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
-    shared.lookup = ServedLookup({"co.uk": ""}, config)  # the registry has no delegation
-    shared.propagation = DnsPropagationChecker(shared.lookup)
+    factory = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    factory.lookup = ServedLookup({"co.uk": ""}, config)  # the registry has no delegation
+    factory.propagation = DnsPropagationChecker(factory.lookup)
     name = "_acme-challenge.www.example.co.uk"
     provider.foreign = {name} if refused else set()
     with pytest.raises(DnsFailed, match=r"the domain example\.co\.uk does not exist in DNS, or has expired") as caught:
-        async with shared.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
+        async with factory.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
             raise AssertionError("not reached")
     assert caught.value.cause == "zone"
     assert not provider.records
 
 
-@pytest.mark.parametrize("shown", [False, True])
-async def test_a_record_that_the_provider_has_already_is_used_if_dns_shows_it(
-    autojump_clock: MockClock, provider: MemoryProvider, shown: bool
+@pytest.mark.parametrize("visible", [False, True])
+async def test_duplicate_record_error_is_ignored_if_record_is_visible(
+    autojump_clock: MockClock, provider: MemoryProvider, visible: bool
 ) -> None:
-    """The leader that wrote it has crashed, and another one goes on with its order."""
+    """The leader that wrote the record has crashed, and the next leader resumes the order."""
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
-    shared.lookup = ServedLookup({"a.test": f"_acme-challenge IN TXT {'a' if shown else 'b'}"}, config)
-    shared.propagation = DnsPropagationChecker(shared.lookup)
-    provider.records, provider.failing = {("_acme-challenge.a.test", "a")}, {("put", "a")}
+    factory = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    factory.lookup = ServedLookup({"a.test": f"_acme-challenge IN TXT {'a' if visible else 'b'}"}, config)
+    factory.propagation = DnsPropagationChecker(factory.lookup)
+    provider.records = {("_acme-challenge.a.test", "a")}
+    provider.failing = {("put", "a")}
     provider.refusal = "status code: 422, DUPLICATE_RECORD: another record with the same attributes exists"
     reached = False
-    with nullcontext() if shown else pytest.raises(DnsFailed, match=r"returns other values: 'b'.*DUPLICATE_RECORD"):
-        async with shared.create_solver("memory").present(traces("a")):
+    with nullcontext() if visible else pytest.raises(DnsFailed, match=r"returns other values: 'b'.*DUPLICATE_RECORD"):
+        async with factory.create_solver("memory").present(traces("a")):
             reached = True
-    assert reached == shown
+    assert reached == visible
     assert provider.records == set()
 
 
@@ -354,8 +354,8 @@ async def test_error_advises_a_cname_record_if_the_provider_does_not_host_the_zo
     provider = ProviderWithoutZones()
     provider.foreign = {name}
     config = DnsConfig(resolvers=(("127.0.0.1", 53),))
-    shared = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
-    shared.lookup = ServedLookup({"example.test": ""}, config)
+    factory = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
+    factory.lookup = ServedLookup({"example.test": ""}, config)
     with pytest.raises(DnsFailed, match=f"host the zone example.test .* or add a CNAME record from {name}"):
-        async with shared.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
+        async with factory.create_solver("memory").present([TxtRecord("memory", name, "v").to_challenge_record()]):
             raise AssertionError("not reached")

@@ -13,7 +13,7 @@ from tests.parts.program import PATIENCE
 
 @attrs.define
 class Echo:
-    """A server that counts its connections, and closes each after `most` answers."""
+    """An echo server that counts its connections, and closes each after `max_responses` responses."""
 
     place: HostAndPort
     most: int = 100
@@ -43,9 +43,9 @@ async def echo() -> AsyncIterator[Echo]:
 async def ask(streams: DnsTcpConnectionPool, server: Echo) -> None:
     async def talk(stream: trio.SocketStream) -> None:
         await stream.send_all(b"?")
-        if not (answer := await stream.receive_some()):
+        if not (response := await stream.receive_some()):
             raise ConnectionResetError
-        assert answer == b"?"
+        assert response == b"?"
 
     await streams.run_with_connection(server.place, talk)
 
@@ -99,19 +99,19 @@ async def test_a_connection_that_the_server_closes_as_it_is_used_is_replaced(
     with streams.keep_alive():
         await ask(streams, echo)
         await until_closed(echo)
-        monkeypatch.setattr("trio.socket.SocketType.is_readable", lambda _: False)  # its end has not arrived yet
+        monkeypatch.setattr("trio.socket.SocketType.is_readable", lambda _: False)  # the close has not arrived yet
         await ask(streams, echo)
     assert echo.connections == 2
 
 
-async def test_connections_that_nobody_needs_are_closed_while_orders_go_on(echo: Echo) -> None:
+async def test_idle_connections_are_closed_during_keep_alive(echo: Echo) -> None:
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, streams, echo)
             nursery.start_soon(ask, streams, echo)
         assert echo.open == 2
-        kept = streams._idle_streams[echo.place]
-        kept[0] = (0.0, kept[0][1])  # it has been idle for too long
+        idle = streams._idle_streams[echo.place]
+        idle[0] = (0.0, idle[0][1])  # it has been idle for too long
         await ask(streams, echo)
-        assert len(kept) == 1
+        assert len(idle) == 1

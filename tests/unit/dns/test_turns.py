@@ -1,4 +1,4 @@
-"""Providers that keep few values of a name: what an order writes there takes turns."""
+"""Tests providers that keep few values per name, so that an order's values are presented in turns."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ class SmallProvider(MemoryProvider):
 
     async def put_txt(self, name: str, value: str) -> None:
         await super().put_txt(name, value)
-        there = [one for one in self.values if one[0] == name or self.shared]
-        self.values = [one for one in self.values if one not in there[: max(0, len(there) + 1 - self.keeps)]]
+        stored = [entry for entry in self.values if entry[0] == name or self.shared]
+        self.values = [entry for entry in self.values if entry not in stored[: max(0, len(stored) + 1 - self.keeps)]]
         self.values.append((name, value))
 
     async def remove_txt(self, name: str, value: str) -> None:
         await super().remove_txt(name, value)
-        self.values = [one for one in self.values if one != (name, value)]
+        self.values = [entry for entry in self.values if entry != (name, value)]
 
     def of(self, name: str) -> list[str]:
         return [value for at, value in self.values if at == name or self.shared]
@@ -65,7 +65,7 @@ class Bind(SmallProvider):
 
 
 class Served(ServedLookup):
-    """Its name server has what the provider keeps, except in `frozen.test`."""
+    """A lookup whose name server serves the provider's values, except in `frozen.test`."""
 
     def __init__(self, provider: SmallProvider) -> None:
         super().__init__({"auth.test": "", "frozen.test": ""}, DnsConfig(resolvers=(("127.0.0.1", 53),)))
@@ -86,20 +86,20 @@ class Served(ServedLookup):
             return await super().ask(
                 server, name, kind, recurse=recurse, server_count=server_count, validated=validated
             )
-        answer = dns.message.make_response(dns.message.make_query(name, kind))
-        answer.flags |= AA
-        answer.answer.append(dns.rrset.from_text(dns.name.from_text(name), TTL, "IN", "TXT", *values))
-        return answer
+        response = dns.message.make_response(dns.message.make_query(name, kind))
+        response.flags |= AA
+        response.answer.append(dns.rrset.from_text(dns.name.from_text(name), TTL, "IN", "TXT", *values))
+        return response
 
 
 def solvers(provider: SmallProvider) -> DnsSolverFactory:
     registry = DnsProviderRegistry(
         [BuiltInProviderSource(dict.fromkeys(("small", "rfc2136"), lambda _name, _environ, _lookup: provider))]
     )
-    shared = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), registry)
-    shared.lookup = Served(provider)
-    shared.propagation = DnsPropagationChecker(shared.lookup)
-    return shared
+    factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), registry)
+    factory.lookup = Served(provider)
+    factory.propagation = DnsPropagationChecker(factory.lookup)
+    return factory
 
 
 def traces(*values: str, name: str = ALIAS, provider: str = "small") -> list[ChallengeRecord]:
@@ -109,48 +109,50 @@ def traces(*values: str, name: str = ALIAS, provider: str = "small") -> list[Cha
 async def take_turns(
     shared: DnsSolverFactory, wanted: Sequence[ChallengeRecord], looks: float = 1.0
 ) -> list[list[str]]:
-    """Do what an order does, and return what a CA could validate in each turn."""
-    seen, solver = [], shared.create_solver("small")
+    """Present the records as an order does, and return the values that a CA could validate in each turn."""
+    turns_seen = []
+    solver = shared.create_solver("small")
     while wanted:
-        async with solver.present(wanted) as left:
-            shown = [one for one in wanted if one not in left]
-            assert all(one["value"] in shared.lookup.provider.of(one["name"]) for one in shown)  # type: ignore[attr-defined]
-            seen.append([one["value"] for one in shown])
+        async with solver.present(wanted) as remaining:
+            presented = [entry for entry in wanted if entry not in remaining]
+            assert all(entry["value"] in shared.lookup.provider.of(entry["name"]) for entry in presented)  # type: ignore[attr-defined]
+            turns_seen.append([entry["value"] for entry in presented])
             await trio.sleep(looks)
-        wanted = left
-    return seen
+        wanted = remaining
+    return turns_seen
 
 
 @pytest.mark.parametrize(("keeps", "turns"), [(1, [1, 1, 1, 1, 1]), (2, [2, 2, 1]), (5, [5])])
-async def test_every_value_has_its_turn_however_few_the_provider_keeps(
+async def test_every_value_is_presented_regardless_of_provider_capacity(
     autojump_clock: MockClock, keeps: int, turns: list[int]
 ) -> None:
     provider = SmallProvider(keeps=keeps)
-    shared = solvers(provider)
-    seen = await take_turns(shared, traces(*"abcde"))
-    assert [len(turn) for turn in seen] == turns
-    assert sorted(value for turn in seen for value in turn) == [*"abcde"]
+    factory = solvers(provider)
+    turns_seen = await take_turns(factory, traces(*"abcde"))
+    assert [len(turn) for turn in turns_seen] == turns
+    assert sorted(value for turn in turns_seen for value in turn) == [*"abcde"]
     assert provider.values == []
     assert elapsed() < provider.timing.timeout + len(turns) * (TTL + 1)
 
 
-async def test_what_a_provider_keeps_is_found_out_once(autojump_clock: MockClock) -> None:
+async def test_provider_capacity_is_detected_once(autojump_clock: MockClock) -> None:
     provider = SmallProvider()
-    shared = solvers(provider)
-    await take_turns(shared, traces("a", "b"))
+    factory = solvers(provider)
+    await take_turns(factory, traces("a", "b"))
     provider.calls.clear()
     began = trio.current_time()
-    assert await take_turns(shared, traces("c", "d", name="other.auth.test")) == [["c"], ["d"]]
+    assert await take_turns(factory, traces("c", "d", name="other.auth.test")) == [["c"], ["d"]]
     assert [call[::2] for call in provider.calls] == [("put", "c"), ("remove", "c"), ("put", "d"), ("remove", "d")]
     assert trio.current_time() - began == 1 + TTL + 1
 
 
-async def test_the_next_value_is_shown_to_a_ca_once_it_has_forgotten_the_last(autojump_clock: MockClock) -> None:
-    shared = solvers(SmallProvider())
-    solver, times = shared.create_solver("small"), []
-    left: Sequence[ChallengeRecord] = traces("a", "b")
-    while left:
-        async with solver.present(left) as left:
+async def test_next_turn_waits_for_ttl_of_previous_value(autojump_clock: MockClock) -> None:
+    factory = solvers(SmallProvider())
+    solver = factory.create_solver("small")
+    times = []
+    remaining: Sequence[ChallengeRecord] = traces("a", "b")
+    while remaining:
+        async with solver.present(remaining) as remaining:
             times.append(trio.current_time())
             await trio.sleep(3)
     assert times[1] - times[0] == 3 + TTL
@@ -158,34 +160,34 @@ async def test_the_next_value_is_shown_to_a_ca_once_it_has_forgotten_the_last(au
 
 async def test_orders_for_one_name_take_turns_too(autojump_clock: MockClock) -> None:
     provider = SmallProvider()
-    shared = solvers(provider)
-    await take_turns(shared, traces("a", "b"))
+    factory = solvers(provider)
+    await take_turns(factory, traces("a", "b"))
     async with trio.open_nursery() as nursery:
         for value in "cdef":
-            nursery.start_soon(take_turns, shared, traces(value))
+            nursery.start_soon(take_turns, factory, traces(value))
     assert provider.values == []
 
 
-async def test_the_aliases_of_a_fleet_may_all_lead_to_one_name(autojump_clock: MockClock) -> None:
+async def test_many_orders_can_share_one_cname_target(autojump_clock: MockClock) -> None:
     provider = Bind(keeps=1000)
-    shared = solvers(provider)
+    factory = solvers(provider)
     async with trio.open_nursery() as nursery:
         for order in range(5):
             nursery.start_soon(
-                take_turns, shared, traces(*(f"{order}-{value}" for value in range(90)), provider="rfc2136")
+                take_turns, factory, traces(*(f"{order}-{value}" for value in range(90)), provider="rfc2136")
             )
     assert provider.values == []
 
 
-async def test_a_value_for_a_whole_domain_makes_its_names_take_turns(autojump_clock: MockClock) -> None:
-    wanted = [*traces("a", name="one.auth.test"), *traces("b", name="two.auth.test")]
-    seen = await take_turns(solvers(SmallProvider(shared=True)), wanted)
-    assert sorted(seen) == [["a"], ["b"]]
+async def test_names_take_turns_if_provider_keeps_one_value_per_domain(autojump_clock: MockClock) -> None:
+    records = [*traces("a", name="one.auth.test"), *traces("b", name="two.auth.test")]
+    turns_seen = await take_turns(solvers(SmallProvider(shared=True)), records)
+    assert sorted(turns_seen) == [["a"], ["b"]]
 
 
 async def test_a_value_that_is_missing_for_another_reason_fails_the_order(autojump_clock: MockClock) -> None:
     provider = SmallProvider(keeps=9)
-    wanted = [*traces("a", "b"), *traces("c", name="one.frozen.test")]
+    records = [*traces("a", "b"), *traces("c", name="one.frozen.test")]
     with pytest.raises(DnsFailed, match=r"does not return the TXT record of one\.frozen\.test"):
-        await take_turns(solvers(provider), wanted)
+        await take_turns(solvers(provider), records)
     assert provider.values == []

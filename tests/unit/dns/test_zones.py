@@ -22,29 +22,29 @@ def rules(zone: dict[str, Any], **world: Any) -> ZoneQuerySettings:
     return ZoneQuerySettingsTable(config).get_settings_for_name(NAME)
 
 
-def test_what_a_zone_does_not_say_is_as_for_all_names() -> None:
+def test_zone_inherits_global_settings() -> None:
     assert rules({}) == WORLD
-    found = rules({}, ask_authoritative=False, ask_resolvers=True)
-    assert (found.ask_authoritative, found.ask_resolvers) == (False, True)
+    settings = rules({}, ask_authoritative=False, ask_resolvers=True)
+    assert (settings.ask_authoritative, settings.ask_resolvers) == (False, True)
     assert rules({}, propagation_wait=9.0).wait == 9.0
 
 
 @pytest.mark.parametrize(
     ("check", "expected"), [("authoritative", (True, False)), ("resolvers", (False, True)), ("none", (False, False))]
 )
-def test_a_check_replaces_that_for_all_names(check: str, expected: tuple[bool, bool]) -> None:
-    for world in ({}, {"ask_authoritative": False}, {"ask_resolvers": True}, {"propagation_wait": 9.0}):
-        found = rules({"check": check}, **world)
-        assert (found.ask_authoritative, found.ask_resolvers, found.wait) == (*expected, 0.0)
+def test_zone_check_overrides_global_check(check: str, expected: tuple[bool, bool]) -> None:
+    for global_settings in ({}, {"ask_authoritative": False}, {"ask_resolvers": True}, {"propagation_wait": 9.0}):
+        settings = rules({"check": check}, **global_settings)
+        assert (settings.ask_authoritative, settings.ask_resolvers, settings.wait) == (*expected, 0.0)
 
 
-def test_whoever_names_servers_wants_them_asked() -> None:
-    for world in ({}, {"ask_authoritative": False}, {"propagation_wait": 9.0}):
-        found = rules({"servers": (("10.0.0.1", 53),)}, **world)
-        assert (found.servers, found.ask_authoritative, found.wait) == ((DnsServer("10.0.0.1"),), True, 0.0)
+def test_zone_servers_enable_authoritative_check() -> None:
+    for global_settings in ({}, {"ask_authoritative": False}, {"propagation_wait": 9.0}):
+        settings = rules({"servers": (("10.0.0.1", 53),)}, **global_settings)
+        assert (settings.servers, settings.ask_authoritative, settings.wait) == ((DnsServer("10.0.0.1"),), True, 0.0)
 
 
-def test_resolvers_and_times_of_a_zone_are_its_own() -> None:
-    found = rules({"resolvers": (("10.0.0.2", 5353),), "timeout": 90.0, "interval": 0.5})
-    assert (found.resolvers, found.timeout, found.interval) == ((DnsServer("10.0.0.2", 5353),), 90.0, 0.5)
+def test_zone_overrides_resolvers_and_timing() -> None:
+    settings = rules({"resolvers": (("10.0.0.2", 5353),), "timeout": 90.0, "interval": 0.5})
+    assert (settings.resolvers, settings.timeout, settings.interval) == ((DnsServer("10.0.0.2", 5353),), 90.0, 0.5)
     assert rules({"wait": 5.0}).wait == 5.0

@@ -26,65 +26,66 @@ ONE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example
         (CertificateAccessFilter("alice", ("*.example",), ("other",)), False),
     ],
 )
-def test_a_certificate_is_covered_with_all_of_its_names_or_not_at_all(
-    access: CertificateAccessFilter, covered: bool
-) -> None:
+def test_filter_covers_certificate_only_if_all_names_match(access: CertificateAccessFilter, covered: bool) -> None:
     for _ in range(2):
         assert access.covers(ONE) is covered
 
 
-@pytest.mark.parametrize("facts", [{"domain": ""}, {"domain": "a b"}, {"domain": "a.example", "san": "b..example"}])
-def test_names_that_can_not_be_read_are_covered_by_no_pattern(facts: dict[str, str]) -> None:
-    assert not CertificateAccessFilter("alice", ("a*", "b*")).covers(Certificate(owner="alice", **facts))
-    assert CertificateAccessFilter("alice").covers(Certificate(owner="alice", **facts))
+@pytest.mark.parametrize("fields", [{"domain": ""}, {"domain": "a b"}, {"domain": "a.example", "san": "b..example"}])
+def test_invalid_names_match_no_pattern(fields: dict[str, str]) -> None:
+    assert not CertificateAccessFilter("alice", ("a*", "b*")).covers(Certificate(owner="alice", **fields))
+    assert CertificateAccessFilter("alice").covers(Certificate(owner="alice", **fields))
 
 
-def test_a_token_with_the_name_of_the_server_s_owner_does_not_reach_its_certificates() -> None:
+def test_token_named_like_server_owner_cannot_access_server_certificates() -> None:
     own = Certificate(owner=SERVER_OWNER, name=API_CERTIFICATE_NAME, domain="acme.example")
     assert [
-        one.covers(own)
-        for one in (
+        access.covers(own)
+        for access in (
             ALL_CERTIFICATES,
             CertificateAccessFilter(SERVER_OWNER, own=True),
             CertificateAccessFilter(SERVER_OWNER),
         )
     ] == [True, True, False]
-    theirs = [replace(own, name="web"), replace(own, acme_account="1")]
-    assert all(map(CertificateAccessFilter(SERVER_OWNER).covers, theirs)), "earlier releases gave that name to tokens"
+    token_certificates = [replace(own, name="web"), replace(own, acme_account="1")]
+    assert all(map(CertificateAccessFilter(SERVER_OWNER).covers, token_certificates)), (
+        "earlier releases gave that name to tokens"
+    )
     assert [
-        one.is_restricted
-        for one in (ALL_CERTIFICATES, CertificateAccessFilter("alice"), CertificateAccessFilter(SERVER_OWNER))
+        access.is_restricted
+        for access in (ALL_CERTIFICATES, CertificateAccessFilter("alice"), CertificateAccessFilter(SERVER_OWNER))
     ] == [False, False, True]
 
 
-def test_a_host_reaches_the_certificates_that_its_token_was_made_for_whatever_they_are_for() -> None:
+def test_host_token_covers_its_certificate_keys_regardless_of_domains() -> None:
     access = CertificateAccessFilter("alice", ("old.example",), keys=("alice/le/a.example",))
-    assert [access.covers(one) for one in (ONE, Certificate(owner="alice", domain="old.example"))] == [True, False]
+    assert [access.covers(certificate) for certificate in (ONE, Certificate(owner="alice", domain="old.example"))] == [
+        True,
+        False,
+    ]
 
 
 @pytest.mark.parametrize("limits", [{"domains": ("a",)}, {"issuers": ("le",)}, {"keys": ("alice/le/a",)}])
-def test_any_list_limits_what_a_token_reaches(limits: dict[str, tuple[str, ...]]) -> None:
+def test_any_restriction_list_makes_filter_restricted(limits: dict[str, tuple[str, ...]]) -> None:
     assert CertificateAccessFilter("alice", **limits).is_restricted
 
 
-def test_a_certificate_has_each_name_once_and_the_main_one_first() -> None:
+def test_identifiers_are_unique_with_primary_name_first() -> None:
     assert list(map(str, ONE.identifiers)) == ["a.example", "b.example", "xn--bcher-kva.example"]
 
 
 @pytest.mark.parametrize(
     ("domain", "name"), [("WWW.example", "www.example"), ("Bücher.example", "xn--bcher-kva.example"), ("a b", "")]
 )
-def test_a_main_name_is_compared_in_the_servers_spelling(domain: str, name: str) -> None:
+def test_primary_name_is_normalized(domain: str, name: str) -> None:
     assert normalize_primary_name(Certificate(domain=domain)) == name
 
 
-def test_access_covers_certificates_whose_names_all_match_and_says_how_they_end() -> None:
-    access, one = (
-        CertificateAccessFilter(domains=("*.Example", "a.test")),
-        Certificate(domain="a.example", san="b.example"),
-    )
+def test_domain_filter_requires_all_names_to_match_and_exposes_suffixes() -> None:
+    access = CertificateAccessFilter(domains=("*.Example", "a.test"))
+    certificate = Certificate(domain="a.example", san="b.example")
     assert access.domain_suffixes == {".example", "a.test"}
     assert CertificateAccessFilter().domain_suffixes == {""}
-    assert access.covers(one)
-    assert not access.covers(replace(one, san="b.example,b.test"))
-    assert not access.covers(replace(one, domain="a b"))
+    assert access.covers(certificate)
+    assert not access.covers(replace(certificate, san="b.example,b.test"))
+    assert not access.covers(replace(certificate, domain="a b"))

@@ -8,7 +8,7 @@ import yaml
 from acme_manager.domain.client_guides import find_acme_client_guide, load_acme_client_guides, suggest_example_domain
 
 
-def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
+def test_guide_has_steps_with_locations_and_a_final_note() -> None:
     client = find_acme_client_guide("HAProxy")
     assert client is not None
     in_shell, in_file = client.steps
@@ -18,7 +18,7 @@ def test_a_step_says_where_it_is_made_and_a_note_follows_the_last() -> None:
     assert client.note.startswith("Tested with HAProxy")
 
 
-def test_only_what_stands_for_a_value_is_replaced() -> None:
+def test_only_placeholders_are_replaced() -> None:
     values = {"directory": "https://a.test/acme/directory", "kid": "HMAC_KEY", "hmac_key": "secret", "name": "x.test"}
     for client in load_acme_client_guides():
         text = "\n".join(step.text for step in client.fill_placeholders(**values).steps)
@@ -28,7 +28,7 @@ def test_only_what_stands_for_a_value_is_replaced() -> None:
         )
 
 
-def test_a_cron_job_is_one_line_whatever_the_issuer_is_called() -> None:
+def test_cron_job_contains_neither_directory_url_nor_secret() -> None:
     directory = "https://a.test/acme/%C3%9C/directory"
     for client in load_acme_client_guides():
         filled = client.fill_placeholders(directory=directory, kid="id", hmac_key="secret", name="x.test")
@@ -39,7 +39,7 @@ def test_a_cron_job_is_one_line_whatever_the_issuer_is_called() -> None:
 
 
 @pytest.mark.parametrize("name", ["Traefik", "cert-manager", "Ansible"])
-def test_yaml_is_yaml(name: str) -> None:
+def test_yaml_snippets_are_valid(name: str) -> None:
     client = find_acme_client_guide(name)
     assert client is not None
     assert all(yaml.safe_load_all(client.steps[0].text))
@@ -53,12 +53,12 @@ def test_yaml_is_yaml(name: str) -> None:
         (("web-[12].example", "*.*.example"), "www.example.com"),
     ],
 )
-def test_the_example_is_a_name_that_the_token_may_have(patterns: tuple[str, ...], name: str) -> None:
+def test_example_domain_matches_token_patterns(patterns: tuple[str, ...], name: str) -> None:
     assert suggest_example_domain(patterns) == name
 
 
-def test_names_of_clients_are_found_as_people_write_them() -> None:
-    for name, wanted in (
+def test_guide_lookup_ignores_case_and_punctuation() -> None:
+    for name, expected in (
         ("ACME.SH", "acme.sh"),
         ("certmanager", "cert-manager"),
         ("proxmox-ve", "Proxmox VE"),
@@ -66,5 +66,5 @@ def test_names_of_clients_are_found_as_people_write_them() -> None:
     ):
         client = find_acme_client_guide(name)
         assert client is not None
-        assert client.name == wanted
+        assert client.name == expected
     assert find_acme_client_guide("browser") is None

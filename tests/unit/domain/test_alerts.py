@@ -25,7 +25,9 @@ from acme_manager.domain.alerts import (
 )
 from acme_manager.domain.condition import Severity
 
-START, MINUTE, PATIENCE = datetime(2026, 11, 24, 12, tzinfo=UTC).timestamp(), 60.0, 900.0
+START = datetime(2026, 11, 24, 12, tzinfo=UTC).timestamp()
+MINUTE = 60.0
+PATIENCE = 900.0
 
 
 def trouble(key: str = "issuer le", **facts: object) -> Alert:
@@ -35,126 +37,130 @@ def trouble(key: str = "issuer le", **facts: object) -> Alert:
 def told(
     steps: str, ledger: NotificationState | None = None, start: float = START, **facts: object
 ) -> Iterator[tuple[NotificationState, int, Notification]]:
-    """What is sent in steps of five minutes, in each of which the problem is there (`x`), or not (`.`)."""
+    """Yield the notifications sent in five-minute steps, in each of which the alert is active (`x`) or not (`.`)."""
     ledger = ledger or NotificationState()
-    for number, there in enumerate(steps):
+    for number, step in enumerate(steps):
         now = start + number * 5 * MINUTE
-        troubles = {"issuer le": trouble(**facts)} if there == "x" else {}
-        ledger = track_active_alerts(ledger, troubles, now, PATIENCE)
-        for message in list_due_notifications(ledger, troubles, now, PATIENCE):
-            ledger = mark_notification_delivered(ledger, message, now)
-            yield ledger, number, message
+        alerts = {"issuer le": trouble(**facts)} if step == "x" else {}
+        ledger = track_active_alerts(ledger, alerts, now, PATIENCE)
+        for notification in list_due_notifications(ledger, alerts, now, PATIENCE):
+            ledger = mark_notification_delivered(ledger, notification, now)
+            yield ledger, number, notification
 
 
 @pytest.mark.parametrize(
     ("steps", "sent"),
     [
-        ("xxx....", []),  # it has mended itself
+        ("xxx....", []),  # resolved before the delay
         ("xxxxxx", [(3, "problem")]),
         ("xxxxx......", [(3, "problem"), (8, "solved")]),
-        ("x.x.xx.x.x.x", [(4, "problem")]),  # it comes and goes, but is one problem
+        ("x.x.xx.x.x.x", [(4, "problem")]),  # a flapping alert counts as one alert
         ("xxxx..x..x..x", [(3, "problem")]),
         ("xxxx...x...x", [(3, "problem")]),
-        ("xxxx.x.......", [(3, "problem"), (12, "solved")]),  # as it has come back, it has to be gone for longer
+        ("xxxx.x.......", [(3, "problem"), (12, "solved")]),  # an alert that has recurred must stay inactive for longer
         ("xx.....xxxx......", [(10, "problem"), (14, "solved")]),
         ("xxxx....xxxx.......", [(3, "problem"), (7, "solved"), (11, "problem"), (18, "solved")]),
         ("xxxx....x....xxxx.............", [(3, "problem"), (7, "solved"), (16, "problem"), (29, "solved")]),
     ],
 )
-def test_a_problem_is_told_once_it_has_lasted_and_again_once_it_is_over(
-    steps: str, sent: list[tuple[int, str]]
-) -> None:
-    assert [(number, message.kind) for _, number, message in told(steps)] == sent
+def test_alert_is_notified_after_delay_and_again_when_resolved(steps: str, sent: list[tuple[int, str]]) -> None:
+    assert [(number, notification.kind) for _, number, notification in told(steps)] == sent
 
 
-def test_a_problem_that_is_known_to_have_lasted_is_told_at_once() -> None:
+def test_alert_active_since_before_the_delay_is_notified_immediately() -> None:
     since = datetime.fromtimestamp(START, UTC) - timedelta(hours=1)
-    ((_, number, message),) = told("x", since=since)
+    ((_, number, notification),) = told("x", since=since)
     assert number == 0
     assert len([*told("xxx", urgent=True, worse=since)]) == 1
-    assert "Active since 24 Nov 2026 11:00 UTC." in message.text
+    assert "Active since 24 Nov 2026 11:00 UTC." in notification.text
 
 
-def test_whoever_knows_of_a_problem_hears_of_each_certificate_that_expires_because_of_it() -> None:
-    def seen(
-        ledger: NotificationState, minutes: float, *expired: float
+def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
+    def advance(
+        state: NotificationState, minutes: float, *expired: float
     ) -> tuple[NotificationState, list[Notification]]:
         now = START + minutes * MINUTE
         worse = datetime.fromtimestamp(START + max(expired) * MINUTE, UTC) if expired else None
         by = datetime.fromtimestamp(START + 99 * MINUTE, UTC)
-        troubles = {"issuer le": trouble(worse=worse, by=by, title=f"{len(expired)} have expired")}
-        ledger, sent = track_active_alerts(ledger, troubles, now, PATIENCE), []
-        for message in list_due_notifications(ledger, troubles, now, PATIENCE):
-            ledger = mark_notification_delivered(ledger, message, now)
-            sent.append(message)
-        return ledger, sent
+        alerts = {"issuer le": trouble(worse=worse, by=by, title=f"{len(expired)} have expired")}
+        state = track_active_alerts(state, alerts, now, PATIENCE)
+        sent = []
+        for notification in list_due_notifications(state, alerts, now, PATIENCE):
+            state = mark_notification_delivered(state, notification, now)
+            sent.append(notification)
+        return state, sent
 
-    ledger, _ = seen(NotificationState(), 0)
-    ledger, (first,) = seen(ledger, 15)
-    ledger, (second,) = seen(ledger, 20, 19)
-    ledger, nothing = seen(ledger, 30, 19)
-    ledger, (third,) = seen(ledger, 35, 19, 34)
-    ledger, soon = seen(ledger, 35.5, 19, 34, 35.2)
-    ledger, again = seen(ledger, 36, 19, 34, 35.2)
+    state, _ = advance(NotificationState(), 0)
+    state, (first,) = advance(state, 15)
+    state, (second,) = advance(state, 20, 19)
+    state, nothing = advance(state, 30, 19)
+    state, (third,) = advance(state, 35, 19, 34)
+    state, soon = advance(state, 35.5, 19, 34, 35.2)
+    state, again = advance(state, 36, 19, 34, 35.2)
     assert (nothing, soon, len(again)) == ([], [], 1)
     assert len({first.id, second.id, third.id}) == 3
-    assert len({one.id.partition("-")[0] for one in (first, second, third)}) == 1
-    gone = track_active_alerts(ledger, {}, START + 40 * MINUTE, PATIENCE)
-    (over,) = list_due_notifications(gone, {}, START + 40 * 60 * MINUTE, PATIENCE)
-    assert (over.id, over.title) == (first.id + "-over", "Resolved: 3 have expired")
-    assert ["clients will get TLS errors from" in one.text for one in (first, second)] == [True, False]
-    ledger, _ = seen(NotificationState(), 0)
-    ledger, _ = seen(ledger, 5, 4)
-    ledger, told = seen(ledger, 15, 4)
-    assert (len(told), seen(ledger, 60, 4)[1]) == (1, []), "one that had expired by then is in the first message"
-    assert ledger.problems["issuer le"].title == "1 have expired"
-
-
-def test_the_next_leader_repeats_what_may_be_lost_with_the_same_id() -> None:
-    troubles = {"issuer le": trouble()}
-    ledger = track_active_alerts(NotificationState(), troubles, START, PATIENCE)
-    (first,) = list_due_notifications(ledger, troubles, START + 1000, PATIENCE)
-    ledger = track_active_alerts(
-        mark_notifications_attempted(ledger, [first], START + 1000), troubles, START + 2000, PATIENCE
+    assert len({sent_notification.id.partition("-")[0] for sent_notification in (first, second, third)}) == 1
+    gone = track_active_alerts(state, {}, START + 40 * MINUTE, PATIENCE)
+    (resolved,) = list_due_notifications(gone, {}, START + 40 * 60 * MINUTE, PATIENCE)
+    assert (resolved.id, resolved.title) == (first.id + "-over", "Resolved: 3 have expired")
+    assert ["clients will get TLS errors from" in sent_notification.text for sent_notification in (first, second)] == [
+        True,
+        False,
+    ]
+    state, _ = advance(NotificationState(), 0)
+    state, _ = advance(state, 5, 4)
+    state, notifications = advance(state, 15, 4)
+    assert (len(notifications), advance(state, 60, 4)[1]) == (1, []), (
+        "one that had expired by then is in the first message"
     )
-    (second,) = list_due_notifications(ledger, troubles, START + 2000, PATIENCE)
+    assert state.problems["issuer le"].title == "1 have expired"
+
+
+def test_next_leader_resends_unconfirmed_notification_with_same_id() -> None:
+    alerts = {"issuer le": trouble()}
+    state = track_active_alerts(NotificationState(), alerts, START, PATIENCE)
+    (first,) = list_due_notifications(state, alerts, START + 1000, PATIENCE)
+    state = track_active_alerts(
+        mark_notifications_attempted(state, [first], START + 1000), alerts, START + 2000, PATIENCE
+    )
+    (second,) = list_due_notifications(state, alerts, START + 2000, PATIENCE)
     assert first == second
-    assert mark_notifications_attempted(ledger, [second], START + 2000) == ledger, "nothing has to be stored again"
+    assert mark_notifications_attempted(state, [second], START + 2000) == state, "nothing has to be stored again"
     assert (
-        list_due_notifications(
-            mark_notification_delivered(ledger, second, START + 2000), troubles, START + 3000, PATIENCE
-        )
+        list_due_notifications(mark_notification_delivered(state, second, START + 2000), alerts, START + 3000, PATIENCE)
         == []
     )
 
 
-def test_what_may_have_arrived_is_said_to_be_over() -> None:
-    troubles = {"issuer le": trouble()}
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    (message,) = list_due_notifications(ledger, troubles, START, 0.0)
-    ledger = track_active_alerts(mark_notifications_attempted(ledger, [message], START), {}, START + 1, 0.0)
-    assert [one.id for one in list_due_notifications(ledger, {}, START + 1, 0.0)] == [f"{message.id}-over"]
+def test_resolution_is_notified_after_unconfirmed_delivery() -> None:
+    alerts = {"issuer le": trouble()}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    (notification,) = list_due_notifications(state, alerts, START, 0.0)
+    state = track_active_alerts(mark_notifications_attempted(state, [notification], START), {}, START + 1, 0.0)
+    assert [sent_notification.id for sent_notification in list_due_notifications(state, {}, START + 1, 0.0)] == [
+        f"{notification.id}-over"
+    ]
 
 
 def test_notification_links_to_the_troubleshooting_entry():
-    troubles = {"issuer le": trouble(runbook_key="ca_unavailable")}
-    (message,) = list_due_notifications(
-        track_active_alerts(NotificationState(), troubles, START, 0.0), troubles, START, 0.0, "https://acme.example.com"
+    alerts = {"issuer le": trouble(runbook_key="ca_unavailable")}
+    (notification,) = list_due_notifications(
+        track_active_alerts(NotificationState(), alerts, START, 0.0), alerts, START, 0.0, "https://acme.example.com"
     )
     link = "https://acme.example.com/ui/manual/operations/alert-runbooks.html#an-acme-ca-is-unavailable"
-    assert f"\nTroubleshooting: {link}\n" in message.text
+    assert f"\nTroubleshooting: {link}\n" in notification.text
 
 
-def test_a_message_says_what_why_since_when_and_where() -> None:
-    troubles = {"issuer le": trouble(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    (message,) = list_due_notifications(ledger, troubles, START, 0.0, "https://acme.example.com")
-    assert message.title == "Issuer le is down"
-    assert message.text == (
+def test_notification_has_cause_start_time_deadline_and_link() -> None:
+    alerts = {"issuer le": trouble(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    (notification,) = list_due_notifications(state, alerts, START, 0.0, "https://acme.example.com")
+    assert notification.title == "Issuer le is down"
+    assert notification.text == (
         "Refused.\n\nActive since 24 Nov 2026 12:00 UTC. "
         "Unless this is fixed, clients will get TLS errors from 28 Nov 2026 14:00 UTC.\n\n"
         "Details: https://acme.example.com/ui/issuers\n\n"
-        f"Notification ID: {message.id}"
+        f"Notification ID: {notification.id}"
     )
 
 
@@ -165,105 +171,110 @@ def test_a_message_says_what_why_since_when_and_where() -> None:
         (True, "Dismissed", "This alert was dismissed, and is no longer monitored"),
     ],
 )
-def test_an_end_is_told_as_what_it_is_with_its_times(dismissed: bool, title: str, text: str) -> None:
-    *_, (ledger, _, _) = told("xxxx")
-    ledger = track_active_alerts(ledger, {}, START + 30 * MINUTE, PATIENCE)
-    (message,) = list_due_notifications(ledger, {}, START + 90 * MINUTE, PATIENCE, is_dismissed=lambda _key: dismissed)
-    assert message.title == f"{title}: Issuer le is down"
-    assert message.text.startswith(f"{text}. It was active from 24 Nov 2026 12:00 UTC to 24 Nov 2026 12:30 UTC.")
+def test_resolved_or_dismissed_notification_states_active_period(dismissed: bool, title: str, text: str) -> None:
+    *_, (state, _, _) = told("xxxx")
+    state = track_active_alerts(state, {}, START + 30 * MINUTE, PATIENCE)
+    (notification,) = list_due_notifications(
+        state, {}, START + 90 * MINUTE, PATIENCE, is_dismissed=lambda _key: dismissed
+    )
+    assert notification.title == f"{title}: Issuer le is down"
+    assert notification.text.startswith(f"{text}. It was active from 24 Nov 2026 12:00 UTC to 24 Nov 2026 12:30 UTC.")
 
 
-def test_problems_with_one_cause_are_one_message() -> None:
-    tones = {"a": Severity.GOOD, "b": Severity.WARN, "c": Severity.WARN}
-    troubles = {key: trouble(key, title=f"{key} fails", cause="a typo", tone=tone) for key, tone in tones.items()}
-    troubles["d"] = trouble("d")
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    message, other = list_due_notifications(ledger, troubles, START, 0.0)
-    assert (message.title, message.about) == ("a fails, and 2 more with the same cause", ["a", "b", "c"])
-    assert message.tone is Severity.WARN
-    assert "\n\nAlerts with the same cause:\n- b fails\n- c fails\n\nNotification ID: " in message.text
+def test_alerts_with_same_cause_share_a_notification() -> None:
+    severities = {"a": Severity.GOOD, "b": Severity.WARN, "c": Severity.WARN}
+    alerts = {
+        key: trouble(key, title=f"{key} fails", cause="a typo", tone=severity) for key, severity in severities.items()
+    }
+    alerts["d"] = trouble("d")
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    notification, other = list_due_notifications(state, alerts, START, 0.0)
+    assert (notification.title, notification.about) == ("a fails, and 2 more with the same cause", ["a", "b", "c"])
+    assert notification.tone is Severity.WARN
+    assert "\n\nAlerts with the same cause:\n- b fails\n- c fails\n\nNotification ID: " in notification.text
     assert other.about == ("d",)
-    assert list_due_notifications(mark_notification_delivered(ledger, message, START), troubles, START, 0.0) == [other]
+    assert list_due_notifications(mark_notification_delivered(state, notification, START), alerts, START, 0.0) == [
+        other
+    ]
 
 
-def test_many_problems_at_once_are_one_message() -> None:
-    troubles = {str(number): trouble(str(number), title=f"Problem {number}") for number in range(200)}
-    troubles["7"] = replace(troubles["7"], tone=Severity.GOOD)
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    (message,) = list_due_notifications(ledger, troubles, START, 0.0)
-    assert (message.title, message.tone) == ("200 new alerts", Severity.WARN)
-    assert "- Problem 49\n- and 150 more\n" in message.text
-    some = dict(list(troubles.items())[:50])
+def test_many_simultaneous_alerts_share_a_notification() -> None:
+    alerts = {str(number): trouble(str(number), title=f"Problem {number}") for number in range(200)}
+    alerts["7"] = replace(alerts["7"], tone=Severity.GOOD)
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    (notification,) = list_due_notifications(state, alerts, START, 0.0)
+    assert (notification.title, notification.tone) == ("200 new alerts", Severity.WARN)
+    assert "- Problem 49\n- and 150 more\n" in notification.text
+    some = dict(list(alerts.items())[:50])
     assert (
         "more"
         not in list_due_notifications(track_active_alerts(NotificationState(), some, START, 0.0), some, START, 0.0)[
             0
         ].text
     )
-    same = {key: replace(one, cause="a typo") for key, one in troubles.items()}
-    assert "- Problem 50\n- and 149 more\n" in list_due_notifications(ledger, same, START, 0.0)[0].text
-    ledger = track_active_alerts(mark_notification_delivered(ledger, message, START), {}, START, 0.0)
-    (message,) = list_due_notifications(ledger, {}, START, 0.0)
-    assert (message.title, message.kind) == ("200 alerts resolved", "solved")
+    same = {key: replace(alert, cause="a typo") for key, alert in alerts.items()}
+    assert "- Problem 50\n- and 149 more\n" in list_due_notifications(state, same, START, 0.0)[0].text
+    state = track_active_alerts(mark_notification_delivered(state, notification, START), {}, START, 0.0)
+    (notification,) = list_due_notifications(state, {}, START, 0.0)
+    assert (notification.title, notification.kind) == ("200 alerts resolved", "solved")
 
 
-def test_a_ledger_has_the_worst_of_very_many_problems_and_keeps_them() -> None:
+def test_state_tracks_a_stable_set_of_the_200_most_severe_alerts() -> None:
     many = {
         str(number): trouble(str(number), tone=Severity.BAD if number > 900 else Severity.WARN)
         for number in range(1000)
     }
-    ledger = track_active_alerts(NotificationState(), many, START, 0.0)
-    assert len(ledger.problems) == 200
-    assert {str(number) for number in range(901, 1000)} <= ledger.problems.keys()
+    state = track_active_alerts(NotificationState(), many, START, 0.0)
+    assert len(state.problems) == 200
+    assert {str(number) for number in range(901, 1000)} <= state.problems.keys()
+    assert track_active_alerts(state, dict(reversed(many.items())), START, 0.0).problems.keys() == state.problems.keys()
+
+
+def test_resolution_recorded_with_future_timestamp_is_still_notified() -> None:
+    *_, (state, _, _) = told("xxxx")
+    state = track_active_alerts(state, {}, START + 9999 * MINUTE, PATIENCE)
+    assert [number for _, number, _ in told("....", state, START + 20 * MINUTE)] == [3]
+
+
+def test_alert_that_ends_as_scheduled_sends_no_resolution() -> None:
+    alerts = {"token": trouble("token", until=datetime.fromtimestamp(START + 100, UTC))}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    state = mark_notification_delivered(state, list_due_notifications(state, alerts, START, 0.0)[0], START)
     assert (
-        track_active_alerts(ledger, dict(reversed(many.items())), START, 0.0).problems.keys() == ledger.problems.keys()
-    )
-
-
-def test_an_end_is_told_also_if_a_clock_that_was_ahead_has_seen_it() -> None:
-    *_, (ledger, _, _) = told("xxxx")
-    ledger = track_active_alerts(ledger, {}, START + 9999 * MINUTE, PATIENCE)
-    assert [number for _, number, _ in told("....", ledger, START + 20 * MINUTE)] == [3]
-
-
-def test_nobody_is_told_that_a_problem_has_ended_as_announced() -> None:
-    troubles = {"token": trouble("token", until=datetime.fromtimestamp(START + 100, UTC))}
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    ledger = mark_notification_delivered(ledger, list_due_notifications(ledger, troubles, START, 0.0)[0], START)
-    assert (
-        track_active_alerts(replace(ledger, attempts={"token": FailedSendAttempts()}), {}, START + 100, 0.0)
+        track_active_alerts(replace(state, attempts={"token": FailedSendAttempts()}), {}, START + 100, 0.0)
         == NotificationState()
     )
     for at, kinds in ((START + 50, ["solved"]), (START + 100, [])):
         assert [
-            one.kind for one in list_due_notifications(track_active_alerts(ledger, {}, at, 0.0), {}, at, 0.0)
+            sent_notification.kind
+            for sent_notification in list_due_notifications(track_active_alerts(state, {}, at, 0.0), {}, at, 0.0)
         ] == kinds
 
 
-def test_while_not_everything_can_be_seen_nothing_is_over() -> None:
-    troubles = {"issuer le": trouble()}
-    ledger = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    ledger = mark_notification_delivered(ledger, list_due_notifications(ledger, troubles, START, 0.0)[0], START)
+def test_alerts_that_cannot_be_evaluated_are_not_resolved() -> None:
+    alerts = {"issuer le": trouble()}
+    state = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    state = mark_notification_delivered(state, list_due_notifications(state, alerts, START, 0.0)[0], START)
     assert (
-        list_due_notifications(
-            track_active_alerts(ledger, {}, START + 9999, 0.0, ledger.problems), {}, START + 9999, 0.0
-        )
+        list_due_notifications(track_active_alerts(state, {}, START + 9999, 0.0, state.problems), {}, START + 9999, 0.0)
         == []
     )
-    untold = track_active_alerts(NotificationState(), troubles, START, 0.0)
-    assert track_active_alerts(untold, {}, START + 9999, 0.0, untold.problems) == untold
+    unnotified = track_active_alerts(NotificationState(), alerts, START, 0.0)
+    assert track_active_alerts(unnotified, {}, START + 9999, 0.0, unnotified.problems) == unnotified
 
 
-def test_what_one_node_has_told_without_a_leader_no_other_tells() -> None:
-    troubles: Mapping[str, Alert] = {"leader": trouble("leader", episode="17")}
-    ours, theirs = (track_active_alerts(NotificationState(), troubles, START + late, PATIENCE) for late in (0, 7))
-    (message,), (same,) = (list_due_notifications(one, troubles, START + 1000, PATIENCE) for one in (ours, theirs))
-    assert message.id == same.id
-    ours = mark_notification_delivered(ours, message, START + 1000)
+def test_notification_sent_without_leader_is_not_repeated_by_other_nodes() -> None:
+    alerts: Mapping[str, Alert] = {"leader": trouble("leader", episode="17")}
+    ours, theirs = (track_active_alerts(NotificationState(), alerts, START + late, PATIENCE) for late in (0, 7))
+    (notification,), (same,) = (
+        list_due_notifications(node_state, alerts, START + 1000, PATIENCE) for node_state in (ours, theirs)
+    )
+    assert notification.id == same.id
+    ours = mark_notification_delivered(ours, notification, START + 1000)
     assert (
         list_due_notifications(
             merge_states_from_other_nodes(theirs, [ours], START + 1001, is_leader=False),
-            troubles,
+            alerts,
             START + 1001,
             PATIENCE,
         )
@@ -276,18 +287,18 @@ def test_what_one_node_has_told_without_a_leader_no_other_tells() -> None:
     )
     assert (
         merge_states_from_other_nodes(NotificationState(), [ours], START + 1100, is_leader=False) == NotificationState()
-    )  # the next time is another problem
-    # The next leader says that it is over, once.
+    )  # the next occurrence is a new alert
+    # The next leader sends the resolution, once.
     leader = track_active_alerts(
         merge_states_from_other_nodes(NotificationState(), [ours], START + 1100, is_leader=True),
         {},
         START + 1100,
         PATIENCE,
     )
-    (over,) = list_due_notifications(leader, {}, START + 2000, PATIENCE)
-    assert over.id == f"{message.id}-over"
+    (resolved,) = list_due_notifications(leader, {}, START + 2000, PATIENCE)
+    assert resolved.id == f"{notification.id}-over"
     leader = merge_states_from_other_nodes(
-        mark_notification_delivered(leader, over, START + 2000), [ours], START + 2001, is_leader=True
+        mark_notification_delivered(leader, resolved, START + 2000), [ours], START + 2001, is_leader=True
     )
     assert (
         list_due_notifications(track_active_alerts(leader, {}, START + 4000, PATIENCE), {}, START + 4000, PATIENCE)
@@ -311,49 +322,49 @@ def test_what_one_node_has_told_without_a_leader_no_other_tells() -> None:
 )
 def test_a_digest_is_due_in_the_morning_of_the_first_day_of_a_month(now: str, month: str) -> None:
     zone = ZoneInfo("Europe/Berlin")
-    ledger = initialize_digest_month(NotificationState(), datetime(2026, 12, 5, tzinfo=UTC), zone)
+    state = initialize_digest_month(NotificationState(), datetime(2026, 12, 5, tzinfo=UTC), zone)
     at = datetime.fromisoformat(now).replace(tzinfo=zone)
-    assert find_due_digest_month(ledger, at, zone) == month
+    assert find_due_digest_month(state, at, zone) == month
     if month:
-        letter = build_digest_notification(month, ["all is well"], "ops")
-        assert (letter.kind, find_due_digest_month(mark_notification_delivered(ledger, letter, START), at, zone)) == (
+        digest = build_digest_notification(month, ["all is well"], "ops")
+        assert (digest.kind, find_due_digest_month(mark_notification_delivered(state, digest, START), at, zone)) == (
             "digest",
             "",
         )
 
 
-def test_a_link_says_what_to_do_or_where_it_leads() -> None:
+def test_link_text_is_action_or_page_title() -> None:
     assert [trouble(page="hosts?q=web-1", action=action).link for action in ("", "Renew it")] == ["Hosts", "Renew it"]
 
 
-def test_a_test_message_says_that_it_is_one() -> None:
-    message = build_test_notification(START, "acme.example.com")
-    assert (message.kind, message.title) == ("test", "Test notification")
-    assert message.text.startswith("Notifications from acme.example.com work.")
+def test_test_notification_is_labelled_as_test() -> None:
+    notification = build_test_notification(START, "acme.example.com")
+    assert (notification.kind, notification.title) == ("test", "Test notification")
+    assert notification.text.startswith("Notifications from acme.example.com work.")
 
 
-def test_a_digest_that_was_sent_by_a_clock_that_was_ahead_replaces_no_other() -> None:
+def test_future_digest_month_does_not_suppress_later_digests() -> None:
     now = datetime(2026, 12, 1, 12, tzinfo=UTC)
-    ledger = initialize_digest_month(NotificationState(digest="2027-11"), now, UTC)
-    assert ledger.digest == "2026-11"
-    assert find_due_digest_month(ledger, datetime(2027, 1, 1, 9, tzinfo=UTC), UTC) == "2026-12"
+    state = initialize_digest_month(NotificationState(digest="2027-11"), now, UTC)
+    assert state.digest == "2026-11"
+    assert find_due_digest_month(state, datetime(2027, 1, 1, 9, tzinfo=UTC), UTC) == "2026-12"
 
 
-def test_at_another_address_nobody_has_heard_of_a_problem_but_of_the_same_digest() -> None:
-    known = replace(next(ledger for ledger, _, _ in told("xxxxx")), digest="2026-11")
-    here = known.for_address("here")  # where that was, nobody knew
-    assert here.for_address("here") == here == replace(known, address="here")
+def test_changed_address_resets_alerts_but_keeps_digest_month() -> None:
+    full_state = replace(next(state for state, _, _ in told("xxxxx")), digest="2026-11")
+    here = full_state.for_address("here")  # the previous address was not recorded
+    assert here.for_address("here") == here == replace(full_state, address="here")
     assert here.for_address("there") == NotificationState(digest="2026-11", address="there")
 
 
-def test_older_nodes_get_a_ledger_without_what_they_do_not_know() -> None:
-    ledger = next(ledger for ledger, _, _ in told("xxxxx"))
-    problems = {key: replace(one, within="another") for key, one in ledger.problems.items()}
-    known = replace(
-        ledger,
+def test_downgrade_to_format_11_drops_newer_fields() -> None:
+    state = next(state for state, _, _ in told("xxxxx"))
+    problems = {key: replace(alert, within="another") for key, alert in state.problems.items()}
+    full_state = replace(
+        state,
         problems=problems,
         attempts={"digest": FailedSendAttempts()},
         apart={"joe": NotificationState()},
         address="x",
     )
-    assert downgrade_state_to_format_11(known) == ledger
+    assert downgrade_state_to_format_11(full_state) == state

@@ -27,11 +27,9 @@ from acme_manager.errors import AcmeProblemDocument
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NAMES = parse_san("a.example.com,*.b.example.com")
 PREFIX = "urn:ietf:params:acme:error:"
-DOMAIN, ONE, OTHER = (
-    RateLimitBucket(RateLimitKind.DOMAIN, "example.com"),
-    RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com"),
-    RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com"),
-)
+DOMAIN = RateLimitBucket(RateLimitKind.DOMAIN, "example.com")
+ONE = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com")
+OTHER = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com")
 
 
 @pytest.mark.parametrize(
@@ -48,36 +46,37 @@ DOMAIN, ONE, OTHER = (
         (AcmeProblemDocument("x", "no", subproblems=(AcmeProblemDocument("x", identifier="a.example.com"),)), [ONE]),
     ],
 )
-def test_a_refusal_is_about_what_the_ca_names(
+def test_exhausted_bucket_is_inferred_from_ca_error(
     problem: AcmeProblemDocument | None, buckets: list[RateLimitBucket]
 ) -> None:
     assert infer_exhausted_buckets(problem, NAMES) == buckets
 
 
-def test_a_refusal_for_the_exact_set_of_names_is_about_that() -> None:
-    (found,) = infer_exhausted_buckets(
+def test_exact_set_error_exhausts_the_set_bucket() -> None:
+    (bucket,) = infer_exhausted_buckets(
         AcmeProblemDocument("x", "too many certificates for this exact set of identifiers"), NAMES
     )
-    assert (found.kind, found.display_name) == (RateLimitKind.SET, "*.b.example.com and 1 more")
+    assert (bucket.kind, bucket.display_name) == (RateLimitKind.SET, "*.b.example.com and 1 more")
 
 
 @pytest.mark.parametrize(
     ("code", "about", "failed"),
     [("dns", "*.b.example.com", 1), ("unauthorized", "b.example.com", 1), ("dns", "", 2), ("unauthorized", "", 0)],
 )
-def test_a_validation_fails_for_the_names_that_the_ca_tells_or_for_all(code: str, about: str, failed: int) -> None:
+def test_failed_identifiers_are_those_named_by_ca_or_all(code: str, about: str, failed: int) -> None:
     problem = AcmeProblemDocument("x", subproblems=(AcmeProblemDocument(PREFIX + code, identifier=about),))
     assert list_failed_identifiers(problem, NAMES) == list(NAMES[-failed:] if failed else ())
 
 
-def test_who_has_to_wait_learns_why() -> None:
+def test_order_delay_includes_reason() -> None:
     limits = CaRateLimits(preset="none", consecutive_failures=TokenBucketLimit(2, 7200.0))
-    renewal, ledger = PlannedOrder(identifiers=NAMES, ari=True), dict[str, datetime]()
+    renewal = PlannedOrder(identifiers=NAMES, ari=True)
+    ledger = dict[str, datetime]()
     assert compute_order_delay(limits, ledger, renewal, NOW) == (timedelta(), "")
     for _ in range(2):
         ledger |= charge_failed_validations(limits, ledger, NAMES[:1], NOW)
-    longest, reason = compute_order_delay(limits, ledger, renewal, NOW)
-    assert longest > timedelta(hours=0.9)
+    delay, reason = compute_order_delay(limits, ledger, renewal, NOW)
+    assert delay > timedelta(hours=0.9)
     assert reason == "2 consecutive failed validations per 2h for a.example.com"
     for bucket, about in ((ACCOUNT_BUCKET, ""), (ONE, " (a.example.com)")):
         paused = record_ca_pause([bucket], 9000, NOW)
@@ -87,17 +86,19 @@ def test_who_has_to_wait_learns_why() -> None:
         )
 
 
-def test_who_can_wait_leaves_a_tenth_of_the_orders_to_people() -> None:
+def test_deferrable_orders_leave_a_tenth_of_the_budget_unused() -> None:
     limits = CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 10**9))
-    for patient, most in ((True, 90), (False, 100)):
-        ledger, placed, wanted = dict[str, datetime](), 0, PlannedOrder(identifiers=NAMES, can_wait=patient)
-        while not compute_order_delay(limits, ledger, wanted, NOW)[0]:
-            ledger |= charge_order(limits, ledger, wanted, NOW)
+    for can_wait, max_orders in ((True, 90), (False, 100)):
+        ledger = dict[str, datetime]()
+        placed = 0
+        order = PlannedOrder(identifiers=NAMES, can_wait=can_wait)
+        while not compute_order_delay(limits, ledger, order, NOW)[0]:
+            ledger |= charge_order(limits, ledger, order, NOW)
             placed += 1
-        assert most - 1 <= placed <= most
+        assert max_orders - 1 <= placed <= max_orders
 
 
-def test_what_a_ledger_says_ends_with_its_time_or_with_a_validation() -> None:
+def test_ledger_entries_expire_or_are_reset_by_validation() -> None:
     later = NOW + timedelta(seconds=1)
     ledger = {
         ONE.key: later,

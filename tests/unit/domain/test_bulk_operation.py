@@ -37,7 +37,7 @@ SHOP = Certificate(
 
 
 @pytest.mark.parametrize(
-    ("field", "those", "others"),
+    ("field", "matching", "not_matching"),
     [
         ("issuers", ("le",), ("other",)),
         ("issuers", ("other", "zero"), ("other",)),
@@ -50,23 +50,26 @@ SHOP = Certificate(
         ("issued_before", ISSUED + 1, ISSUED),
     ],
 )
-def test_a_field_selects_the_certificates_that_have_what_it_says(field: str, those: Any, others: Any) -> None:
-    assert CertificateSelector(**{field: those}).matches(SHOP, RenewalState(), ISSUED)
-    assert not CertificateSelector(**{field: others}).matches(SHOP, RenewalState(), ISSUED)
+def test_selector_field_matches_certificates(field: str, matching: Any, not_matching: Any) -> None:
+    assert CertificateSelector(**{field: matching}).matches(SHOP, RenewalState(), ISSUED)
+    assert not CertificateSelector(**{field: not_matching}).matches(SHOP, RenewalState(), ISSUED)
 
 
-def test_a_key_that_nobody_has_seen_yet_is_of_the_type_that_was_asked_for() -> None:
+def test_key_type_falls_back_to_requested_type() -> None:
     new = replace(SHOP, encryption="")
-    assert [get_key_type(one) for one in (new, replace(new, key_type="RSA2048"))] == ["ec256", "rsa2048"]
+    assert [get_key_type(certificate) for certificate in (new, replace(new, key_type="RSA2048"))] == [
+        "ec256",
+        "rsa2048",
+    ]
 
 
 @pytest.mark.parametrize("field", ["issuers", "owners", "names", "key_types", "serials", "labels"])
-def test_a_script_whose_variable_is_empty_selects_nothing(field: str) -> None:
+def test_empty_selector_value_is_rejected(field: str) -> None:
     with pytest.raises(InvalidRequest, match=f"'{field}' has an empty value"):
         validate_selector(CertificateSelector(**{field: ("x", " ")}))  # type: ignore[arg-type]
 
 
-def test_an_instant_has_an_offset() -> None:
+def test_timestamp_requires_utc_offset() -> None:
     assert parse_rfc3339_to_milliseconds("", "since") == 0
     assert parse_rfc3339_to_milliseconds("2025-11-24T17:00:00+01:00", "since") == ISSUED
     for text in ("2025-11-24T16:00:00", "soon"):
@@ -74,7 +77,7 @@ def test_an_instant_has_an_offset() -> None:
             parse_rfc3339_to_milliseconds(text, "since")
 
 
-def test_a_selection_has_no_patterns_that_take_too_long() -> None:
+def test_selector_must_not_be_empty_contradictory_or_too_complex() -> None:
     validate_selector(CertificateSelector(all=True))
     with pytest.raises(InvalidRequest, match="nothing is selected"):
         validate_selector(CertificateSelector())
@@ -84,10 +87,10 @@ def test_a_selection_has_no_patterns_that_take_too_long() -> None:
         validate_selector(CertificateSelector(names=tuple(f"*x{number}*" for number in range(5000))))
 
 
-def test_an_operation_that_renews_or_revokes_wants_the_old_certificate_revoked_for_its_reason() -> None:
-    def wants(**changes: Any) -> RevocationReason | None:
+def test_required_revocation_reason_follows_operation_kind() -> None:
+    def required_reason(**changes: Any) -> RevocationReason | None:
         at = ISSUED + 1
-        one = BulkOperation(
+        operation = BulkOperation(
             id="1",
             kind=BulkOperationKind.RENEW,
             selector=CertificateSelector(all=True),
@@ -95,15 +98,18 @@ def test_an_operation_that_renews_or_revokes_wants_the_old_certificate_revoked_f
             total=1,
             since=at,
         )
-        return find_required_revocation_reason([attrs.evolve(one, **changes)], SHOP, RenewalState())
+        return find_required_revocation_reason([attrs.evolve(operation, **changes)], SHOP, RenewalState())
 
-    assert wants() is None
-    assert wants(revoke=True) is RevocationReason.superseded
-    assert wants(kind=BulkOperationKind.REVOKE, reason=RevocationReason.keyCompromise) is RevocationReason.keyCompromise
+    assert required_reason() is None
+    assert required_reason(revoke=True) is RevocationReason.superseded
+    assert (
+        required_reason(kind=BulkOperationKind.REVOKE, reason=RevocationReason.keyCompromise)
+        is RevocationReason.keyCompromise
+    )
 
 
-def test_an_operation_has_the_certificates_of_acme_clients_replaced_and_then_ends_them() -> None:
-    """Here it names one of two that a client uses beside the current one."""
+def test_acme_client_certificates_are_revoked_only_after_replacement() -> None:
+    """The selector names one of two certificates that a client uses in addition to the current one."""
     used = replace(SHOP, acme_account="x", others=f"a1:1:{ISSUED + 9},b2:1:{ISSUED + 9}")
     selector = CertificateSelector(serials=("a1",), issuers=("le",))
     renewal = BulkOperation(
@@ -134,13 +140,14 @@ def test_an_operation_has_the_certificates_of_acme_clients_replaced_and_then_end
     assert revocation.find_serials_to_revoke(used, ISSUED + 10) == set()
 
 
-def test_a_key_that_a_client_makes_stays_when_a_type_has_to_go_and_not_when_others_know_it() -> None:
-    made_there, selector = replace(SHOP, acme_account="x"), CertificateSelector(all=True)
-    one = BulkOperation(
+def test_key_type_change_skips_client_keys_unless_compromised() -> None:
+    with_client_key = replace(SHOP, acme_account="x")
+    selector = CertificateSelector(all=True)
+    operation = BulkOperation(
         id="1", kind=BulkOperationKind.REPLACE, selector=selector, started_at=ISSUED + 1, total=1, since=0
     )
-    typed = attrs.evolve(one, new_key_type="ec256")
-    assert typed.should_skip_key_type_change(made_there)
-    assert not typed.is_pending_for(made_there, RenewalState())
+    typed = attrs.evolve(operation, new_key_type="ec256")
+    assert typed.should_skip_key_type_change(with_client_key)
+    assert not typed.is_pending_for(with_client_key, RenewalState())
     assert typed.is_pending_for(SHOP, RenewalState())
-    assert attrs.evolve(typed, reason=RevocationReason.keyCompromise).is_pending_for(made_there, RenewalState())
+    assert attrs.evolve(typed, reason=RevocationReason.keyCompromise).is_pending_for(with_client_key, RenewalState())

@@ -17,8 +17,8 @@ ASKER = CaIdentity(identities=("ca.test", "also.ca.test"), account=OURS, method=
 
 
 def caa(*records: str) -> CaaRecordSet:
-    """Records as zone files have them: `0 issue ca.test`."""
-    split = (one.split(" ", 2) for one in records)
+    """Build a record set from records in zone file syntax, such as `0 issue ca.test`."""
+    split = (record.split(" ", 2) for record in records)
     return CaaRecordSet(
         at="example.com",
         records=tuple(CaaRecord(flags=int(flags), tag=tag, value=value) for flags, tag, value in split),
@@ -49,12 +49,12 @@ def verdict(*records: str, wildcard: bool = False, asker: CaIdentity = ASKER) ->
         (f"0 issue ca.test; accounturi={OURS}2", "0 issue ca.test"),
     ],
 )
-def test_these_allow_it(records: tuple[str, ...]) -> None:
+def test_permitting_records_allow_issuance(records: tuple[str, ...]) -> None:
     assert verdict(*records).allowed is True
 
 
 @pytest.mark.parametrize(
-    ("records", "why"),
+    ("records", "reason"),
     [
         (("0 issue other.test",), "is for a different CA"),
         (("0 issue ;",), "allows no CA"),
@@ -78,30 +78,30 @@ def test_these_allow_it(records: tuple[str, ...]) -> None:
         (("0 issue ca.test; validationmethods=dns-01; validationmethods=dns-01",), "duplicate"),
     ],
 )
-def test_these_forbid_it_and_say_why_and_where(records: tuple[str, ...], why: str) -> None:
-    found = verdict(*records)
-    assert found.allowed is False
-    assert why in found.reason
-    assert "at example.com" in found.reason
-    assert "example.com" in found.remedy
+def test_forbidding_records_give_reason_and_remedy(records: tuple[str, ...], reason: str) -> None:
+    result = verdict(*records)
+    assert result.allowed is False
+    assert reason in result.reason
+    assert "at example.com" in result.reason
+    assert "example.com" in result.remedy
 
 
 @pytest.mark.parametrize(
-    ("records", "why"),
+    ("records", "reason"),
     [
         (("0 issue CA.Test",), "is for a different CA (CAs differ in how they interpret this)"),
         (("0 issue ca.test", "1 contactemail a@example.com"), "is marked critical"),
         (("0 issue ca.test; AccountURI=https://ca.test/acct/2",), "is for a different ACME account"),
     ],
 )
-def test_cas_differ_about_these(records: tuple[str, ...], why: str) -> None:
-    found = verdict(*records)
-    assert found.allowed is None
-    assert why in found.reason
-    assert "example.com" in found.remedy
+def test_records_that_cas_interpret_differently_are_inconclusive(records: tuple[str, ...], reason: str) -> None:
+    result = verdict(*records)
+    assert result.allowed is None
+    assert reason in result.reason
+    assert "example.com" in result.remedy
 
 
-def test_issuewild_alone_counts_for_a_wildcard_and_for_nothing_else() -> None:
+def test_issuewild_applies_only_to_wildcards() -> None:
     records = ("0 issue ca.test", "0 issuewild other.test")
     assert verdict(*records).allowed is True
     refused = verdict(*records, wildcard=True)
@@ -121,25 +121,25 @@ def test_an_account_that_is_not_known_satisfies_no_accounturi() -> None:
         assert verdict(f"0 issue ca.test; accounturi={value}", asker=unknown).allowed is False
 
 
-def test_of_a_ca_that_does_not_say_its_name_it_can_not_be_told() -> None:
+def test_result_is_inconclusive_without_ca_identities() -> None:
     nameless = CaIdentity(identities=())
-    found = verdict("0 issue ca.test", asker=nameless)
-    assert found.allowed is None
-    assert 'CAA 0 issue "ca.test" at example.com' in found.reason
+    result = verdict("0 issue ca.test", asker=nameless)
+    assert result.allowed is None
+    assert 'CAA 0 issue "ca.test" at example.com' in result.reason
     assert verdict("0 iodef mailto:a@example.com", asker=nameless).allowed is True
     assert verdict("0 issue ;", "0 issue bad..name", asker=nameless).allowed is None
 
 
-def test_the_remedy_is_as_strict_as_what_is_there() -> None:
-    found = verdict("0 issue other.test; accounturi=https://other.test/1; validationmethods=dns-01")
-    assert found.remedy == (
+def test_remedy_keeps_existing_restrictions() -> None:
+    result = verdict("0 issue other.test; accounturi=https://other.test/1; validationmethods=dns-01")
+    assert result.remedy == (
         f'add the record: example.com. CAA 0 issue "ca.test; accounturi={OURS}; validationmethods=dns-01"'
     )
 
 
-def test_a_record_is_shown_as_a_zone_file_has_it() -> None:
+def test_record_is_formatted_in_zone_file_syntax() -> None:
     assert str(CaaRecord(flags=128, tag="issue", value='a"b\\c\x07é')) == '128 issue "a\\"b\\\\c\\007\\233"'
 
 
-def test_a_grant_has_its_parameters_in_their_order() -> None:
+def test_grant_preserves_parameter_order() -> None:
     assert parse_caa_grant("ca.test; b=2 ;a=1=x") == CaaGrant(domain="ca.test", parameters=(("b", "2"), ("a", "1=x")))

@@ -25,11 +25,13 @@ from acme_manager.domain.calendar import parse_renewal_calendar, parse_time_span
         ("06:30-24:00", "2026-11-24 23:59", "2026-11-24 06:29"),
     ],
 )
-def test_a_span_has_the_days_and_hours_that_it_names(span: str, within: str, outside: str) -> None:
+def test_window_covers_its_days_and_hours(span: str, within: str, outside: str) -> None:
     calendar = parse_renewal_calendar([span], [], "Europe/Berlin")
     assert calendar.describe_restriction_at(datetime.fromisoformat(within).replace(tzinfo=calendar.zone)) is None
-    why = f"the renewal windows '{span}' (Europe/Berlin)"
-    assert calendar.describe_restriction_at(datetime.fromisoformat(outside).replace(tzinfo=calendar.zone)) == why
+    restriction = f"the renewal windows '{span}' (Europe/Berlin)"
+    assert (
+        calendar.describe_restriction_at(datetime.fromisoformat(outside).replace(tzinfo=calendar.zone)) == restriction
+    )
 
 
 @pytest.mark.parametrize(
@@ -48,12 +50,12 @@ def test_a_span_has_the_days_and_hours_that_it_names(span: str, within: str, out
         "2027-12-24..2026-12-24",
     ],
 )
-def test_what_is_no_span_is_refused(text: str) -> None:
+def test_invalid_time_span_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"^(is not|has|ends) "):
         parse_time_span(text)
 
 
-def test_a_time_zone_has_a_name_in_the_database() -> None:
+def test_time_zone_must_be_in_iana_database() -> None:
     assert parse_time_zone("UTC") is UTC
     assert str(parse_time_zone("Europe/Berlin")) == "Europe/Berlin"
     for name in ("Mars", "", "../etc"):

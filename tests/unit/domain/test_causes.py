@@ -21,14 +21,14 @@ CERTIFICATE = Certificate(owner="o", issuer="i", domain="a.example")
 
 
 LINK = f"https://portal.letsencrypt.org/sfe/v1/unpause?jwt={'x' * 600}"
-ELSEWHERE = {"rate_limit", "ca_unavailable", "timeout", "account", "paused"}  # what is no reason for another CA
+ELSEWHERE = {"rate_limit", "ca_unavailable", "timeout", "account", "paused"}  # causes that allow a fallback CA
 PAUSED = errors.AcmeProblemDocument(
     "urn:ietf:params:acme:error:rateLimited", f"Your account is prevented. Please visit: {LINK}"
 )
 
 
 def refused(code: str, *below: str) -> errors.IssuanceFailed:
-    inner = tuple(errors.AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{one}") for one in below)
+    inner = tuple(errors.AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{subcode}") for subcode in below)
     return errors.IssuanceFailed(
         code, errors.AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{code}", subproblems=inner)
     )
@@ -39,7 +39,7 @@ def refused_csr(detail: str) -> errors.IssuanceFailed:
 
 
 @pytest.mark.parametrize(
-    ("error", "name", "cure"),
+    ("error", "name", "recovery"),
     [
         (errors.IssuerRateLimited("slow", None, 60.0), "rate_limit", FailureRecovery.ANOTHER_CA),
         (errors.IssuerUnavailable("502"), "ca_unavailable", FailureRecovery.ANOTHER_CA),
@@ -73,22 +73,22 @@ def refused_csr(detail: str) -> errors.IssuanceFailed:
         (errors.AcmeManagerError("?"), "internal", FailureRecovery.TIME),
     ],
 )
-def test_a_failure_has_a_cause_and_something_that_cures_it(
-    error: errors.AcmeManagerError, name: str, cure: FailureRecovery
+def test_error_is_classified_with_cause_and_recovery(
+    error: errors.AcmeManagerError, name: str, recovery: FailureRecovery
 ) -> None:
     cause = classify_issuance_error(error)
-    assert (cause.name, cause.cure, cause.sentence) == (name, cure, str(error))
+    assert (cause.name, cause.cure, cause.sentence) == (name, recovery, str(error))
     assert cause.allows_fallback == (name in ELSEWHERE or isinstance(error, errors.OrderLost))
 
 
-def test_a_ca_s_figure_comes_with_the_cause_and_what_is_no_fault_of_the_certificate_does_not_count() -> None:
+def test_cause_carries_retry_after_and_storage_errors_are_not_counted() -> None:
     assert classify_issuance_error(errors.IssuerRateLimited("slow", None, 60.0)).retry_after == 60.0
     assert classify_issuance_error(errors.IssuerUnavailable("502", 7.0)).counted
     assert not classify_issuance_error(errors.StorageUnavailable("sealed")).counted
 
 
 @pytest.mark.parametrize(
-    ("failures", "left", "least", "most"),
+    ("failures", "left", "min_delay", "max_delay"),
     [
         (1, 30 * DAY, 60, 72),
         (2, 30 * DAY, 600, 720),
@@ -105,9 +105,9 @@ def test_a_ca_s_figure_comes_with_the_cause_and_what_is_no_fault_of_the_certific
     ],
 )
 def test_the_wait_grows_with_failures_and_shrinks_towards_expiry(
-    failures: int, left: float, least: float, most: float
+    failures: int, left: float, min_delay: float, max_delay: float
 ) -> None:
-    assert least <= compute_renewal_retry_delay(failures, left, None, "o/i/a.example") <= most
+    assert min_delay <= compute_renewal_retry_delay(failures, left, None, "o/i/a.example") <= max_delay
 
 
 @pytest.mark.parametrize(
@@ -121,25 +121,25 @@ def test_the_wait_grows_with_failures_and_shrinks_towards_expiry(
         (-DAY, DAY, DAY / 2),
     ],
 )
-def test_a_ca_can_not_put_a_renewal_off_until_it_is_too_late(left: float, retry_after: float, wait: float) -> None:
+def test_retry_after_is_capped_by_remaining_validity(left: float, retry_after: float, wait: float) -> None:
     assert compute_renewal_retry_delay(1, left, retry_after, "o/i/a.example") == wait
 
 
 @pytest.mark.parametrize(
     ("left", "lifetime", "wait"), [(450, 3600, 180), (-60, 3600, 180), (30, 300, 60), (600, DAY, 900)]
 )
-def test_a_short_life_makes_the_longest_wait_shorter(left: float, lifetime: float, wait: float) -> None:
+def test_short_lifetime_lowers_maximum_retry_delay(left: float, lifetime: float, wait: float) -> None:
     assert compute_renewal_retry_delay(9, left, None, "o/i/a.example", lifetime) == wait
 
 
-def test_certificates_that_fail_together_do_not_come_back_together() -> None:
+def test_retry_delays_are_jittered_per_certificate() -> None:
     assert (
         len({round(compute_renewal_retry_delay(4, 30 * DAY, None, f"o/i/{number}.example")) for number in range(100)})
         > 90
     )
 
 
-def test_a_link_is_kept_whole_however_long_the_message_is() -> None:
+def test_truncated_error_keeps_its_link() -> None:
     for names in ("a.example", ", ".join(f"{number}.example.org" for number in range(100))):
         error = errors.IssuerRateLimited(f"prevented from requesting certificates for {names}. Please visit: {LINK}")
         waited = replace(EMPTY_RENEWAL_STATE, waits_for="a limit")
@@ -151,7 +151,7 @@ def test_a_link_is_kept_whole_however_long_the_message_is() -> None:
         assert not state.waits_for, "it has been tried"
 
 
-def test_what_is_no_fault_of_a_certificate_is_soon_tried_again() -> None:
+def test_uncounted_failure_is_retried_soon() -> None:
     now = datetime(2026, 11, 24, 12, tzinfo=UTC)
     failed = replace(EMPTY_RENEWAL_STATE, failures=5, noted_at=now)
     state = record_renewal_failure(
@@ -159,16 +159,18 @@ def test_what_is_no_fault_of_a_certificate_is_soon_tried_again() -> None:
     )
     assert state.retry_at is not None
     assert (state.failures, 60 <= (state.retry_at - now).total_seconds() <= 72) == (5, True)
-    its_own = record_renewal_failure(failed, CERTIFICATE, classify_issuance_error(errors.IssuanceFailed("no")), now)
-    assert its_own.retry_at is not None
-    assert its_own.failures == 6
-    assert its_own.retry_at > state.retry_at
-    ending = replace(CERTIFICATE, expires="2026-11-25 12:00:00 +0000 UTC")
-    in_time = record_renewal_failure(failed, ending, classify_issuance_error(errors.IssuanceFailed("no")), now)
+    counted_state = record_renewal_failure(
+        failed, CERTIFICATE, classify_issuance_error(errors.IssuanceFailed("no")), now
+    )
+    assert counted_state.retry_at is not None
+    assert counted_state.failures == 6
+    assert counted_state.retry_at > state.retry_at
+    expiring = replace(CERTIFICATE, expires="2026-11-25 12:00:00 +0000 UTC")
+    in_time = record_renewal_failure(failed, expiring, classify_issuance_error(errors.IssuanceFailed("no")), now)
     assert in_time.retry_at == now + timedelta(days=0.1)
 
 
-def test_an_attempt_can_start_anew_without_the_failures_before_it() -> None:
+def test_clearing_failures_keeps_other_renewal_state() -> None:
     now = datetime(2026, 11, 24, 12, tzinfo=UTC)
     failed = replace(EMPTY_RENEWAL_STATE, failures=2, error="e", cause="dns", cure="wait", retry_at=now, noted_at=now)
     assert clear_renewal_failures(failed) == EMPTY_RENEWAL_STATE

@@ -1,4 +1,4 @@
-"""What is told of real certificates, made by trustme and by the library itself."""
+"""Tests chain descriptions and exports with real certificates, built by trustme and cryptography."""
 
 from __future__ import annotations
 
@@ -56,13 +56,13 @@ def made(*extensions: x509.ExtensionType, subject: x509.Name = NAME) -> str:
 
 def timestamp_list(number: int) -> x509.UnrecognizedExtension:
     """RFC 6962 section 3.3: a list of SCTs of version 1 in a TLS vector in an OCTET STRING."""
-    one = b"\0" + bytes(32) + struct.pack(">Q", 1) + b"\0\0" + b"\4\3" + struct.pack(">H", 4) + b"sign"
-    vector = b"".join(struct.pack(">H", len(one)) + one for _ in range(number))
+    sct = b"\0" + bytes(32) + struct.pack(">Q", 1) + b"\0\0" + b"\4\3" + struct.pack(">H", 4) + b"sign"
+    vector = b"".join(struct.pack(">H", len(sct)) + sct for _ in range(number))
     content = struct.pack(">H", len(vector)) + vector
     return x509.UnrecognizedExtension(SCTS, bytes([0x04, len(content)]) + content)
 
 
-def test_every_certificate_of_a_chain_is_told_of_in_its_order() -> None:
+def test_chain_is_described_in_order() -> None:
     root = trustme.CA(organization_name="Root")
     middle = root.create_child_ca()
     issued = middle.issue_cert("example.com", "*.example.com", "2001:db8::1")
@@ -76,7 +76,7 @@ def test_every_certificate_of_a_chain_is_told_of_in_its_order() -> None:
     assert leaf.timestamps == 0
 
 
-def test_everything_that_it_says_is_told() -> None:
+def test_description_includes_all_extensions() -> None:
     url = x509.UniformResourceIdentifier
     pem = made(
         x509.BasicConstraints(ca=True, path_length=0),
@@ -95,41 +95,41 @@ def test_everything_that_it_says_is_told() -> None:
         ),
         timestamp_list(2),
     )
-    (link,) = describe_chain(pem)
-    assert link.subject == link.issuer == r"CN=Root,O=Test\, Inc."
-    assert (link.serial, link.key, link.signature) == ("abc", "ECDSA-384", "ECDSA with SHA384")
-    assert (link.not_before, link.not_after) == (START, START + timedelta(days=90))
-    assert link.names == (link.subject, "a@example.com")
-    assert link.usages == ("ocsp signing", "1.2.3")
-    assert (link.key_id, link.issuer_key_id) == ("ab01", "cd")
-    assert link.crl_urls == ("http://c.test/1.crl",)
-    assert (link.ocsp_urls, link.issuer_urls) == (("http://o.test",), ("http://i.test/ca.der",))
-    assert link.timestamps == 2
-    assert link.fingerprint == x509.load_pem_x509_certificate(pem.encode()).fingerprint(hashes.SHA256()).hex()
+    (details,) = describe_chain(pem)
+    assert details.subject == details.issuer == r"CN=Root,O=Test\, Inc."
+    assert (details.serial, details.key, details.signature) == ("abc", "ECDSA-384", "ECDSA with SHA384")
+    assert (details.not_before, details.not_after) == (START, START + timedelta(days=90))
+    assert details.names == (details.subject, "a@example.com")
+    assert details.usages == ("ocsp signing", "1.2.3")
+    assert (details.key_id, details.issuer_key_id) == ("ab01", "cd")
+    assert details.crl_urls == ("http://c.test/1.crl",)
+    assert (details.ocsp_urls, details.issuer_urls) == (("http://o.test",), ("http://i.test/ca.der",))
+    assert details.timestamps == 2
+    assert details.fingerprint == x509.load_pem_x509_certificate(pem.encode()).fingerprint(hashes.SHA256()).hex()
 
 
-def test_a_certificate_without_extensions_has_little_to_say() -> None:
-    (link,) = describe_chain(made(subject=x509.Name([])))
-    assert (link.subject, link.names, link.usages, link.ca, link.key_id) == ("", (), (), False, "")
+def test_certificate_without_extensions_has_empty_details() -> None:
+    (details,) = describe_chain(made(subject=x509.Name([])))
+    assert (details.subject, details.names, details.usages, details.ca, details.key_id) == ("", (), (), False, "")
 
 
-def test_browsers_refuse_what_a_public_ca_has_issued_but_not_logged() -> None:
+def test_public_certificate_without_scts_is_flagged_unlogged() -> None:
     public, private = (
         x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(f"2.23.140.1.{part}"), None)])
         for part in ("2.1", "3")
     )
-    for found, unlogged in (
+    for extensions, unlogged in (
         ([public], True),
         ([private], False),
         ([public, timestamp_list(1)], False),
         ([public, x509.BasicConstraints(ca=True, path_length=None)], False),
     ):
-        assert describe_chain(made(*found))[0].unlogged is unlogged
+        assert describe_chain(made(*extensions))[0].unlogged is unlogged
 
 
-def test_other_signatures_and_keys_have_their_names() -> None:
+def test_rsa_key_and_signature_are_named() -> None:
     key = rsa.generate_private_key(65537, 2048)
-    one = (
+    certificate = (
         x509.CertificateBuilder(subject_name=NAME, issuer_name=NAME)
         .public_key(key.public_key())
         .serial_number(1)
@@ -137,14 +137,14 @@ def test_other_signatures_and_keys_have_their_names() -> None:
         .not_valid_after(START)
         .sign(key, hashes.SHA256())
     )
-    (link,) = describe_chain(one.public_bytes(Encoding.PEM).decode())
-    assert (link.key, link.signature) == ("RSA-2048", "RSA with SHA256")
+    (details,) = describe_chain(certificate.public_bytes(Encoding.PEM).decode())
+    assert (details.key, details.signature) == ("RSA-2048", "RSA with SHA256")
 
 
 @pytest.mark.parametrize(
     "pem", ["", "no certificate", made(x509.UnrecognizedExtension(x509.BasicConstraints.oid, b"\x04\x01"))]
 )
-def test_what_is_no_certificate_or_a_broken_one_is_an_error(pem: str) -> None:
+def test_invalid_certificate_is_rejected(pem: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         describe_chain(pem)
 
@@ -160,12 +160,12 @@ STORED = StoredCertificate(
 
 
 def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
-    found = reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "ä"), "ä".encode())
-    assert found.key is not None
-    assert key_to_pem(found.key) == STORED.private_key  # type: ignore[arg-type]
-    assert found.cert is not None
-    assert found.cert.friendly_name == b"*.example.com"
-    chain = [one.certificate.public_bytes(Encoding.PEM).decode() for one in found.additional_certs]
+    archive = reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "ä"), "ä".encode())
+    assert archive.key is not None
+    assert key_to_pem(archive.key) == STORED.private_key  # type: ignore[arg-type]
+    assert archive.cert is not None
+    assert archive.cert.friendly_name == b"*.example.com"
+    chain = [entry.certificate.public_bytes(Encoding.PEM).decode() for entry in archive.additional_certs]
     assert chain == [STORED.ca_issuer]
     with pytest.raises(ValueError, match="password"):
         reader.load_pkcs12(export_stored_certificate_as_pkcs12(STORED, "x" * 256), b"wrong")
@@ -175,21 +175,21 @@ def test_pkcs12_has_the_key_that_the_server_made_and_the_chain() -> None:
 def test_openssl_sees_aes_256_and_a_sha_256_mac_in_pkcs12(tmp_path: Path) -> None:
     (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret"))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]
-    told = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "MAC: sha256" in told
-    assert told.count("PBES2, PBKDF2, AES-256-CBC") == 2
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert "MAC: sha256" in output
+    assert output.count("PBES2, PBKDF2, AES-256-CBC") == 2
 
 
-def test_old_windows_gets_a_file_that_it_can_read(tmp_path: Path) -> None:
+def test_legacy_pkcs12_uses_sha1_and_3des(tmp_path: Path) -> None:
     (tmp_path / "it.p12").write_bytes(export_stored_certificate_as_pkcs12(STORED, "secret", legacy=True))
     command = ["openssl", "pkcs12", "-info", "-noout", "-in", str(tmp_path / "it.p12"), "-passin", "pass:secret"]
-    told = subprocess.run(command, capture_output=True, text=True, check=True).stderr
-    assert "MAC: sha1" in told
-    assert told.count("pbeWithSHA1And3-KeyTripleDES-CBC") == 2
+    output = subprocess.run(command, capture_output=True, text=True, check=True).stderr
+    assert "MAC: sha1" in output
+    assert output.count("pbeWithSHA1And3-KeyTripleDES-CBC") == 2
 
 
 @pytest.mark.parametrize(
-    ("stored", "password", "words"),
+    ("stored", "password", "message"),
     [
         (attrs.evolve(STORED, private_key=""), "secret", "does not have the private key"),
         (STORED, "", "1 to 256 characters"),
@@ -199,8 +199,8 @@ def test_old_windows_gets_a_file_that_it_can_read(tmp_path: Path) -> None:
         (attrs.evolve(STORED, cert="no certificate", ca_issuer=""), "secret", "can't be read"),
     ],
 )
-def test_no_pkcs12_is_made_without_key_or_password(stored: StoredCertificate, password: str, words: str) -> None:
-    with pytest.raises(InvalidRequest, match=words):
+def test_no_pkcs12_is_made_without_key_or_password(stored: StoredCertificate, password: str, message: str) -> None:
+    with pytest.raises(InvalidRequest, match=message):
         export_stored_certificate_as_pkcs12(stored, password)
 
 
@@ -213,7 +213,7 @@ def test_a_full_chain_has_each_certificate_once() -> None:
     )
 
 
-def test_haproxy_gets_the_key_before_the_chain() -> None:
+def test_combined_pem_has_key_before_chain() -> None:
     assert PemBundle.from_stored_certificate(STORED).combined == STORED.private_key + STORED.cert + STORED.ca_issuer
 
 
@@ -232,7 +232,7 @@ def test_a_downloads_name_is_safe(domain: str, name: str, expected: str) -> None
     assert build_download_file_name(Certificate(domain=domain, name=name), ".p12") == expected
 
 
-def test_a_key_with_a_passphrase_is_one_that_cannot_be_read() -> None:
+def test_encrypted_private_key_is_rejected() -> None:
     key = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")).decode()
     with pytest.raises(ValueError, match="encrypted"):
         _ = PemBundle(certificate="", chain="", key=key).private_key

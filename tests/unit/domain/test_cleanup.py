@@ -23,7 +23,7 @@ LAST_TOO = replace(RULES, last_version=True)
 def version(
     number: int, left: float, *, life: float = 90, serial: str = "", issuer: str = "le"
 ) -> CleanupSecretVersion:
-    """With so many days left."""
+    """Build a secret version whose certificate expires in `left` days."""
     end = NOW + left * DAY
     content = VersionedCertificate(
         serial=serial or f"s{number}",
@@ -49,7 +49,7 @@ def actions(
     decisions = plan_version_cleanup(
         history, rules, NOW, revoked_serials=frozenset(revoked), served_serials=frozenset(served)
     )
-    return [(one.version, one.action.value) for one in decisions]
+    return [(decision.version, decision.action.value) for decision in decisions]
 
 
 def test_an_expired_version_that_was_replaced_is_destroyed() -> None:
@@ -57,22 +57,22 @@ def test_an_expired_version_that_was_replaced_is_destroyed() -> None:
     assert (expired.action, expired.reason) == (CleanupAction.DESTROY, "expired on 2026-11-23 12:00 UTC")
 
 
-def test_one_that_is_about_to_expire_is_revoked_and_destroyed_in_the_next_cycle() -> None:
+def test_expiring_version_is_revoked_then_destroyed_in_next_cycle() -> None:
     assert actions(version(1, 9), version(2, 60)) == [(1, "revoke"), (2, "keep")]
     assert actions(version(1, 9), version(2, 60), revoked=["s1"]) == [(1, "destroy"), (2, "keep")]
 
 
-def test_one_that_is_good_for_longer_is_kept() -> None:
+def test_version_expiring_after_the_window_is_kept() -> None:
     assert actions(version(1, 11), version(2, 60)) == [(1, "keep"), (2, "keep")]
 
 
-def test_the_window_is_no_longer_than_a_quarter_of_a_life() -> None:
+def test_window_is_capped_at_a_quarter_of_lifetime() -> None:
     hours = 160 / 24
     assert actions(version(1, hours * 0.26, life=hours), version(2, hours, life=hours)) == [(1, "keep"), (2, "keep")]
     assert actions(version(1, hours * 0.24, life=hours), version(2, hours, life=hours)) == [(1, "revoke"), (2, "keep")]
 
 
-def test_with_the_flag_the_newest_version_goes_when_nobody_has_renewed_it() -> None:
+def test_last_version_flag_cleans_up_unrenewed_newest_version() -> None:
     assert actions(version(1, -5), rules=LAST_TOO) == [(1, "destroy")]
     assert actions(version(1, 3), rules=LAST_TOO) == [(1, "revoke")]
     assert actions(version(1, 3), rules=LAST_TOO, revoked=["s1"]) == [(1, "destroy")]
@@ -104,22 +104,22 @@ def test_a_version_of_an_unknown_issuer_waits_for_its_expiry() -> None:
     assert actions(version(1, -1, issuer="gone"), version(2, 60)) == [(1, "destroy"), (2, "keep")]
 
 
-def test_a_deleted_version_goes_when_whatever_it_held_has_expired() -> None:
+def test_deleted_version_is_destroyed_after_maximum_lifetime() -> None:
     assert actions(version(1, -200), deleted(2, 390)) == [(1, "destroy"), (2, "keep")]
     assert actions(deleted(1, 398)) == [(1, "destroy")]
     assert actions(deleted(1, 398), version(2, 60)) == [(1, "destroy"), (2, "keep")]
 
 
-def test_a_deleted_version_among_long_lived_ones_is_taken_to_be_like_them() -> None:
+def test_deleted_version_inherits_long_lifetime_of_other_versions() -> None:
     assert actions(deleted(1, 399), version(2, 60, life=730)) == [(1, "keep"), (2, "keep")]
     assert actions(deleted(1, 731), version(2, 60, life=730)) == [(1, "destroy"), (2, "keep")]
 
 
-def test_what_precedes_a_deleted_version_is_judged_as_ever() -> None:
+def test_versions_before_a_deleted_version_follow_normal_rules() -> None:
     assert actions(version(1, 40), version(2, 5), deleted(3, 1)) == [(1, "keep"), (2, "revoke"), (3, "keep")]
 
 
-def test_a_secret_goes_once_all_its_versions_are_destroyed() -> None:
+def test_secret_is_purged_when_all_versions_are_destroyed() -> None:
     assert actions(destroyed(1), destroyed(2)) == [(0, "purge")]
     assert actions(destroyed(1), version(2, 60)) == [(2, "keep")]
 
@@ -128,17 +128,17 @@ def test_nothing_is_decided_about_a_secret_that_has_no_versions() -> None:
     assert actions() == []
 
 
-def test_one_version_of_somebody_else_makes_the_secret_theirs() -> None:
-    theirs = CleanupSecretVersion(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
-    decided = plan_version_cleanup([version(1, -100), theirs, version(3, 60)], RULES, NOW)
-    assert [(one.action, one.version) for one in decided] == [(CleanupAction.SKIP, 0)]
+def test_secret_with_foreign_version_is_skipped() -> None:
+    foreign = CleanupSecretVersion(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
+    decisions = plan_version_cleanup([version(1, -100), foreign, version(3, 60)], RULES, NOW)
+    assert [(decision.action, decision.version) for decision in decisions] == [(CleanupAction.SKIP, 0)]
     assert (
-        decided[0].reason
+        decisions[0].reason
         == "contains data that ACME Manager did not write: version 2 has fields that ACME Manager does not write: key"
     )
 
 
-def test_acme_clients_keep_what_none_of_them_has_replaced() -> None:
+def test_unreplaced_acme_client_certificates_count_as_in_use() -> None:
     first = replace(version(1, 30).content, serial="1", has_acme_client=True)
     second = replace(first, serial="2", replaces="1")
     assert find_serials_used_by_acme_clients([first, second, replace(first, serial="3", has_acme_client=False)]) == {

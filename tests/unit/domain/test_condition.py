@@ -22,11 +22,14 @@ from acme_manager.domain.renewal_plan import RenewalPlan, RenewalState, Validity
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.services.catalogue.views import build_timeline
 
-DAY, HOUR = timedelta(days=1), timedelta(hours=1)
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
 ISSUED = datetime(2026, 9, 1, tzinfo=UTC)
 LIFE = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
 PLAN = RenewalPlan(due=ISSUED + 65 * DAY, code="window", reason="", start=ISSUED + 60 * DAY, end=ISSUED + 70 * DAY)
-EARLY, DUE, OVER = ISSUED + 30 * DAY, PLAN.due, PLAN.end
+EARLY = ISSUED + 30 * DAY
+DUE = PLAN.due
+OVER = PLAN.end
 DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", retry_at=OVER)
 WAITS = RenewalState(waits_for="50 certificates per 7d")
 SEEN = {HostDeploymentStatus.CURRENT: ("web-1",)}
@@ -38,7 +41,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
 
 
 @pytest.mark.parametrize(
-    ("changes", "now", "code", "tone", "remedy"),
+    ("changes", "now", "code", "severity", "remedy"),
     [
         ({}, EARLY, ConditionCode.FINE, Severity.GOOD, ConditionRemedy.NONE),
         ({}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
@@ -228,12 +231,12 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
         ),
     ],
 )
-def test_the_most_urgent_is_said(
-    changes: dict[str, Any], now: datetime, code: ConditionCode, tone: Severity, remedy: ConditionRemedy
+def test_most_urgent_condition_wins(
+    changes: dict[str, Any], now: datetime, code: ConditionCode, severity: Severity, remedy: ConditionRemedy
 ) -> None:
-    said = evaluate_condition(replace(HEALTHY, **changes), now)
-    assert (said.code, said.tone, said.remedy) == (code, tone, remedy)
-    assert bool(said.advice) == (remedy is not ConditionRemedy.NONE or code is ConditionCode.UNSEEN)
+    condition = evaluate_condition(replace(HEALTHY, **changes), now)
+    assert (condition.code, condition.tone, condition.remedy) == (code, severity, remedy)
+    assert bool(condition.advice) == (remedy is not ConditionRemedy.NONE or code is ConditionCode.UNSEEN)
 
 
 @pytest.mark.parametrize(
@@ -281,33 +284,34 @@ def test_the_most_urgent_is_said(
         ),
     ],
 )
-def test_people_read_what_is_going_on(changes: dict[str, Any], now: datetime, sentence: str) -> None:
+def test_condition_sentence_describes_state(changes: dict[str, Any], now: datetime, sentence: str) -> None:
     assert evaluate_condition(replace(HEALTHY, **changes), now).sentence == sentence
 
 
-def test_a_host_that_made_a_disclosed_key_makes_another_and_the_old_certificate_is_revoked_once() -> None:
-    for revoked, words in ((False, "and choose to revoke the previous"), (True, "paste the new CSR.")):
+def test_disclosed_host_key_advice_suggests_revocation_only_if_not_revoked() -> None:
+    for revoked, advice in ((False, "and choose to revoke the previous"), (True, "paste the new CSR.")):
         assert (
-            words in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
+            advice in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
         )
 
 
-def test_hosts_have_an_hour_or_a_twentieth_of_a_short_life() -> None:
+def test_deployment_grace_is_an_hour_or_a_twentieth_of_lifetime() -> None:
     for hours, minutes in ((24, 60), (10, 30)):
         assert ConditionInputs(validity=ValidityPeriod(ISSUED, ISSUED + hours * HOUR)).grace == timedelta(
             minutes=minutes
         )
 
 
-def test_a_failing_renewal_says_what_helps_and_when_it_is_tried_again() -> None:
-    said, book = evaluate_condition(replace(HEALTHY, renewal=DNS), DUE), load_runbook_entries()
-    assert said.advice == book["dns"].advice
+def test_failing_renewal_has_advice_and_retry_time() -> None:
+    condition = evaluate_condition(replace(HEALTHY, renewal=DNS), DUE)
+    runbook = load_runbook_entries()
+    assert condition.advice == runbook["dns"].advice
     account = evaluate_condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
-    assert account.advice == f"The renewal is retried automatically. {book['account'].operator_advice}"
-    assert (said.cause, said.cure, said.failures, said.next_try) == ("dns", "time", 2, OVER)
+    assert account.advice == f"The renewal is retried automatically. {runbook['account'].operator_advice}"
+    assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, OVER)
 
 
-def test_what_has_expired_says_so_first_and_then_why() -> None:
+def test_expired_condition_states_expiry_then_cause() -> None:
     for changes, remedy, sentence in (
         ({"renewal": DNS}, ConditionRemedy.DNS, "The certificate has expired. The renewal is failing: no such name"),
         (
@@ -322,17 +326,17 @@ def test_what_has_expired_says_so_first_and_then_why() -> None:
             f"The certificate has expired. {evaluate_condition(replace(HEALTHY, renewal=WAITS), OVER).sentence}",
         ),
     ):
-        said = evaluate_condition(replace(HEALTHY, **changes), LIFE.end)
-        assert (said.sentence, said.remedy) == (sentence, remedy)
+        condition = evaluate_condition(replace(HEALTHY, **changes), LIFE.end)
+        assert (condition.sentence, condition.remedy) == (sentence, remedy)
 
 
-def test_what_fails_and_is_being_tried_again_stays_wrong() -> None:
-    said = evaluate_condition(replace(HEALTHY, renewal=DNS, attempt=attempt("running", DUE)), DUE)
-    assert said.code is ConditionCode.FAILING
-    assert said.under_way
+def test_condition_stays_failing_during_retry() -> None:
+    condition = evaluate_condition(replace(HEALTHY, renewal=DNS, attempt=attempt("running", DUE)), DUE)
+    assert condition.code is ConditionCode.FAILING
+    assert condition.under_way
 
 
-def test_six_days_of_life_have_the_tones_of_their_own_window() -> None:
+def test_severity_follows_renewal_window_rather_than_days_left() -> None:
     """A certificate with two days left is fine while its window is yet to come, and one with fifty days may be late."""
     short = ValidityPeriod(ISSUED, ISSUED + 6 * DAY)
     plan = replace(PLAN, start=ISSUED + 4 * DAY, due=ISSUED + 4.5 * DAY, end=ISSUED + 5 * DAY)
@@ -345,11 +349,11 @@ def test_six_days_of_life_have_the_tones_of_their_own_window() -> None:
     assert evaluate_condition(ConditionInputs(validity=long, plan=plan), ISSUED + 348 * DAY).tone is Severity.BAD
 
 
-def test_a_request_that_failed_is_news_for_a_while_and_one_that_was_cut_off_says_so() -> None:
+def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> None:
     failed = attempt("failed", EARLY, error="the CA refuses it")
-    said = evaluate_failed_request(failed, EARLY + DAY)
-    assert said is not None
-    assert (said.sentence, said.error) == ("The last request failed: the CA refuses it", "the CA refuses it")
+    condition = evaluate_failed_request(failed, EARLY + DAY)
+    assert condition is not None
+    assert (condition.sentence, condition.error) == ("The last request failed: the CA refuses it", "the CA refuses it")
     assert evaluate_failed_request(failed, EARLY + FAILED_REQUEST_RETENTION) is None
     assert evaluate_condition(replace(HEALTHY, attempt=failed), EARLY).until == EARLY + FAILED_REQUEST_RETENTION
     cut_off = evaluate_failed_request(attempt("running", EARLY), EARLY + DAY)
@@ -369,13 +373,13 @@ def test_a_request_that_failed_is_news_for_a_while_and_one_that_was_cut_off_says
         ("from a later release", "Try again."),
     ],
 )
-def test_nobody_is_told_that_a_request_is_tried_again_by_itself(cause: str, advice: str) -> None:
-    said = evaluate_failed_request(attempt("failed", EARLY, cause=cause), EARLY)
-    assert said is not None
-    assert said.advice == advice
+def test_failed_request_advice_promises_no_automatic_retry(cause: str, advice: str) -> None:
+    condition = evaluate_failed_request(attempt("failed", EARLY, cause=cause), EARLY)
+    assert condition is not None
+    assert condition.advice == advice
 
 
-def test_an_attempt_is_read_with_its_steps_and_nonsense_is_refused() -> None:
+def test_attempt_is_parsed_with_steps_and_invalid_records_are_rejected() -> None:
     record = {"outcome": "running", "began": "2026-11-24T12:00:00Z", "issuer": "le", "reason": "requested"}
     later = "2026-11-24T12:00:01Z"
     record |= {"steps": [{"step": "ordered", "at": later}], "ended": later, "request": {"domain": "a.example"}}
@@ -390,7 +394,7 @@ def test_an_attempt_is_read_with_its_steps_and_nonsense_is_refused() -> None:
 
 
 def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
-    line = build_timeline(LIFE, PLAN, ISSUED + 45 * DAY)
-    places = {name: round(place, 3) for name, place in line.marker_positions.items()}
-    assert places == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
+    timeline = build_timeline(LIFE, PLAN, ISSUED + 45 * DAY)
+    positions = {name: round(place, 3) for name, place in timeline.marker_positions.items()}
+    assert positions == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
     assert build_timeline(LIFE, None, LIFE.end + DAY).marker_positions == {"now": 1.0}

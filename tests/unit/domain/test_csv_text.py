@@ -1,4 +1,4 @@
-"""What spreadsheets make of our texts."""
+"""Tests CSV encoding and escaping for spreadsheets."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell, escap
         ("a\x1b[2J", "a\N{REPLACEMENT CHARACTER}[2J"),
     ],
 )
-def test_no_text_is_a_formula_or_a_command(text: str, cell: str) -> None:
+def test_formulas_and_control_characters_are_escaped(text: str, cell: str) -> None:
     assert (escape_csv_cell(text), escape_spreadsheet_cell(text)) == (cell, cell)
 
 
-def test_serial_numbers_are_not_rounded_for_people_and_as_they_are_for_programs() -> None:
+def test_numeric_serials_are_escaped_only_for_spreadsheets() -> None:
     for serial in ("1234567890123456", "12e45"):
         assert (escape_csv_cell(serial), escape_spreadsheet_cell(serial)) == (serial, f"'{serial}")
 
 
-def test_rows_are_read_back_as_they_were() -> None:
+def test_rows_round_trip() -> None:
     rows = [["a", 'b "c", d'], ["e\r\nf", ""]]
     assert list(csv.reader(encode_csv_rows(rows).decode().splitlines(keepends=True))) == rows

@@ -1,4 +1,4 @@
-"""A new field of a certificate: what CONTRIBUTING.md says is done to a copy of the code, and then it is everywhere."""
+"""Adds a certificate field to a copy of the code, as CONTRIBUTING.md describes, and checks that it works everywhere."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ADDED = {
 """The lines to insert into domain/certificate.py, keyed by the text that follows them."""
 
 
-def test_a_new_field_is_everywhere_once_records_requests_and_the_table_have_it(tmp_path: Path) -> None:
+def test_new_field_works_in_agent_api_ui_and_audit_log(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "acme_manager", tmp_path / "acme_manager")
     (tmp_path / "docs").symlink_to(ROOT / "docs")
     file = tmp_path / "acme_manager/domain/certificate.py"
@@ -43,27 +43,30 @@ def test_a_new_field_is_everywhere_once_records_requests_and_the_table_have_it(t
     file.write_text(text)
     command = [sys.executable, "-c", f"import trio, {__name__} as new; trio.run(new.journey)"]
     paths = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"}
-    done = subprocess.run(command, check=False, cwd=tmp_path, env=os.environ | paths, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(command, check=False, cwd=tmp_path, env=os.environ | paths, capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
 
 
 async def journey() -> None:
-    """Follow it from the agent's file to the server, through all that people see, and back."""
-    assert [one.name for one in ADDITIONAL_FIELDS] == ["contact"]
+    """Follow the new field from the agent's configuration through the API, the UI and the audit log."""
+    assert [field.name for field in ADDITIONAL_FIELDS] == ["contact"]
     entry = {"domain": "example.com", "issuer": "test", "key_type": "ec256", "contact": "anna"}
-    wanted, problems = parse_section(entry, ConfiguredCertificate)
-    assert wanted is not None, problems
-    config = AgentConfig(common=CommonSection(certificate_deploy=True), certificates=(wanted,))
+    configured, problems = parse_section(entry, ConfiguredCertificate)
+    assert configured is not None, problems
+    config = AgentConfig(common=CommonSection(certificate_deploy=True), certificates=(configured,))
     async with open_audited() as api:
-        caller, url = api.token(), "/api/v1/certificate"
-        sent = build_request_from_config(wanted, config.common)
-        assert (await api.client.post(url, json=sent, headers=caller)).status_code == 201
+        caller = api.token()
+        url = "/api/v1/certificate"
+        request = build_request_from_config(configured, config.common)
+        assert (await api.client.post(url, json=request, headers=caller)).status_code == 201
         (listed,) = await (await api.client.get(f"{url}/metadata?q=anna", headers=caller)).get_json()
         present = ListedCertificate(**certificate_to_json(certificate_from_json(listed)))
         assert build_request_params(present)["contact"] == build_agent_config_entry(present)["contact"] == "anna"
 
-        other = AgentConfig(common=config.common, certificates=(attrs.evolve(wanted, contact="ben"),))
-        (step,) = plan_steps(PlanInput(config=other, server={wanted.identity: present}, disk={}, record={}, now=0.0))
+        other = AgentConfig(common=config.common, certificates=(attrs.evolve(configured, contact="ben"),))
+        (step,) = plan_steps(
+            PlanInput(config=other, server={configured.identity: present}, disk={}, record={}, now=0.0)
+        )
         assert (step.action, step.reason) == (StepAction.CHANGE, "contact changed")
 
         admin = await administrator(api)
@@ -74,5 +77,5 @@ async def journey() -> None:
         table = await admin.get("certificates?columns=contact&sort=contact")
         assert "Contact" in table.text
         assert "ben" in table.text
-        noted = await api.services.audit.search(AuditSearchCriteria(action="certificate.update"), limit=10)
-        assert [one.detail.endswith("contact: anna → ben") for one in noted.entries] == [True]
+        audit_result = await api.services.audit.search(AuditSearchCriteria(action="certificate.update"), limit=10)
+        assert [record.detail.endswith("contact: anna → ben") for record in audit_result.entries] == [True]

@@ -44,43 +44,48 @@ certificates = st.builds(
 )
 
 
-def test_a_report_is_read_as_it_was_written() -> None:
+def test_report_round_trips_through_json() -> None:
     assert msgspec.convert(host_report_to_json(REPORT), AgentHostReport) == REPORT
     assert host_report_to_json(AgentHostReport(host="a")) == {"host": "a"}
     validate_host_report(REPORT)
     validate_host_report(attrs.evolve(REPORT, certificates=(attrs.evolve(INSTALLED, serial="0" * 253),) * 1000))
 
 
-def test_a_service_shows_a_certificate_from_here_if_it_is_well_or_that_is_known() -> None:
-    known = (
+def test_probe_counts_as_shown_if_ok_or_identified() -> None:
+    probes = (
         ServedCertificateProbe(),
         ServedCertificateProbe(why="refused"),
         ServedCertificateProbe(ok=True),
         ServedCertificateProbe(serial="1"),
         ServedCertificateProbe(fingerprint="f"),
     )
-    assert [one.shown for one in known] == [False, False, True, True, True]
+    assert [probe.shown for probe in probes] == [False, False, True, True, True]
     assert (ServedCertificateProbe().end, ServedCertificateProbe(not_after="2026-12-27T00:00:00Z").end) == (
         None,
         datetime(2026, 12, 27, tzinfo=UTC),
     )
 
 
-def test_a_report_names_certificates_as_records_do() -> None:
-    for one in (Certificate(issuer="le", domain="a.example"), Certificate(issuer="le", domain="a.example", name="web")):
+def test_installed_certificate_key_matches_record_key() -> None:
+    for certificate in (
+        Certificate(issuer="le", domain="a.example"),
+        Certificate(issuer="le", domain="a.example", name="web"),
+    ):
         assert (
-            InstalledCertificate(issuer=one.issuer, domain=one.domain, name=one.name).build_certificate_key("")
-            == one.key
+            InstalledCertificate(
+                issuer=certificate.issuer, domain=certificate.domain, name=certificate.name
+            ).build_certificate_key("")
+            == certificate.key
         )
 
 
-def test_the_time_of_a_check_makes_no_new_report_but_its_outcome_does() -> None:
+def test_report_facts_ignore_probe_time_but_not_result() -> None:
     later = attrs.evolve(INSTALLED, served=attrs.evolve(SERVED, at="2026-11-24T13:00:00Z"))
     assert attrs.evolve(REPORT, certificates=(later,)).facts == REPORT.facts
     unseen = attrs.evolve(INSTALLED, served=None)
     assert attrs.evolve(REPORT, certificates=(unseen,)).facts != REPORT.facts
-    well = attrs.evolve(INSTALLED, served=attrs.evolve(SERVED, ok=True))
-    assert attrs.evolve(REPORT, certificates=(well,)).facts != REPORT.facts
+    verified = attrs.evolve(INSTALLED, served=attrs.evolve(SERVED, ok=True))
+    assert attrs.evolve(REPORT, certificates=(verified,)).facts != REPORT.facts
 
 
 @pytest.mark.parametrize(
@@ -110,72 +115,72 @@ def test_the_time_of_a_check_makes_no_new_report_but_its_outcome_does() -> None:
         ),
     ],
 )
-def test_what_is_wrong_with_a_report_is_named(report: AgentHostReport, where: str) -> None:
+def test_validation_error_names_invalid_field(report: AgentHostReport, where: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         validate_host_report(report)
-    assert [one.where for one in caught.value.validation_errors] == [where]
+    assert [error.where for error in caught.value.validation_errors] == [where]
     assert where in str(caught.value)
 
 
-def test_all_complaints_come_at_once() -> None:
+def test_all_validation_errors_are_reported_together() -> None:
     with pytest.raises(InvalidRequest) as caught:
         validate_host_report(AgentHostReport(host="", version="\0", certificates=(InstalledCertificate(),)))
-    assert [one.where for one in caught.value.validation_errors] == ["host", "version", "certificates/0/issuer"]
+    assert [error.where for error in caught.value.validation_errors] == ["host", "version", "certificates/0/issuer"]
 
 
 @examples(0.3)
 @given(st.lists(certificates, max_size=6), st.randoms())
-def test_the_digest_depends_on_what_there_is_and_not_on_the_order(found: list[Certificate], random: Any) -> None:
-    shuffled = random.sample(found, len(found))
-    assert compute_certificates_digest(shuffled) == compute_certificates_digest(found)
-    if found:
-        assert compute_certificates_digest(found[1:]) != compute_certificates_digest(found)
+def test_digest_depends_on_content_but_not_order(records: list[Certificate], random: Any) -> None:
+    shuffled = random.sample(records, len(records))
+    assert compute_certificates_digest(shuffled) == compute_certificates_digest(records)
+    if records:
+        assert compute_certificates_digest(records[1:]) != compute_certificates_digest(records)
         assert compute_certificates_digest(
-            [replace(found[0], fingerprint=found[0].fingerprint + "x"), *found[1:]]
-        ) != compute_certificates_digest(found)
+            [replace(records[0], fingerprint=records[0].fingerprint + "x"), *records[1:]]
+        ) != compute_certificates_digest(records)
         assert compute_certificates_digest(
-            [replace(found[0], labels="env=prod"), *found[1:]]
-        ) == compute_certificates_digest(found)
+            [replace(records[0], labels="env=prod"), *records[1:]]
+        ) == compute_certificates_digest(records)
 
 
-def test_a_report_says_what_services_show_beside_our_certificates() -> None:
+def test_unmanaged_certificates_are_validated_and_round_trip() -> None:
     other = UnmanagedCertificate(
         names="old.example.com", serial="1f", not_after="2026-12-27T00:00:00+00:00", service="nginx, port 4430"
     )
     report = AgentHostReport(host="web1", foreign=(other,))
     validate_host_report(report)
     assert msgspec.convert(host_report_to_json(report), AgentHostReport) == report
-    for wrong in ({"names": "x" * 1001}, {"not_after": "soon"}, {"service": "a\nb"}):
+    for invalid in ({"names": "x" * 1001}, {"not_after": "soon"}, {"service": "a\nb"}):
         with pytest.raises(InvalidRequest, match="foreign/0/"):
-            validate_host_report(attrs.evolve(report, foreign=(attrs.evolve(other, **wrong),)))
+            validate_host_report(attrs.evolve(report, foreign=(attrs.evolve(other, **invalid),)))
     validate_host_report(attrs.evolve(report, foreign=(other,) * 100))
     with pytest.raises(InvalidRequest, match="more than 100"):
         validate_host_report(attrs.evolve(report, foreign=(other,) * 101))
 
 
-def test_a_report_says_what_an_agent_leaves_to_people() -> None:
+def test_pending_manual_steps_are_validated_and_round_trip() -> None:
     report = AgentHostReport(host="web1", undone=("shop: the configuration lists no certificates",))
     validate_host_report(report)
     assert msgspec.convert(host_report_to_json(report), AgentHostReport) == report
     assert report.facts != AgentHostReport(host="web1").facts
     validate_host_report(AgentHostReport(host="web1", undone=("x",) * 10))
-    for wrong in (("x" * 501,), ("a\nb",), ("x",) * 11):
+    for invalid in (("x" * 501,), ("a\nb",), ("x",) * 11):
         with pytest.raises(InvalidRequest, match="undone"):
-            validate_host_report(attrs.evolve(report, undone=wrong))
+            validate_host_report(attrs.evolve(report, undone=invalid))
 
 
-def test_a_host_has_the_name_of_one() -> None:
+def test_invalid_host_name_is_rejected() -> None:
     validate_host_name("web-1.example")
     with pytest.raises(InvalidRequest):
         validate_host_name("web 1")
 
 
-def test_advice_on_hosts_is_for_what_is_wrong_there() -> None:
-    one, other = (
-        get_deployment_advice([use]) for use in (HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED)
+def test_deployment_advice_covers_each_failing_status() -> None:
+    old_served, not_served = (
+        get_deployment_advice([status]) for status in (HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED)
     )
-    assert one != other != ""
+    assert old_served != not_served != ""
     assert get_deployment_advice(
         [HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.CURRENT, HostDeploymentStatus.OLD_SERVED]
-    ) in {f"{one} {other}", f"{other} {one}"}
+    ) in {f"{old_served} {not_served}", f"{not_served} {old_served}"}
     assert get_deployment_advice([HostDeploymentStatus.CURRENT]) == ""

@@ -51,10 +51,10 @@ async def test_a_typo_is_answered_with_the_new_name():
 
 @both_names
 def test_the_agent_sends_the_old_name_and_keeps_its_certificate(tmp_path, name):
-    common, wanted = agent_config(tmp_path, name)
+    common, configured = agent_config(tmp_path, name)
     stored = Certificate(domain="example.com", issuer="test", days=common.cert_days, http_challenge="kvring")
-    assert find_differing_fields(common, wanted, stored) == []
-    assert build_request_params(wanted)["http_challenge"] == "kvring"
+    assert find_differing_fields(common, configured, stored) == []
+    assert build_request_params(configured)["http_challenge"] == "kvring"
 
 
 def test_the_other_name_is_no_configuration_change_for_the_agent(tmp_path):

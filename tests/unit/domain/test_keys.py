@@ -92,14 +92,14 @@ def test_key_types_are_read_in_any_case(text: str) -> None:
 @pytest.mark.parametrize(
     ("text", "hint"), [("", "not one of RSA2048"), ("P-256", "not one of"), ("rsa8192", "not one of")]
 )
-def test_other_key_types_are_refused_with_the_choice_there_is(text: str, hint: str) -> None:
+def test_unknown_key_type_error_lists_valid_types(text: str, hint: str) -> None:
     with pytest.raises(InvalidRequest, match=hint) as caught:
         parse_key_type(text)
     assert caught.value.where == "key_type"
 
 
 @pytest.mark.parametrize("key_type", list(KeyType))
-def test_a_made_key_has_the_size_it_should_and_survives_being_written(key_type: KeyType) -> None:
+def test_generated_key_has_expected_size_and_round_trips_through_pem(key_type: KeyType) -> None:
     key = generate_private_key(key_type)
     assert str(key.key_size) in key_type
     assert load_pem_private_key(key_to_pem(key).encode(), None).public_key() == key.public_key()
@@ -109,7 +109,7 @@ def test_a_made_key_has_the_size_it_should_and_survives_being_written(key_type: 
     assert request.is_signature_valid
 
 
-def test_a_made_request_is_one_that_we_accept() -> None:
+def test_created_csr_passes_validation() -> None:
     names = (parse_identifier("www.example.org"), *parse_san("*.example.org, 192.0.2.1, 2001:db8::1"))
     der = create_csr(KEY, names)
     csr = parse_csr(base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode())
@@ -121,7 +121,8 @@ def test_a_made_request_is_one_that_we_accept() -> None:
 def test_a_csr_may_be_der_or_in_utf_16_or_lack_its_first_and_last_line() -> None:
     der = create_csr(KEY, parse_san("a.example"))
     pem = x509.load_der_x509_csr(der).public_bytes(Encoding.PEM).decode()
-    bare, powershell = pem.splitlines()[1:-1], base64.b64encode(pem.encode("utf-16")).decode()
+    bare = pem.splitlines()[1:-1]
+    powershell = base64.b64encode(pem.encode("utf-16")).decode()
     assert parse_csr(normalize_pasted_csr(powershell)).der == der
     for sent in (
         base64.b64encode(der).decode(),
@@ -158,7 +159,7 @@ def test_the_common_name_is_the_first_domain_that_fits() -> None:
         assert x509.load_der_x509_csr(der).extensions[0].critical is not bool(common)  # RFC 5280 section 4.2.1.6
     address = x509.IPAddress(ipaddress.ip_address("192.0.2.1"))
     sent = (_csr(None, address), _csr("192.0.2.1"), _csr("b.example", address))
-    assert [parse_csr(one).has_address_as_common_name for one in sent] == [False, True, False]
+    assert [parse_csr(csr).has_address_as_common_name for csr in sent] == [False, True, False]
 
 
 def _pem64(der: bytes) -> str:
@@ -189,7 +190,7 @@ def _pem64(der: bytes) -> str:
         (_csr("a.example", key=dsa.generate_private_key(1024)), "not one of RSA, ECDSA and Ed25519"),
     ],
 )
-def test_a_request_that_can_not_be_used_is_refused_in_words(text: str, message: str) -> None:
+def test_unusable_csr_is_rejected_with_reason(text: str, message: str) -> None:
     with pytest.raises(InvalidRequest, match=message) as caught:
         parse_csr(text)
     assert caught.value.where == "csr"
@@ -216,14 +217,14 @@ def test_a_request_signed_by_another_key_is_refused() -> None:
         parse_csr(_pem64(bytes(der)))
 
 
-def test_base64_may_be_wrapped_and_strong_foreign_keys_are_taken() -> None:
+def test_wrapped_base64_and_other_strong_keys_are_accepted() -> None:
     text = _csr("A.Example", key=ec.generate_private_key(ec.SECP521R1()))
     wrapped = "\r\n".join(text[start : start + 64] for start in range(0, len(text), 64))
     assert parse_csr(wrapped).names == (parse_identifier("a.example"),)
     assert parse_csr(_csr("a.example", key=ed25519.Ed25519PrivateKey.generate())).key == "Ed25519"
 
 
-def test_a_request_signed_with_sha_1_says_so() -> None:
+def test_sha1_signed_csr_is_rejected() -> None:
     der = """
         MIHgMIGJAgEAMAAwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNCAARuRiEoHDm100gsZuL3JUtCDwUFVCuwytXfXV6qxSjb7OVhdssoflY3dku3
         uua7HYRXv2DHkYIEeApFI2M8eDsVoCcwJQYJKoZIhvcNAQkOMRgwFjAUBgNVHREEDTALgglhLmV4YW1wbGUwCQYHKoZIzj0EAQNHADBEAiBV
@@ -233,7 +234,7 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
 
 
 @pytest.mark.parametrize(
-    ("csr", "wanted", "message"),
+    ("csr", "requested", "message"),
     [
         (_csr("a.example"), "a.example", ""),
         (_csr("A.EXAMPLE", x509.DNSName("a.example")), "a.example", ""),
@@ -263,15 +264,15 @@ def test_a_request_signed_with_sha_1_says_so() -> None:
         (_csr("bücher.example", x509.DNSName("xn--bcher-kva.example")), "bücher.example", ""),
     ],
 )
-def test_a_request_must_be_for_exactly_the_names_that_are_asked_for(csr: str, wanted: str, message: str) -> None:
+def test_csr_names_must_match_requested_names(csr: str, requested: str, message: str) -> None:
     if not message:
-        validate_csr_names(parse_csr(csr), parse_san(wanted))
+        validate_csr_names(parse_csr(csr), parse_san(requested))
         return
     with pytest.raises(InvalidRequest, match=message):
-        validate_csr_names(parse_csr(csr), parse_san(wanted))
+        validate_csr_names(parse_csr(csr), parse_san(requested))
 
 
-def test_facts_are_spelled_as_they_are_stored() -> None:
+def test_leaf_facts_use_stored_format() -> None:
     names = x509.DNSName("*.example.org"), x509.IPAddress(ipaddress.ip_address("2001:db8::1")), x509.RFC822Name("a@b")
     facts = parse_leaf_certificate(_leaf(KEY, 0x0ABC, *names))
     assert (facts.encryption, facts.serial) == ("ECDSA-256", "abc")
@@ -283,8 +284,9 @@ def test_facts_are_spelled_as_they_are_stored() -> None:
         parse_leaf_certificate("no certificate")
 
 
-def test_a_chain_is_split_behind_its_leaf_and_its_fingerprint_is_of_the_text() -> None:
-    leaf, other = _leaf(), _leaf(serial=7)
+def test_chain_is_split_after_leaf_and_hashed_as_text() -> None:
+    leaf = _leaf()
+    other = _leaf(serial=7)
     assert split_chain(leaf + other) == (leaf, other)
     assert split_chain(leaf) == (leaf, "")
     assert parse_leaf_certificate(leaf + other).serial == "abc"
@@ -293,21 +295,21 @@ def test_a_chain_is_split_behind_its_leaf_and_its_fingerprint_is_of_the_text() -
         split_chain("")
 
 
-def test_a_certificate_belongs_to_the_request_that_has_its_key() -> None:
+def test_leaf_matches_csr_with_same_key() -> None:
     csr = create_csr(KEY, parse_san("a.example"))
     assert leaf_matches_csr_key(_leaf() + _leaf(generate_private_key(KeyType.EC256)), csr)
     assert not leaf_matches_csr_key(_leaf(generate_private_key(KeyType.EC256)), csr)
 
 
-def test_a_key_is_pinned_as_curl_does_it() -> None:
+def test_public_key_pin_matches_curl_format() -> None:
     assert compute_public_key_pin(b"") == "sha256//47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU="
 
 
-def test_a_certificate_counts_as_issued_by_our_clock_unless_that_can_not_be_right() -> None:
+def test_issue_time_is_current_time_unless_implausible() -> None:
     facts = parse_leaf_certificate(_leaf())
-    for hours, ours in ((-1, False), (-0.05, True), (71, True), (73, False)):
+    for hours, uses_now in ((-1, False), (-0.05, True), (71, True), (73, False)):
         now = facts.not_before + timedelta(hours=hours)
-        assert facts.estimate_issue_time(now) == (now if ours else facts.not_before)
+        assert facts.estimate_issue_time(now) == (now if uses_now else facts.not_before)
 
 
 @pytest.mark.parametrize(
@@ -317,12 +319,12 @@ def test_a_certificate_counts_as_issued_by_our_clock_unless_that_can_not_be_righ
 def test_a_certificate_can_be_used_until_its_issuer_expires(expires: int | None, usable: int, short: bool) -> None:
     """Today is the 20th day. An issuer that has expired by then is ignored, and so is what is above it."""
     issuer = _leaf(days=40, called="root") + ("" if expires is None else _leaf(days=expires))
-    ends = [START + timedelta(days=one) for one in (usable, expires or 0)]
+    ends = [START + timedelta(days=days) for days in (usable, expires or 0)]
     assert compute_effective_expiry(_leaf() + issuer, START + timedelta(days=20)) == ends[0]
     assert find_limiting_issuer_expiry(_leaf() + issuer) == (ends[1] if short else None)
 
 
-def test_a_ca_knows_a_certificate_by_its_key_and_the_serial_number() -> None:
+def test_ari_certificate_id_consists_of_authority_key_id_and_serial() -> None:
     number = x509.AuthorityKeyIdentifier(b"\x01\x02", None, None)
     assert compute_ari_certificate_id(_leaf(extension=number)) == "AQI.Crw"
     assert compute_ari_certificate_id(_leaf(serial=0x80, extension=number)) == "AQI.AIA"  # the sign needs a byte
@@ -331,29 +333,32 @@ def test_a_ca_knows_a_certificate_by_its_key_and_the_serial_number() -> None:
 
 
 @pytest.mark.parametrize(
-    ("usages", "asks"),
+    ("usages", "expected"),
     [((), False), ((ExtendedKeyUsageOID.SERVER_AUTH,), False), ((ExtendedKeyUsageOID.CLIENT_AUTH,), True)],
 )
-def test_a_csr_may_ask_for_a_certificate_that_identifies_a_client(
-    usages: tuple[x509.ObjectIdentifier, ...], asks: bool
-) -> None:
+def test_client_auth_usage_in_csr_is_detected(usages: tuple[x509.ObjectIdentifier, ...], expected: bool) -> None:
     builder = x509.CertificateSigningRequestBuilder(x509.Name([]))
     if usages:
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
     csr = builder.sign(KEY, hashes.SHA256()).public_bytes(Encoding.DER)
-    assert requests_client_auth(csr) is asks
+    assert requests_client_auth(csr) is expected
     assert has_wrong_version(csr) is False
 
 
-def test_a_certificate_that_is_not_the_current_one_is_shown_like_a_record() -> None:
+def test_issued_certificate_converts_to_stored_certificate() -> None:
     leaf = _leaf(KEY, 0x0ABC, x509.DNSName("a.example"), x509.DNSName("b.example"))
     record = Certificate(owner="eve", issuer="le", domain="b.example", acme_account="x", acme_replaces="1f")
     stored = StoredCertificate(certificate=record, cert=leaf)
-    found = IssuedCertificate.from_stored_certificate(stored, 3).to_stored_certificate(stored.certificate.id)
-    one = found.certificate
-    assert (one.id, one.san, one.serial, found.cert) == (stored.certificate.id, "a.example", "abc", leaf)
-    assert (one.issued_by, one.expires[:10]) == ("le", "2026-04-01")
-    assert (one.acme_account, one.acme_replaces) == ("x", "1f")
+    converted = IssuedCertificate.from_stored_certificate(stored, 3).to_stored_certificate(stored.certificate.id)
+    certificate = converted.certificate
+    assert (certificate.id, certificate.san, certificate.serial, converted.cert) == (
+        stored.certificate.id,
+        "a.example",
+        "abc",
+        leaf,
+    )
+    assert (certificate.issued_by, certificate.expires[:10]) == ("le", "2026-04-01")
+    assert (certificate.acme_account, certificate.acme_replaces) == ("x", "1f")
     named = (
         IssuedCertificate.from_stored_certificate(stored, 3)
         .to_stored_certificate(CertificateId("eve", name="web"))
@@ -362,23 +367,21 @@ def test_a_certificate_that_is_not_the_current_one_is_shown_like_a_record() -> N
     assert (named.issuer, named.domain, named.san) == ("le", "a.example", "b.example")
 
 
-def test_a_csr_with_the_version_that_old_clients_write_is_read() -> None:
+def test_csr_with_wrong_version_from_old_clients_is_accepted() -> None:
     right = create_csr(KEY, parse_san("a.example"))
     wrong = right.replace(b"\x02\x01\0", b"\x02\x01\x02", 1)
     pem = (
         f"-----BEGIN CERTIFICATE REQUEST-----\n{base64.encodebytes(wrong).decode()}-----END CERTIFICATE REQUEST-----\n"
     )
-    found = parse_csr(base64.b64encode(pem.encode()).decode())
-    assert (found.der, found.common_name) == (wrong, "a.example")
+    csr = parse_csr(base64.b64encode(pem.encode()).decode())
+    assert (csr.der, csr.common_name) == (wrong, "a.example")
     assert (has_wrong_version(wrong), has_wrong_version(right)) == (True, False)
 
 
-def test_two_csrs_are_for_the_same_key_whatever_else_they_say() -> None:
-    first, second, other = (
-        _csr("a.example"),
-        _csr("b.example"),
-        _csr("a.example", key=generate_private_key(KeyType.EC256)),
-    )
+def test_csr_key_comparison_ignores_names() -> None:
+    first = _csr("a.example")
+    second = _csr("b.example")
+    other = _csr("a.example", key=generate_private_key(KeyType.EC256))
     assert (csrs_have_same_key(first, second), csrs_have_same_key(first, other)) == (True, False)
     assert extract_csr_public_key(base64.b64decode(first)) == encode_public_key_info(KEY)
 
@@ -387,12 +390,15 @@ def test_a_csr_can_be_for_a_spiffe_id() -> None:
     names = parse_san("a.example, spiffe://a.example/web")
     csr = parse_csr(_pem64(create_csr(KEY, names)))
     validate_csr_names(csr, names)
-    asked = x509.load_der_x509_csr(csr.der).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    assert [type(one) for one in asked] == [x509.DNSName, x509.UniformResourceIdentifier]
+    alternative_names = (
+        x509.load_der_x509_csr(csr.der).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    )
+    assert [type(name) for name in alternative_names] == [x509.DNSName, x509.UniformResourceIdentifier]
 
 
-def test_a_csr_that_is_signed_again_asks_for_the_same() -> None:
-    first, second = _csr("a.example"), _csr("a.example")
+def test_re_signed_csr_has_same_signed_content() -> None:
+    first = _csr("a.example")
+    second = _csr("a.example")
     assert first != second
     assert (
         extract_csr_signed_content(first)

@@ -32,7 +32,7 @@ def test_a_label_that_prometheus_would_refuse_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["team:web", "team=web;env=prod", "team=web env=prod", "production", "team=web,prod"])
-def test_labels_of_a_new_request_must_have_an_effect(text: str) -> None:
+def test_labels_that_are_not_pairs_are_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="team=web,env=prod"):
         validate_labels(text)
 
@@ -55,7 +55,7 @@ def test_labels_with_blanks_and_without_values_are_fine(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "add", "remove", "then"),
+    ("text", "add", "remove", "expected"),
     [
         ("", ["a=1"], [], "a=1"),
         ("a=1,b=2", ["a=1"], ["c"], "a=1,b=2"),
@@ -64,12 +64,14 @@ def test_labels_with_blanks_and_without_values_are_fine(text: str) -> None:
         ("a=1", [], ["a"], ""),
     ],
 )
-def test_other_labels_stay_as_they_are(text: str, add: list[str], remove: list[str], then: str) -> None:
-    assert apply_label_changes(text, add, remove) == then
+def test_label_changes_leave_other_labels_unchanged(
+    text: str, add: list[str], remove: list[str], expected: str
+) -> None:
+    assert apply_label_changes(text, add, remove) == expected
 
 
 @pytest.mark.parametrize(
-    ("filters", "found"),
+    ("filters", "matches"),
     [
         ([], True),
         ([""], True),
@@ -79,9 +81,9 @@ def test_other_labels_stay_as_they_are(text: str, add: list[str], remove: list[s
         (["team", "x"], False),
     ],
 )
-def test_a_filter_wants_names_or_names_with_a_value(filters: list[str], found: bool) -> None:
-    assert matches_label_filter(parse_labels("team=web,env=prod"), parse_label_filter(filters)) is found
+def test_label_filter_matches_names_or_name_value_pairs(filters: list[str], matches: bool) -> None:
+    assert matches_label_filter(parse_labels("team=web,env=prod"), parse_label_filter(filters)) is matches
 
 
-def test_labels_that_are_there_already_stay_as_they_were_written() -> None:
+def test_unchanged_labels_keep_their_formatting() -> None:
     assert apply_label_changes(" team = web", ["team=web"], ["env"]) == " team = web"

@@ -23,7 +23,8 @@ from acme_manager.domain.names import (
 from acme_manager.domain.sizes import MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE
 from acme_manager.errors import InvalidRequest
 
-DNS, IP = IdentifierType.DNS, IdentifierType.IP
+DNS = IdentifierType.DNS
+IP = IdentifierType.IP
 
 
 @pytest.mark.parametrize(
@@ -35,7 +36,7 @@ DNS, IP = IdentifierType.DNS, IdentifierType.IP
         ("2001:db8::1:0:0:1", "2001:db8::/64"),
     ],
 )
-def test_names_that_a_ca_counts_together_have_one_registered_domain(name: str, counted: str) -> None:
+def test_registered_domain_groups_names_for_rate_limits(name: str, counted: str) -> None:
     assert get_registered_domain(parse_identifier(name)) == counted
 
 
@@ -57,12 +58,12 @@ def test_names_that_a_ca_counts_together_have_one_registered_domain(name: str, c
         ("2001:DB8:0:0::1", Identifier(IP, "2001:db8::1")),
     ],
 )
-def test_a_name_gets_the_spelling_a_ca_sees(text: str, expected: Identifier) -> None:
+def test_identifier_is_normalized(text: str, expected: Identifier) -> None:
     assert parse_identifier(text) == expected
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
         ("", "domain is empty"),
         ("example.*.com", 'domain "example.*.com" has a wildcard label in a non-leading position'),
@@ -78,16 +79,16 @@ def test_a_name_gets_the_spelling_a_ca_sees(text: str, expected: Identifier) -> 
         ("❤a\u2044b.example", "not a valid internationalized name"),
     ],
 )
-def test_what_is_no_name_is_refused_in_the_words_scripts_look_for(text: str, why: str) -> None:
+def test_invalid_name_is_rejected_with_stable_message(text: str, reason: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         parse_identifier(text)
     assert str(refused.value).startswith("invalid 'domain' parameter: ")
-    assert why in str(refused.value)
+    assert reason in str(refused.value)
     assert refused.value.where == "domain"
 
 
 @pytest.mark.parametrize("text", ["ü" * 250_000, "a" * 1_000_000, "\u200d" * 100_000])
-def test_a_text_that_is_far_too_long_is_refused_in_few_words(text: str) -> None:
+def test_overlong_name_is_rejected_with_short_message(text: str) -> None:
     with pytest.raises(InvalidRequest, match="exceeds maximum length") as refused:
         parse_identifier(text)
     assert len(str(refused.value)) < 1100
@@ -112,10 +113,10 @@ def test_a_text_that_is_far_too_long_is_refused_in_few_words(text: str) -> None:
         ("https://dns-server:8443/", "dns-server"),
     ],
 )
-def test_what_people_paste_with_a_name_does_not_count(typed: str, name: str) -> None:
+def test_pasted_name_is_stripped_of_url_parts_and_quotes(typed: str, name: str) -> None:
     assert parse_identifier(clean_pasted_name(typed)).value == name
     with pytest.raises(InvalidRequest):
-        parse_identifier(typed if "\ufeff" not in typed else typed[1:])  # in a CSR it does
+        parse_identifier(typed if "\ufeff" not in typed else typed[1:])  # not stripped in a CSR
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_names_may_be_separated_in_any_way() -> None:
 
 
 @pytest.mark.parametrize(
-    "shown",
+    "pasted",
     [
         "DNS:a.example, DNS:*.b.example, IP Address:192.0.2.1, IP Address:2001:DB8:0:0:0:0:0:1",
         "DNS-Name=a.example\r\nDNS-Name=*.b.example\r\nIP-Adresse=192.0.2.1\r\nIP-Adresse=2001:DB8:0:0:0:0:0:1\r\n",
@@ -144,11 +145,11 @@ def test_names_may_be_separated_in_any_way() -> None:
         "DNS Name=a.example\r\nDNS Name=*.b.example\r\nIP Address=192.0.2.1\r\nIP Address=2001:DB8:0:0:0:0:0:1\r\n",
     ],
 )
-def test_names_may_be_copied_from_a_certificate_as_openssl_and_windows_show_it(shown: str) -> None:
-    assert clean_pasted_names(shown) == "a.example,*.b.example,192.0.2.1,2001:DB8:0:0:0:0:0:1"
+def test_names_may_be_copied_from_a_certificate_as_openssl_and_windows_show_it(pasted: str) -> None:
+    assert clean_pasted_names(pasted) == "a.example,*.b.example,192.0.2.1,2001:DB8:0:0:0:0:0:1"
 
 
-def test_of_more_names_than_a_request_may_have_only_the_number_counts() -> None:
+def test_names_beyond_the_limit_are_not_cleaned() -> None:
     assert clean_pasted_names("'a.example'; " * MAX_NAMES_PER_CERTIFICATE) == ",".join(
         ["a.example"] * MAX_NAMES_PER_CERTIFICATE
     )
@@ -170,19 +171,19 @@ def test_of_more_names_than_a_request_may_have_only_the_number_counts() -> None:
         ("shop!.example.com", "only letters, digits, '_' and '-' are allowed, and '-' not at the start or end"),
     ],
 )
-def test_a_mistake_is_refused_with_what_to_do(text: str, advice: str) -> None:
+def test_invalid_name_error_includes_advice(text: str, advice: str) -> None:
     with pytest.raises(InvalidRequest) as refused:
         parse_identifier(clean_pasted_name(text))
     assert str(refused.value).endswith(f": {advice}")
 
 
 @pytest.mark.parametrize(("name", "stored"), [("BÜCHER.example", "xn--bcher-kva.example"), ("no name", "no name")])
-def test_a_name_is_found_as_records_spell_it(name: str, stored: str) -> None:
+def test_normalize_name_returns_stored_form(name: str, stored: str) -> None:
     assert normalize_name(name) == stored
 
 
 def test_a_list_of_names_ignores_blanks_and_repeats() -> None:
-    assert [one.value for one in parse_san(" b.example, a.example,,b.example")] == ["b.example", "a.example"]
+    assert [name.value for name in parse_san(" b.example, a.example,,b.example")] == ["b.example", "a.example"]
 
 
 def test_a_wildcard_is_validated_at_its_base() -> None:
@@ -203,15 +204,15 @@ def test_file_names_avoid_what_shells_expand() -> None:
         ("www.example", "www.example"),
     ],
 )
-def test_a_name_is_readable_as_far_as_possible(name: str, text: str) -> None:
+def test_valid_punycode_labels_are_decoded(name: str, text: str) -> None:
     assert domain_to_unicode(name) == text
 
 
-def test_texts_are_searched_in_both_spellings_of_their_names() -> None:
+def test_search_text_includes_punycode_and_unicode() -> None:
     assert normalize_for_search("alice/CA/www.Example") == "alice/ca/www.example"
-    found = normalize_for_search("alice/ca/xn--mnchen-3ya.example")
-    assert "xn--mnchen" in found
-    assert "ca/münchen.example" in found
+    normalized = normalize_for_search("alice/ca/xn--mnchen-3ya.example")
+    assert "xn--mnchen" in normalized
+    assert "ca/münchen.example" in normalized
     assert normalize_for_search("xn--99999999999") == "xn--99999999999\nxn--99999999999"
 
 
@@ -221,17 +222,17 @@ def test_a_spiffe_id_is_a_name_for_issuers_without_challenges() -> None:
     assert (name.type, name.value) == (IdentifierType.URI, text)
     with pytest.raises(InvalidRequest, match="vault-pki"):
         validate_names_share_challenge_type([name])
-    for wrong in (
+    for invalid in (
         "spiffe://example.org",
         "spiffe://Example.org/a",
         "spiffe://example.org/../a",
         f"{text}/{'a' * 2048}",
     ):
         with pytest.raises(InvalidRequest, match="is not a valid SPIFFE ID"):
-            parse_identifier(wrong)
+            parse_identifier(invalid)
 
 
-def test_names_that_need_different_challenges_are_for_two_certificates() -> None:
+def test_wildcard_and_ip_address_cannot_share_a_certificate() -> None:
     wildcard, address, host = map(parse_identifier, ("*.example.com", "192.0.2.1", "www.example.com"))
     validate_names_share_challenge_type([wildcard, host])
     validate_names_share_challenge_type([address, host])
@@ -242,16 +243,16 @@ def test_names_that_need_different_challenges_are_for_two_certificates() -> None
 @pytest.mark.parametrize(
     ("zone", "missing"), [("", "example.co.uk"), ("co.uk", "example.co.uk"), ("example.co.uk", ""), ("corp", "")]
 )
-def test_a_domain_is_missing_if_dns_finds_its_names_only_in_the_zone_of_a_registry(zone: str, missing: str) -> None:
+def test_domain_is_unregistered_if_its_zone_is_a_public_suffix(zone: str, missing: str) -> None:
     assert find_unregistered_domain("www.example.co.uk", zone) == missing
     assert find_unregistered_domain("me.github.io", "github.io") == ""
 
 
 def test_the_zone_of_a_name_is_probably_its_registered_domain() -> None:
-    assert [guess_dns_zone(one) for one in ("*.www.example.co.uk", "no name")] == ["example.co.uk", "no name"]
+    assert [guess_dns_zone(name) for name in ("*.www.example.co.uk", "no name")] == ["example.co.uk", "no name"]
 
 
 @pytest.mark.parametrize("domain", ["A.example", "Bücher.example"])
-def test_names_that_are_searched_quickly_are_the_same(domain: str) -> None:
+def test_collect_certificate_names_matches_lenient_parsing(domain: str) -> None:
     assert collect_certificate_names(domain, " b.example,") == parse_san_leniently(f"{domain},b.example")
     assert parse_san_leniently("no name, b.example,") == {"no name", "b.example"}, "a record that another program wrote"

@@ -1,4 +1,4 @@
-"""`storage ca-signed` refuses what clients would refuse."""
+"""Tests that `storage ca-signed` rejects certificates and CRLs that TLS clients would reject."""
 
 from __future__ import annotations
 

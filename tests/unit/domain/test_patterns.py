@@ -44,12 +44,17 @@ def test_a_pattern_matches_in_any_spelling(name: str, pattern: str) -> None:
     assert matches_any_pattern(name, ("other", pattern))
 
 
-def test_spiffe_ids_are_covered_by_everything_or_by_what_begins_like_them() -> None:
+def test_spiffe_id_matches_only_star_or_spiffe_patterns() -> None:
     patterns = ("*", "spiffe://a.test/*", "SPIFFE://a.test/*", "*/web")
-    assert [matches_any_pattern("spiffe://a.test/web", (one,)) for one in patterns] == [True, True, False, False]
+    assert [matches_any_pattern("spiffe://a.test/web", (pattern,)) for pattern in patterns] == [
+        True,
+        True,
+        False,
+        False,
+    ]
 
 
-def test_a_pattern_without_unicode_sees_names_as_the_ca_does() -> None:
+def test_ascii_pattern_matches_punycode_form() -> None:
     assert not matches_any_pattern("xn--bcher-kva.example", ("b?cher.example",))
     assert not matches_any_pattern("xn--bcher-kva.example", ("büro.example",))
     assert not matches_any_pattern("www.example", ("bü*.example",))
@@ -116,19 +121,19 @@ NAMES += [
 
 
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_prepared_patterns_cover_what_they_match_one_by_one(pattern: str) -> None:
+def test_compiled_patterns_agree_with_fnmatch(pattern: str) -> None:
     assert [matches_any_pattern(name, (pattern,)) for name in NAMES] == [
         fnmatchcase(name, pattern.lower()) for name in NAMES
     ]
     assert [matches_any_pattern(name, tuple(PATTERNS[:6])) for name in NAMES] == [
-        any(fnmatchcase(name, one.lower()) for one in PATTERNS[:6]) for name in NAMES
+        any(fnmatchcase(name, listed.lower()) for listed in PATTERNS[:6]) for name in NAMES
     ]
 
 
-def test_a_text_can_be_a_pattern_for_itself_alone() -> None:
+def test_escaped_pattern_matches_only_itself() -> None:
     text = "*.a?b[1].example"
     assert [
-        matches_any_pattern(one, (escape_glob_pattern(text),)) for one in (text, "x.a?b[1].example", "*.axb1.example")
+        matches_any_pattern(name, (escape_glob_pattern(text),)) for name in (text, "x.a?b[1].example", "*.axb1.example")
     ] == [
         True,
         False,
@@ -136,15 +141,15 @@ def test_a_text_can_be_a_pattern_for_itself_alone() -> None:
     ]
 
 
-def test_the_end_of_what_a_pattern_covers_is_known_in_ascii() -> None:
-    assert [get_pattern_literal_suffix(one) for one in ("*.Example.com", "a?b", "*.b\u00fccher.example")] == [
+def test_literal_suffix_of_pattern_is_ascii() -> None:
+    assert [get_pattern_literal_suffix(pattern) for pattern in ("*.Example.com", "a?b", "*.b\u00fccher.example")] == [
         ".example.com",
         "b",
         "",
     ]
 
 
-def test_what_a_name_takes_does_not_grow_with_a_list_of_domains() -> None:
+def test_complexity_limit_allows_many_domains_but_not_many_wildcard_patterns() -> None:
     domains = tuple(f"{start}customer{number}.example.com" for number in range(5000) for start in ("", "*."))
     validate_pattern_complexity(domains, "domains")
     with pytest.raises(InvalidRequest, match="too many different wildcard patterns"):
@@ -153,7 +158,7 @@ def test_what_a_name_takes_does_not_grow_with_a_list_of_domains() -> None:
         validate_pattern_complexity(tuple(f"*ü{number}*" for number in range(5000)), "domains")
 
 
-def test_an_issuer_is_named_like_a_part_of_a_path() -> None:
+def test_issuer_pattern_must_be_valid_path_segment() -> None:
     for pattern in ("letsencrypt", "le-*", "Our CA"):
         validate_issuer_pattern(pattern, "issuers")
     for pattern in ("", "https://ca.example/dir", "a\nb"):

@@ -1,4 +1,4 @@
-"""Files with certificates as people and programs leave them."""
+"""Tests finding leaf certificates in files of various formats."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from acme_manager.domain.keys import key_to_pem
 from acme_manager.domain.pem_files import find_leaf_certificates, iter_certificates_in_text
 
 KEY = ec.generate_private_key(ec.SECP256R1())
-BEGIN, END = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC), datetime.datetime(2027, 2, 1, tzinfo=datetime.UTC)
+BEGIN = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC)
+END = datetime.datetime(2027, 2, 1, tzinfo=datetime.UTC)
 
 
 def made(
@@ -31,8 +32,10 @@ def made(
     poisoned: bool = False,
     signs: bool = False,
 ) -> x509.Certificate:
-    """A certificate whose issuer is as it says."""
-    subject, issuer = (x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, one)]) for one in (name, by or name))
+    """Build a certificate with the issuer name `by`, or a self-issued certificate."""
+    subject, issuer = (
+        x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)]) for common_name in (name, by or name)
+    )
     builder = x509.CertificateBuilder(issuer, subject, KEY.public_key(), serial, BEGIN, ends)
     if names:
         builder = builder.add_extension(x509.SubjectAlternativeName(list(map(x509.DNSName, names))), critical=False)
@@ -45,7 +48,7 @@ def made(
 
 
 def pem(*certificates: x509.Certificate) -> str:
-    return "".join(one.public_bytes(Encoding.PEM).decode() for one in certificates)
+    return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
 
 
 LEAF = made("www.example.com", "www.example.com", by="E7")
@@ -62,7 +65,7 @@ def indented(text: str, by: str) -> str:
 
 
 def scan(shown: str, *, old: bool = False) -> str:
-    """What nmap writes: releases before 7 have the certificate only in the output, and escape hyphens."""
+    """Return nmap XML output. Releases before 7 (`old`) have the certificate only in `output`, and escape hyphens."""
     text = quoteattr(f"Subject: commonName=x\n{shown if old else ''}").replace("-", "&#45;")
     elements = "" if old else f'<table key="validity"/><elem key="pem">{shown}</elem>'
     return f"""<?xml version="1.0" encoding="UTF-8"?>
@@ -91,14 +94,14 @@ def scan(shown: str, *, old: bool = False) -> str:
     ],
     ids=("chain", "key", "Windows", "pkcs12", "JSON", "Kubernetes", "mail", "trusted", "DER", "bare", "p7b", "PKCS7"),
 )
-def test_a_service_s_certificate_is_found_without_those_of_its_cas(content: bytes) -> None:
-    assert [one.certificate for one in find_leaf_certificates(content)] == [LEAF]
+def test_leaf_is_found_without_ca_certificates(content: bytes) -> None:
+    assert [leaf.certificate for leaf in find_leaf_certificates(content)] == [LEAF]
 
 
-def test_a_serial_number_below_zero_as_devices_have_it_is_one() -> None:
+def test_negative_serial_number_is_accepted() -> None:
     der = DER.replace(b"\x02\x01\x4d", b"\x02\x01\xcd", 1)
-    (found,), (in_pem,) = find_leaf_certificates(der), iter_certificates_in_text(armoured(der, "CERTIFICATE"))
-    assert found.certificate == in_pem
+    (leaf,), (in_pem,) = find_leaf_certificates(der), iter_certificates_in_text(armoured(der, "CERTIFICATE"))
+    assert leaf.certificate == in_pem
     assert len(find_leaf_certificates(DER.replace(b"\x82\x0fwww", b"\x83\x0fwww"))) == 1, (
         "nor do names of odd kinds make a CA"
     )
@@ -114,49 +117,55 @@ def test_a_serial_number_below_zero_as_devices_have_it_is_one() -> None:
     ],
 )
 @pytest.mark.parametrize("old", [False, True])
-def test_nmap_s_output_tells_where_a_certificate_is(change: Callable[[str], str], old: bool) -> None:
-    (found,) = find_leaf_certificates(change(scan(CHAIN, old=old)).encode())
-    assert (found.certificate, found.place, found.program) == (LEAF, "10.0.0.4:443", "nginx")
+def test_nmap_output_gives_location_and_program(change: Callable[[str], str], old: bool) -> None:
+    (leaf,) = find_leaf_certificates(change(scan(CHAIN, old=old)).encode())
+    assert (leaf.certificate, leaf.place, leaf.program) == (LEAF, "10.0.0.4:443", "nginx")
 
 
 @pytest.mark.parametrize(
-    ("there", "other", "place", "program"),
+    ("original", "replacement", "place", "program"),
     [
         ("10.0.0.4", "2001:db8::4", "[2001:db8::4]:443", "nginx"),
         (' product="nginx"', "", "10.0.0.4:443", "https"),
         ('<service name="https" product="nginx"/>', "", "10.0.0.4:443", ""),
     ],
 )
-def test_nmap_may_know_less_of_a_service(there: str, other: str, place: str, program: str) -> None:
-    (found,) = find_leaf_certificates(scan(pem(LEAF)).replace(there, other).encode())
-    assert (found.place, found.program) == (place, program)
+def test_nmap_output_with_ipv6_or_missing_service_details(
+    original: str, replacement: str, place: str, program: str
+) -> None:
+    (leaf,) = find_leaf_certificates(scan(pem(LEAF)).replace(original, replacement).encode())
+    assert (leaf.place, leaf.program) == (place, program)
 
 
 def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
     shop = made("shop.example.com", "shop.example.com", by="E7")
-    hosts = [scan(pem(one)).partition("<ports>") for one in (LEAF, shop)]
-    asked = '<hostnames><hostname name="shop.example.com" type="user"/><hostname name="lb1" type="PTR"/></hostnames>'
-    both = "".join(hosts[0]) + f"<host>{asked}<address addr='10.0.0.4'/><ports>{hosts[1][2]}</nmaprun>"
-    assert [(one.certificate, one.place) for one in find_leaf_certificates(both.encode())] == [
+    hosts = [scan(pem(leaf)).partition("<ports>") for leaf in (LEAF, shop)]
+    hostnames = (
+        '<hostnames><hostname name="shop.example.com" type="user"/><hostname name="lb1" type="PTR"/></hostnames>'
+    )
+    both = "".join(hosts[0]) + f"<host>{hostnames}<address addr='10.0.0.4'/><ports>{hosts[1][2]}</nmaprun>"
+    assert [(leaf.certificate, leaf.place) for leaf in find_leaf_certificates(both.encode())] == [
         (LEAF, "10.0.0.4:443"),
         (shop, "shop.example.com:443"),
     ]
 
 
 @pytest.mark.parametrize(
-    ("there", "kept"),
+    ("certificates", "expected_count"),
     [
         ([made("router.example.com", ca=True)], 1),  # as `openssl req -x509` makes it
         ([made("Root", ca=True), made("Root.com", ca=True, signs=True)], 0),  # the CAs of a system
         ([LEAF, LEAF, made("shop.example.com", "shop.example.com", by="E7")], 2),
     ],
 )
-def test_a_hand_made_certificate_is_no_ca(there: Sequence[x509.Certificate], kept: int) -> None:
-    assert len(find_leaf_certificates(pem(*there).encode())) == kept
+def test_self_signed_server_certificate_is_not_treated_as_ca(
+    certificates: Sequence[x509.Certificate], expected_count: int
+) -> None:
+    assert len(find_leaf_certificates(pem(*certificates).encode())) == expected_count
 
 
 @pytest.mark.parametrize("between", ["</nmaprun>\n", "</nmaprun>\nNmap done\n", "<host><addr"])
 def test_all_runs_in_one_nmap_file_are_read(between: str) -> None:
     second = scan(pem(LEAF)).replace("10.0.0.4", "10.0.0.5") + "</nmaprun>\ntext after the XML"
-    found = find_leaf_certificates((scan(pem(LEAF)) + between + second).encode())
-    assert [leaf.place for leaf in found] == ["10.0.0.4:443", "10.0.0.5:443"]
+    leaves = find_leaf_certificates((scan(pem(LEAF)) + between + second).encode())
+    assert [leaf.place for leaf in leaves] == ["10.0.0.4:443", "10.0.0.5:443"]

@@ -1,4 +1,4 @@
-"""What nodes, agents and programs of other releases rely on in every record."""
+"""Tests properties of records that nodes, agents and clients of other releases rely on."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from acme_manager.domain.request import RevocationReason
 
 
 def kinds() -> Iterator[type]:
-    modules = [import_module(one.name) for one in iter_modules(domain.__path__, f"{domain.__name__}.")]
+    modules = [import_module(module_info.name) for module_info in iter_modules(domain.__path__, f"{domain.__name__}.")]
     for kind in chain(*(vars(module).values() for module in modules)):
         if isinstance(kind, type) and kind.__module__.startswith(domain.__name__):
             yield kind
 
 
-def test_a_number_that_a_record_leaves_out_is_zero() -> None:
-    found = {}
+def test_numeric_fields_default_to_zero() -> None:
+    defaults = {}
     for kind in kinds():
         structure = msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else ()
         for field in attrs.fields(kind) if attrs.has(kind) else structure:
             if type(field.default) in {int, float} and field.default != 0:
-                found[f"{kind.__name__}.{field.name}"] = field.default
-    assert found == {"AuditRecord.count": 1, "AuditChainHead.first": 1, "FieldSizeLimit.size": 1024}
+                defaults[f"{kind.__name__}.{field.name}"] = field.default
+    assert defaults == {"AuditRecord.count": 1, "AuditChainHead.first": 1, "FieldSizeLimit.size": 1024}
 
 
 def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
@@ -46,15 +46,15 @@ def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
     assert {*secrets.split(), "ParsedCsr.der", *stored} <= hidden
 
 
-def test_a_format_keeps_its_number() -> None:
-    told = (
+def test_format_numbers_are_stable() -> None:
+    expected = (
         "FIRST 1, COMPACT 2, WITHOUT_PASTED_KEYS 3, ACME_CLIENTS 5, LEADER_HEARTBEATS 6, PURPOSES 7, ISSUER_MOVES 8, "
     )
-    told += "RENEWED_TOKENS 11, REPLACED_API_KEYS 11, REVOCATIONS 11, PREVIOUS_CERTIFICATES 11, ORIGINS 11, "
-    told += "DELIVERIES 12, ANY_CSR 13, TEAMS 14, SCHEDULED_BULK_OPERATIONS 15, DISCOVERY 16"
-    known = {name: number for name, number in vars(formats).items() if name.isupper() and type(number) is int}
-    assert ", ".join(f"{name} {known[name]}" for name in known if name in told) == told
-    assert known.pop("NEWEST") == max(known.values())
+    expected += "RENEWED_TOKENS 11, REPLACED_API_KEYS 11, REVOCATIONS 11, PREVIOUS_CERTIFICATES 11, ORIGINS 11, "
+    expected += "DELIVERIES 12, ANY_CSR 13, TEAMS 14, SCHEDULED_BULK_OPERATIONS 15, DISCOVERY 16"
+    versions = {name: number for name, number in vars(formats).items() if name.isupper() and type(number) is int}
+    assert ", ".join(f"{name} {versions[name]}" for name in versions if name in expected) == expected
+    assert versions.pop("NEWEST") == max(versions.values())
 
 
 def test_reasons_for_revocations_have_the_codes_of_rfc_5280() -> None:

@@ -29,7 +29,7 @@ POLICY = RenewalPolicy(window="20-30")
 
 
 def made(days: float, **changes: object) -> Certificate:
-    """A certificate of ours, issued at START."""
+    """Build a certificate that was issued at START and is valid for `days`."""
     end = START + timedelta(days=days)
     certificate = Certificate(
         owner="o",
@@ -51,9 +51,9 @@ def made(days: float, **changes: object) -> Certificate:
 def planned(
     certificate: Certificate, state: RenewalState = NOTHING, policy: RenewalPolicy = POLICY, now: datetime = START
 ) -> RenewalPlan:
-    found = plan_renewal(certificate, replace(state, leaf="f"), policy, now)
-    assert found is not None
-    return found
+    plan = plan_renewal(certificate, replace(state, leaf="f"), policy, now)
+    assert plan is not None
+    return plan
 
 
 def frozen(*freezes: str, windows: tuple[str, ...] = ()) -> RenewalPolicy:
@@ -62,7 +62,7 @@ def frozen(*freezes: str, windows: tuple[str, ...] = ()) -> RenewalPolicy:
 
 
 def window_of(first: float, last: float, **more: str) -> RenewalState:
-    """A CA's window, in days after START."""
+    """Build a state with an ARI window, given in days after START."""
     ari = AriRenewalWindow(start=START + timedelta(days=first), end=START + timedelta(days=last), **more)
     return RenewalState(ari=ari)
 
@@ -136,13 +136,13 @@ def window_of(first: float, last: float, **more: str) -> RenewalState:
         ),
     ],
 )
-def test_a_plan_says_why_by_itself(certificate: Certificate, code: str, reason: str) -> None:
-    found = planned(certificate)
-    assert found.reason.startswith(reason)
-    assert found.code == code
+def test_plan_has_code_and_reason(certificate: Certificate, code: str, reason: str) -> None:
+    plan = planned(certificate)
+    assert plan.reason.startswith(reason)
+    assert plan.code == code
 
 
-def test_the_date_in_a_record_is_the_planned_one_by_its_own_setting_or_the_default() -> None:
+def test_renewal_date_follows_certificate_setting_or_default() -> None:
     for days in ("", "10"):
         certificate = made(90, renewal_days=days)
         assert compute_renewal_date(replace(certificate, renewal_date=""), "20-30") == certificate.renewal_date
@@ -156,16 +156,16 @@ def test_a_plan_says_that_a_weekend_was_avoided() -> None:
     assert "20-30 days before expiry; moved from Sun to Mon" in reasons
 
 
-def test_an_instant_that_is_readable_by_others_is_the_one_that_counts() -> None:
+def test_stored_renewal_date_is_the_due_time() -> None:
     certificate = made(90)
     assert planned(certificate).due == parse_go_time(certificate.renewal_date)
-    for day in (60.1, 69.9):  # the window begins and ends beside them
-        there = format_go_time(START + timedelta(days=day))
-        found = planned(made(90, renewal_date=there))
-        assert (found.code, found.due) == ("window", parse_go_time(there))
+    for day in (60.1, 69.9):  # just inside the window's start and end
+        renewal_date = format_go_time(START + timedelta(days=day))
+        plan = planned(made(90, renewal_date=renewal_date))
+        assert (plan.code, plan.due) == ("window", parse_go_time(renewal_date))
 
 
-def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_too_late() -> None:
+def test_ari_window_applies_unless_too_close_to_expiry() -> None:
     assert planned(made(90), window_of(10, 12)).code == "ari"
     assert planned(made(90), window_of(10, 12)).reason == (
         "the CA suggests renewal between 2026-11-12 12:00 UTC and 2026-11-14 12:00 UTC (ARI)"
@@ -182,37 +182,38 @@ def test_a_ca_s_window_counts_when_it_is_earlier_and_when_it_is_later_but_not_to
     )
 
 
-def test_what_is_known_of_the_certificate_before_does_not_count() -> None:
+def test_state_of_previous_certificate_is_ignored() -> None:
     state = replace(window_of(1, 2), failures=3, retry_at=START, leaf="another")
     assert plan_renewal(made(90), state, POLICY, START) == planned(made(90))
     assert state.for_fingerprint("f") == RenewalState(leaf="f")
 
 
-def test_a_try_that_failed_is_repeated_when_it_is_time() -> None:
+def test_failed_attempt_is_due_at_retry_time() -> None:
     at = START + timedelta(days=75)
-    found = planned(made(90), RenewalState(failures=2, retry_at=at))
-    assert (found.due, found.code) == (at, "retry")
-    assert found.reason == "failed 2 times, next attempt at 2027-01-16 12:00 UTC"
+    plan = planned(made(90), RenewalState(failures=2, retry_at=at))
+    assert (plan.due, plan.code) == (at, "retry")
+    assert plan.reason == "failed 2 times, next attempt at 2027-01-16 12:00 UTC"
     assert planned(made(90), RenewalState(failures=1, retry_at=at)).reason.startswith("failed once, next attempt")
     storage = planned(made(90), RenewalState(error="Vault is sealed", retry_at=at))
     assert storage.reason == "could not be attempted: Vault is sealed, next attempt at 2027-01-16 12:00 UTC"
 
 
-def test_a_forced_renewal_waits_for_no_calendar_but_for_its_next_try() -> None:
-    now, later = START + timedelta(days=1), START + timedelta(days=2)
-    found = planned(made(90), RenewalState(forced="operation 7"), frozen("nov"), now)
-    assert (found.due, found.code, found.reason) == (now, "forced", "operation 7")
+def test_forced_renewal_ignores_calendar_but_not_retry_time() -> None:
+    now = START + timedelta(days=1)
+    later = START + timedelta(days=2)
+    plan = planned(made(90), RenewalState(forced="operation 7"), frozen("nov"), now)
+    assert (plan.due, plan.code, plan.reason) == (now, "forced", "operation 7")
     failed = RenewalState(forced="operation 7", failures=1, retry_at=later)
     again = planned(made(90), failed, frozen("nov"), now)
     assert (again.due, again.reason) == (later, "operation 7; failed once, next attempt at 2026-11-04 12:00 UTC")
 
 
-def test_a_renewal_may_be_forced_for_a_later_time_and_then_keeps_to_the_calendar() -> None:
-    turn = RenewalState(forced="operation 7", forced_at=START + timedelta(days=10))
-    found = planned(made(90), turn)
-    assert (found.due, found.code, found.reason) == (turn.forced_at, "forced", "operation 7")
-    assert planned(made(90), turn, frozen("2026-11-12")).due > START + timedelta(days=10)
-    assert planned(made(90), replace(turn, forced_at=START + timedelta(days=80))) == planned(made(90))
+def test_renewal_forced_for_later_respects_calendar() -> None:
+    state = RenewalState(forced="operation 7", forced_at=START + timedelta(days=10))
+    plan = planned(made(90), state)
+    assert (plan.due, plan.code, plan.reason) == (state.forced_at, "forced", "operation 7")
+    assert planned(made(90), state, frozen("2026-11-12")).due > START + timedelta(days=10)
+    assert planned(made(90), replace(state, forced_at=START + timedelta(days=80))) == planned(made(90))
 
 
 def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> None:
@@ -223,30 +224,34 @@ def test_a_freeze_moves_a_renewal_behind_it_or_before_it_or_is_overridden() -> N
     assert behind.reason == f"30 days before expiry; {moved}"
     before = planned(inside, policy=frozen("jan"))
     assert (before.code, before.due.date().isoformat()) == ("calendar", "2026-12-31")
-    missed = datetime(2026, 12, 31, 23, 59, 59, tzinfo=UTC)  # nothing is in the way yet
+    missed = datetime(2026, 12, 31, 23, 59, 59, tzinfo=UTC)  # the freeze has not started yet
     assert planned(inside, policy=frozen("jan"), now=missed) == before
     failed = RenewalState(failures=1, retry_at=datetime(2027, 1, 3, tzinfo=UTC))
     assert planned(inside, failed, frozen("jan")).code == "overridden"
-    overridden = planned(inside, policy=frozen("2026-11-20..2027-01-31"))  # before is the first third of its life
+    overridden = planned(
+        inside, policy=frozen("2026-11-20..2027-01-31")
+    )  # before the freeze is the first third of the lifetime
     assert (overridden.code, overridden.due) == ("overridden", parse_go_time(inside.renewal_date))
-    why = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
-    assert overridden.reason.endswith(why)
+    suffix = "; overrides the renewal freeze '2026-11-20..2027-01-31' (UTC), because waiting would risk expiry"
+    assert overridden.reason.endswith(suffix)
 
 
-def test_who_finds_itself_in_a_freeze_with_the_way_before_it_missed_waits_for_its_own_time() -> None:
+def test_renewal_keeps_due_time_if_freeze_has_already_started() -> None:
     inside = made(90, renewal_days="10")  # on January 21st
     now = datetime(2027, 1, 5, tzinfo=UTC)
     assert planned(inside, policy=frozen("jan"), now=now).due == parse_go_time(inside.renewal_date)
 
 
-def test_what_is_overdue_waits_for_the_next_allowed_time() -> None:
-    overdue, now = made(90), START + timedelta(days=72)  # a Wednesday
-    found = planned(overdue, policy=frozen(windows=("tue 06:00-10:00",)), now=now)
-    assert (found.code, found.due.strftime("%a"), 6 <= found.due.hour < 10) == ("calendar", "Tue", True)
-    assert found.due - now < timedelta(days=7)
+def test_overdue_renewal_waits_for_next_allowed_time() -> None:
+    # a Wednesday
+    overdue = made(90)
+    now = START + timedelta(days=72)
+    plan = planned(overdue, policy=frozen(windows=("tue 06:00-10:00",)), now=now)
+    assert (plan.code, plan.due.strftime("%a"), 6 <= plan.due.hour < 10) == ("calendar", "Tue", True)
+    assert plan.due - now < timedelta(days=7)
 
 
-def test_a_window_of_the_ca_is_not_missed_for_a_freeze() -> None:
+def test_freeze_does_not_delay_renewal_past_ari_window() -> None:
     state = window_of(10, 12)
     behind = planned(made(90), state, frozen("2026-11-12..2026-11-13"))
     assert START + timedelta(days=10) < behind.due < START + timedelta(days=12)
@@ -256,7 +261,7 @@ def test_a_window_of_the_ca_is_not_missed_for_a_freeze() -> None:
 
 
 @pytest.mark.parametrize(
-    "facts",
+    "fields",
     [
         {"expires": ""},
         {"expires": "soon"},
@@ -268,28 +273,28 @@ def test_a_window_of_the_ca_is_not_missed_for_a_freeze() -> None:
         {"issued_at": 0, "days": 2**31},
     ],
 )
-def test_a_record_without_a_lifetime_that_makes_sense_has_no_plan(facts: dict[str, object]) -> None:
-    certificate = replace(made(90), **facts)  # type: ignore[arg-type]
+def test_record_without_valid_lifetime_has_no_plan(fields: dict[str, object]) -> None:
+    certificate = replace(made(90), **fields)  # type: ignore[arg-type]
     assert plan_renewal(certificate, NOTHING, POLICY, START) is None
     for forced_at in (None, START):
         assert planned(certificate, RenewalState(forced="key leaked", forced_at=forced_at)).due == START
 
 
-def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_the_ca_suggests() -> None:
+def test_fresh_renewal_is_not_repeated_immediately_for_ari() -> None:
     assert planned(made(90, renewal_count=1)) == planned(made(90))
-    found = planned(made(90, renewal_count=1), window_of(-3, -2))
-    assert found.due == START + timedelta(hours=6)
-    assert found.reason.endswith("; not before 2026-11-02 18:00 UTC, because the certificate has just been renewed")
+    plan = planned(made(90, renewal_count=1), window_of(-3, -2))
+    assert plan.due == START + timedelta(hours=6)
+    assert plan.reason.endswith("; not before 2026-11-02 18:00 UTC, because the certificate has just been renewed")
 
 
-def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_makes_it_due() -> None:
+def test_fresh_renewal_is_not_repeated_immediately_unless_forced() -> None:
     yesterday = format_go_time(START - timedelta(days=1))
-    found = planned(made(90, renewal_count=1, renewal_date=yesterday))
-    assert found.due == START + timedelta(hours=6)
-    assert "just been renewed" in found.reason
+    plan = planned(made(90, renewal_count=1, renewal_date=yesterday))
+    assert plan.due == START + timedelta(hours=6)
+    assert "just been renewed" in plan.reason
     assert planned(made(90, renewal_count=1, renewal_date=yesterday), RenewalState(forced="key leaked")).due == START
     assert planned(made(2, renewal_count=1, renewal_date=yesterday)).due == START + timedelta(days=0.1)
-    seconds = planned(made(2 / 86400, renewal_count=1))  # as a CA makes it whose own life is over
+    seconds = planned(made(2 / 86400, renewal_count=1))  # issued by a CA that is itself expiring
     assert seconds.due == START + timedelta(seconds=5)
 
 
@@ -301,38 +306,38 @@ def test_a_certificate_that_has_just_been_renewed_is_left_alone_whatever_makes_i
         (47, "45", False),
         (100, "90", False),
         (47, "20-30", True),
-        (89.99999, "60", True),  # somebody wants a new one every month
+        (89.99999, "60", True),  # monthly renewal is intended
     ],
 )
 def test_a_window_that_begins_soon_after_the_issuance_does_not_fit(days: float, window: str, fits: bool) -> None:
-    found = planned(made(days, renewal_days=window))
-    assert found.code == ("window" if fits else "share")
-    assert fits or found.due >= START + timedelta(days=days) * 2 / 3
+    plan = planned(made(days, renewal_days=window))
+    assert plan.code == ("window" if fits else "share")
+    assert fits or plan.due >= START + timedelta(days=days) * 2 / 3
 
 
 @pytest.mark.parametrize(("end", "due"), [(50, 60), (70, 70)])  # days
-def test_an_acme_client_has_until_the_last_third_of_a_life_or_the_end_of_its_window(end: int, due: int) -> None:
+def test_acme_client_is_due_at_last_third_of_lifetime_or_window_end(end: int, due: int) -> None:
     day = timedelta(days=1)
-    life, window = (
-        ValidityPeriod(START, START + 90 * day),
-        RenewalPlan(due=START, code="", reason="", start=START, end=START + end * day),
-    )
-    assert compute_acme_client_due_time(life, window) == START + due * day
-    assert compute_acme_client_overdue_time(life, window) == START + (due + 1) * day
+    validity = ValidityPeriod(START, START + 90 * day)
+    window = RenewalPlan(due=START, code="", reason="", start=START, end=START + end * day)
+    assert compute_acme_client_due_time(validity, window) == START + due * day
+    assert compute_acme_client_overdue_time(validity, window) == START + (due + 1) * day
 
 
-def test_attempts_that_a_clock_ahead_has_noted_are_forgotten_and_nothing_else() -> None:
+def test_attempts_recorded_in_future_are_dropped() -> None:
     ari = AriRenewalWindow(start=START, end=START)
-    lasting = RenewalState(leaf="f", ari_id="a", ari=ari, forced="key leaked", forced_at=START)
-    soon, later = START + timedelta(minutes=1), START + timedelta(days=3)
-    for noted_at, kept in ((soon, True), (later, False)):
-        failed = replace(lasting, failures=2, error="e", retry_at=later, noted_at=noted_at)
-        assert failed.without_future_attempts(START) == (failed if kept else lasting)
-    assert lasting.without_future_attempts(START) is lasting
+    persistent = RenewalState(leaf="f", ari_id="a", ari=ari, forced="key leaked", forced_at=START)
+    soon = START + timedelta(minutes=1)
+    later = START + timedelta(days=3)
+    for noted_at, is_kept in ((soon, True), (later, False)):
+        failed = replace(persistent, failures=2, error="e", retry_at=later, noted_at=noted_at)
+        assert failed.without_future_attempts(START) == (failed if is_kept else persistent)
+    assert persistent.without_future_attempts(START) is persistent
 
 
-def test_a_record_of_another_program_says_for_how_long_it_is_valid_or_it_is_90_days() -> None:
-    end, record = START + timedelta(days=90), made(90, issued_at=0)
+def test_validity_without_issue_time_is_derived_from_record_or_90_days() -> None:
+    end = START + timedelta(days=90)
+    record = made(90, issued_at=0)
     assert get_validity_period(record) == ValidityPeriod(START, end)
     assert get_validity_period(replace(record, days=30)) == ValidityPeriod(START + timedelta(days=60), end)
     for day, start in ((-5, START - timedelta(days=5)), (5, START)):
@@ -346,13 +351,15 @@ def test_a_record_of_another_program_says_for_how_long_it_is_valid_or_it_is_90_d
 @pytest.mark.parametrize(
     ("days", "last_moment", "safe", "backstop"), [(90, 1, 7, 22.5), (40, 1, 4, 10), (10, 0.5, 1, 2.5)]
 )
-def test_what_delays_a_renewal_has_to_leave_time(days: int, last_moment: float, safe: float, backstop: float) -> None:
-    life = ValidityPeriod(START, START + timedelta(days=days))
-    left = (life.end - at for at in (life.latest_first_attempt, life.calendar_deadline, life.ari_deadline))
-    assert [one / timedelta(days=1) for one in left] == [last_moment, safe, backstop]
+def test_renewal_deadlines_scale_with_lifetime(days: int, last_moment: float, safe: float, backstop: float) -> None:
+    validity = ValidityPeriod(START, START + timedelta(days=days))
+    left = (
+        validity.end - at for at in (validity.latest_first_attempt, validity.calendar_deadline, validity.ari_deadline)
+    )
+    assert [remaining / timedelta(days=1) for remaining in left] == [last_moment, safe, backstop]
 
 
-def test_an_order_leaves_time_for_another_one_but_is_waited_for_also_when_it_is_late() -> None:
+def test_order_timeout_is_half_of_remaining_time_with_a_minimum() -> None:
     days = [
         ValidityPeriod(START, START + timedelta(days=90)).compute_order_timeout(START + timedelta(days=day))
         for day in (70, 89.5, 100)
@@ -363,6 +370,6 @@ def test_an_order_leaves_time_for_another_one_but_is_waited_for_also_when_it_is_
     ) == timedelta(days=0.5)
 
 
-def test_a_window_of_a_ca_has_its_start_and_not_its_end() -> None:
+def test_ari_window_includes_start_and_excludes_end() -> None:
     window = AriRenewalWindow(start=START, end=START + timedelta(days=2))
     assert [window.contains(START + timedelta(days=days)) for days in (-1, 0, 1, 2)] == [False, True, True, False]

@@ -28,7 +28,7 @@ def test_a_reason_has_a_name_and_a_number(text: str, reason: RevocationReason | 
     assert parse_revocation_reason(text) is reason
 
 
-def test_an_unknown_reason_is_refused_with_those_that_there_are() -> None:
+def test_unknown_revocation_reason_error_lists_valid_reasons() -> None:
     with pytest.raises(InvalidRequest, match=r"keyCompromise \(1\)"):
         parse_revocation_reason("7")
 
@@ -36,14 +36,14 @@ def test_an_unknown_reason_is_refused_with_those_that_there_are() -> None:
 def test_a_certificate_has_a_name_or_an_issuer_and_a_domain() -> None:
     assert RenewParams(name="n").to_certificate_id("alice") == CertificateId("alice", name="n")
     assert RenewParams(issuer="i", domain="d").to_certificate_id("alice") == CertificateId("alice", "i", "d")
-    for lacking, where in ((RenewParams(issuer="i"), "domain"), (RenewParams(domain="d"), "issuer")):
+    for incomplete, where in ((RenewParams(issuer="i"), "domain"), (RenewParams(domain="d"), "issuer")):
         with pytest.raises(InvalidRequest) as caught:
-            lacking.to_certificate_id("alice")
+            incomplete.to_certificate_id("alice")
         assert caught.value.validation_errors[0].where == where
 
 
 @pytest.mark.parametrize(
-    ("key", "meant"),
+    ("key", "suggestion"),
     [
         ("domain", "domains"),
         ("Domain", "domains"),
@@ -59,28 +59,26 @@ def test_a_certificate_has_a_name_or_an_issuer_and_a_domain() -> None:
         ("rateLimitMaxRequests", "rate_limit_max_requests"),
     ],
 )
-def test_a_limit_under_a_wrong_name_is_refused(key: str, meant: str) -> None:
+def test_misnamed_token_field_is_rejected_with_suggestion(key: str, suggestion: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         decode_json_body(json.dumps({"username": "a", key: "x"}).encode(), TokenParams)
     assert caught.value.where == key
     assert str(caught.value).startswith(f"unknown field '{key}'")
-    assert str(caught.value).endswith(f"did you mean '{meant}'?")
+    assert str(caught.value).endswith(f"did you mean '{suggestion}'?")
 
 
-def test_a_change_of_labels_is_for_a_selection_like_any_other() -> None:
+def test_label_params_copy_the_selection() -> None:
     change = LabelParams.from_selection(OperationParams(owners=("web",), names=("*.example",)), add=("team=web",))
     assert change == LabelParams(owners=("web",), names=("*.example",), add=("team=web",))
 
 
-def test_of_a_long_list_only_the_first_are_named() -> None:
+def test_long_name_list_is_truncated() -> None:
     assert format_truncated_name_list(range(10)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9"
     assert format_truncated_name_list(range(12)) == "0, 1, 2, 3, 4, 5, 6, 7, 8, 9 and 2 more"
 
 
-def test_the_same_finding_about_several_names_is_one() -> None:
-    good, bad = (
-        PreflightResult(check="dns", ok=True, detail="fine"),
-        PreflightResult(check="dns", ok=False, detail="away"),
-    )
-    found = merge_results_by_name([("a", good), ("b", bad), ("c", good)])
-    assert [(one.ok, one.detail) for one in found] == [(True, "a, c: fine"), (False, "b: away")]
+def test_identical_preflight_results_are_merged() -> None:
+    good = PreflightResult(check="dns", ok=True, detail="fine")
+    bad = PreflightResult(check="dns", ok=False, detail="away")
+    merged = merge_results_by_name([("a", good), ("b", bad), ("c", good)])
+    assert [(result.ok, result.detail) for result in merged] == [(True, "a, c: fine"), (False, "b: away")]

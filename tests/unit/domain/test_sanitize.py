@@ -1,4 +1,4 @@
-"""Secrets that have been through editors, mails and shells."""
+"""Tests cleanup of pasted secrets and detection of private keys that editors, email or shells have mangled."""
 
 from __future__ import annotations
 
@@ -41,29 +41,27 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("text", DAMAGE.values(), ids=DAMAGE)
-def test_what_others_have_added_is_removed(text: str) -> None:
+def test_pasted_secret_is_stripped_of_surrounding_text(text: str) -> None:
     assert clean_pasted_secret(text) == SECRET
 
 
-def test_more_than_one_secret_stays_more_than_one() -> None:
+def test_multiple_secrets_are_not_reduced_to_one() -> None:
     assert clean_pasted_secret(f"{SECRET}\n{SECRET}\n") == SECRET + SECRET
     assert clean_pasted_secret("==") == "=="
     assert clean_pasted_secret("bearer") == "bearer"
     assert clean_pasted_secret("a/b=c") == "a/b=c", "a label is at the beginning"
 
 
-def test_what_is_too_long_for_a_secret_is_left_alone() -> None:
+def test_overlong_text_is_unchanged() -> None:
     text = " " + "a" * 5000
     assert clean_pasted_secret(text) == text
 
 
 OPEN = serialization.NoEncryption()
 LOCKED = serialization.BestAvailableEncryption(b"secret")
-EC, RSA, ED = (
-    ec.generate_private_key(ec.SECP256R1()),
-    rsa.generate_private_key(65537, 2048),
-    ed25519.Ed25519PrivateKey.generate(),
-)
+EC = ec.generate_private_key(ec.SECP256R1())
+RSA = rsa.generate_private_key(65537, 2048)
+ED = ed25519.Ed25519PrivateKey.generate()
 KEYS = {
     "PKCS #8, EC": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, OPEN),
     "PKCS #8, RSA": RSA.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, OPEN),
@@ -112,7 +110,7 @@ DAMAGED: dict[str, Callable[[str], str]] = {
 
 @pytest.mark.parametrize("damage", DAMAGED)
 @pytest.mark.parametrize("kind", KEYS)
-def test_a_key_is_noticed_wherever_it_is_and_nothing_of_it_stays(kind: str, damage: str) -> None:
+def test_private_key_is_detected_and_removed_in_any_encoding(kind: str, damage: str) -> None:
     key = DAMAGED[damage](KEYS[kind].decode())
     for text in (key, f"x{key}", f"env=prod,key={key},team=web", f"{DAMAGED[damage]('ab')}{key}"):
         assert contains_private_key(text)
@@ -131,7 +129,7 @@ def test_a_request_with_a_key_in_any_of_its_texts_is_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", set(KEYS) - {"PKCS #8, encrypted", "PKCS #1, encrypted", "OpenSSH"})
-def test_the_lines_of_a_key_are_enough(kind: str) -> None:
+def test_private_key_without_pem_markers_is_detected(kind: str) -> None:
     lines = KEYS[kind].decode().splitlines()[1:-1]
     for text in ("\n".join(lines), "".join(lines), f"key={''.join(lines)}", "\n".join(lines[:1])):
         assert contains_private_key(text)
@@ -140,7 +138,7 @@ def test_the_lines_of_a_key_are_enough(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", KEYS)
 @pytest.mark.parametrize("damage", ["none", "lines of Windows", "base64", "base64 in lines"])
-def test_the_csr_beside_a_key_stays(kind: str, damage: str) -> None:
+def test_csr_next_to_private_key_is_preserved(kind: str, damage: str) -> None:
     key = KEYS[kind].decode()
     headless = key.partition("-----END")[0]
     for text in (key + CSR, CSR + key, key + CSR + key, f"# mine\n{key}\n{CSR}", headless + CSR):
@@ -165,6 +163,6 @@ def test_the_csr_beside_a_key_stays(kind: str, damage: str) -> None:
         "-" * 100,
     ],
 )
-def test_what_is_no_key_stays_as_it_is(text: str) -> None:
+def test_text_without_private_key_is_unchanged(text: str) -> None:
     assert not contains_private_key(text)
     assert remove_private_keys(text) is text

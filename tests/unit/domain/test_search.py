@@ -40,7 +40,7 @@ def in_pairs(number: str, between: str) -> str:
         f"\ufeff{int(SERIAL, 16)}",
     ],
 )
-def test_a_serial_number_is_read_as_people_copy_it(pasted: str) -> None:
+def test_pasted_serial_formats_are_parsed(pasted: str) -> None:
     assert parse_pasted_serial(pasted) == SERIAL
 
 
@@ -83,7 +83,7 @@ def test_eight_pairs_are_a_serial_number_and_no_address() -> None:
         "www.example.test , 2001:db8::1",
     ],
 )
-def test_what_people_paste_is_found(pasted: str) -> None:
+def test_pasted_search_terms_match(pasted: str) -> None:
     assert matches_search_terms(parse_search_terms(pasted), TEXT), parse_search_terms(pasted)
 
 
@@ -99,5 +99,5 @@ def test_what_people_paste_is_found(pasted: str) -> None:
         "mail.shop.test",
     ],
 )
-def test_nothing_else_is(typed: str) -> None:
+def test_unrelated_search_terms_do_not_match(typed: str) -> None:
     assert not matches_search_terms(parse_search_terms(typed), TEXT), parse_search_terms(typed)

@@ -13,18 +13,22 @@ from acme_manager.domain.service_snippets import (
 )
 
 
-def test_the_agent_writes_what_each_server_reads_and_lets_it_into_the_folder() -> None:
+def test_snippet_formats_and_owner_match_each_server() -> None:
     written = {"fullchain": (".fullchain.pem", ".key"), "combined": (".combined.pem",), "pkcs12": (".p12",)}
     for server in (NGINX, APACHE, HAPROXY, CADDY, TOMCAT):
-        (made,) = server.more["formats"]
-        assert written[made] == server.files
+        (file_format,) = server.more["formats"]
+        assert written[file_format] == server.files
         assert ("owner" in server.more) == bool(server.common), "others than root have to get there"
 
 
 def test_a_server_reads_the_files_that_the_agent_writes() -> None:
-    made = Certificate(owner="eve", issuer="le", domain="a.example", serial="1", quoted_csr=encode_quoted_text("x"))
-    assert build_agent_config_entry(made) == {"issuer": "le", "domain": "a.example"}
-    assert list_certificate_file_paths(TOMCAT, build_agent_config_entry(made), "/etc/x/") == ["/etc/x/le/a.example.p12"]
+    certificate = Certificate(
+        owner="eve", issuer="le", domain="a.example", serial="1", quoted_csr=encode_quoted_text("x")
+    )
+    assert build_agent_config_entry(certificate) == {"issuer": "le", "domain": "a.example"}
+    assert list_certificate_file_paths(TOMCAT, build_agent_config_entry(certificate), "/etc/x/") == [
+        "/etc/x/le/a.example.p12"
+    ]
     assert (
         format_config_entry_as_yaml({"name": "büro", "domain": "a.example"})
         == "  - name: büro\n    domain: a.example\n"

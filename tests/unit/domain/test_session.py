@@ -1,4 +1,4 @@
-"""Sessions as they are sealed, and how long they last."""
+"""Tests serialization and expiry of login sessions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ TOKEN = Token(id="t", token_hash="hash", username="alice")
         scope=st.lists(st.sampled_from(Scope)).map(tuple),
     )
 )
-def test_a_session_comes_back_as_it_was_sealed(session: LoginSession) -> None:
+def test_session_round_trips_through_json(session: LoginSession) -> None:
     record = session_to_json(session)
     if session.id and session.ground and session.name:
         assert session_from_json(record) == session
@@ -55,7 +55,7 @@ def test_a_session_comes_back_as_it_was_sealed(session: LoginSession) -> None:
 @pytest.mark.parametrize(
     "changed", [{"proof": "faith"}, {"ends": "soon"}, {"ends": None}, {"scope": ["all"]}, {"scope": 5}, {"id": None}]
 )
-def test_what_is_no_session_is_refused(changed: dict[str, object]) -> None:
+def test_invalid_session_record_is_rejected(changed: dict[str, object]) -> None:
     record = session_to_json(SESSION) | changed
     if changed == {"id": None}:
         del record["id"]
@@ -63,8 +63,8 @@ def test_what_is_no_session_is_refused(changed: dict[str, object]) -> None:
         session_from_json(record)
 
 
-def test_a_session_ends_with_its_time_or_its_token_whichever_is_first() -> None:
-    begun = NOW.replace(microsecond=7)  # it is sealed with whole seconds
+def test_session_expires_at_earlier_of_lifetime_and_token_expiry() -> None:
+    begun = NOW.replace(microsecond=7)  # sessions are serialized with whole seconds
     assert (
         compute_session_expiry(begun, 60)
         == compute_session_expiry(NOW, 60, attrs.evolve(TOKEN, expires=NEVER_EXPIRES))
@@ -77,14 +77,14 @@ def test_a_session_ends_with_its_time_or_its_token_whichever_is_first() -> None:
         compute_session_expiry(NOW, 60, attrs.evolve(TOKEN, expires="soon"))
 
 
-def test_what_a_group_may_do_is_told_with_its_limits() -> None:
+def test_oidc_owner_description_includes_scopes_and_names() -> None:
     owner = OidcOwner("web", "shop", (Scope.READ, Scope.CREATE))
     assert str(owner) == "web acts as shop (read, create)"
     limited = attrs.evolve(owner, names=("*.example", "a.test"))
     assert str(limited) == "web acts as shop (read, create, only for *.example, a.test)"
 
 
-def test_a_session_is_over_at_its_end_and_when_what_it_rests_on_is_not_the_same() -> None:
+def test_session_ends_at_expiry_or_when_credential_changes() -> None:
     before = NOW - timedelta(seconds=1)
     assert not has_session_ended(SESSION, "hash", before)
     assert SESSION.ground == "d04b98f48e8f8bcc15c6ae5ac050801c", "another digest would end those of earlier releases"

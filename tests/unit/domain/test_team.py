@@ -8,7 +8,7 @@ from acme_manager.domain.token import Scope
 
 
 @pytest.mark.parametrize(
-    ("name", "has"),
+    ("name", "protected"),
     [
         ("pay.example", True),
         ("a.pay.example", False),
@@ -18,8 +18,8 @@ from acme_manager.domain.token import Scope
         ("*.other", False),
     ],
 )
-def test_a_team_has_a_say_about_what_it_guards_and_wildcards_that_cover_it(name: str, has: bool) -> None:
-    assert Team(guards=("pay.example", "s*.test")).protects_name(name) is has
+def test_team_protects_matching_names_and_covering_wildcards(name: str, protected: bool) -> None:
+    assert Team(guards=("pay.example", "s*.test")).protects_name(name) is protected
 
 
 @pytest.mark.parametrize(
@@ -52,8 +52,8 @@ def test_team_patterns_are_normalized_like_token_patterns():
     assert typed.normalized() == Team(names=("shop.example",), issuers=("test",), guards=("pay.example",))
 
 
-def test_members_of_a_teams_groups_act_for_it() -> None:
+def test_team_groups_map_to_team_owner() -> None:
     teams = {"shop": Team(groups=("buyers", "sellers")), "ops": Team(groups=("admins",)), "none": Team()}
-    found = map_groups_to_team_owners({"sellers", "others"}, teams)
-    assert [(owner, one.group, one.owner) for owner, one in found.items()] == [("shop", "sellers", "shop")]
-    assert {Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE} <= set(found["shop"].scope)
+    owners = map_groups_to_team_owners({"sellers", "others"}, teams)
+    assert [(owner, grant.group, grant.owner) for owner, grant in owners.items()] == [("shop", "sellers", "shop")]
+    assert {Scope.CREATE, Scope.READ, Scope.UPDATE, Scope.DELETE} <= set(owners["shop"].scope)

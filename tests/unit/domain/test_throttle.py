@@ -1,4 +1,4 @@
-"""Who may be wrong how often."""
+"""Tests throttling of failed authentication attempts."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from acme_manager.domain.throttle import (
 )
 
 
-def test_a_source_may_be_wrong_so_often_and_then_has_to_wait() -> None:
+def test_source_must_wait_after_burst() -> None:
     buckets = PerSourceTokenBuckets(burst=3, refill=10)
     for _ in range(3):
         assert buckets.compute_wait_seconds("a", 100.0) == 0
@@ -21,7 +21,7 @@ def test_a_source_may_be_wrong_so_often_and_then_has_to_wait() -> None:
     assert buckets.compute_wait_seconds("a", 110.0) == 0
 
 
-def test_a_peer_that_invents_sources_runs_out_all_the_same() -> None:
+def test_peer_with_invented_sources_is_still_throttled() -> None:
     throttle = FailedAuthenticationThrottle()
     for number in range(100):
         assert throttle.compute_wait_seconds("peer", f"client-{number}", 0.0) == 0
@@ -30,7 +30,7 @@ def test_a_peer_that_invents_sources_runs_out_all_the_same() -> None:
     assert throttle.compute_wait_seconds("another peer", "", 0.0) == 0
 
 
-def test_another_port_or_address_of_the_same_client_is_no_other_source() -> None:
+def test_ports_and_ipv6_addresses_of_one_client_share_a_bucket() -> None:
     throttle = FailedAuthenticationThrottle()
     for number in range(10):
         throttle.record_failed_attempt("192.0.2.1", f"203.0.113.9:{50000 + number}", 0.0)
@@ -40,7 +40,7 @@ def test_another_port_or_address_of_the_same_client_is_no_other_source() -> None
     assert throttle.compute_wait_seconds("192.0.2.1", "203.0.113.8", 0.0) == 0
 
 
-def test_many_sources_do_not_free_the_one_that_has_to_wait() -> None:
+def test_many_sources_do_not_evict_throttled_source() -> None:
     buckets = PerSourceTokenBuckets(burst=2, refill=60)
     for _ in range(9):
         buckets.record_attempt("guilty", 0.0)
@@ -49,7 +49,7 @@ def test_many_sources_do_not_free_the_one_that_has_to_wait() -> None:
     assert buckets.compute_wait_seconds("guilty", 1.0) > 400
 
 
-def test_sources_without_end_take_no_memory_without_end() -> None:
+def test_number_of_buckets_is_bounded() -> None:
     buckets = PerSourceTokenBuckets(burst=1, refill=60)
     for number in range(25_000):
         buckets.record_attempt(str(number), float(number))
@@ -72,11 +72,11 @@ def test_sources_without_end_take_no_memory_without_end() -> None:
         ("", ""),
     ],
 )
-def test_an_address_is_the_same_however_a_proxy_writes_it(written: str, address: str) -> None:
+def test_client_address_is_normalized(written: str, address: str) -> None:
     assert str(normalize_client_address(written)) == address
 
 
-def test_whoever_has_an_ipv6_address_has_its_network() -> None:
+def test_ipv6_clients_are_grouped_by_network() -> None:
     assert (
         get_client_network_key("2001:db8::1")
         == get_client_network_key("[2001:db8::ffff:2]:443")

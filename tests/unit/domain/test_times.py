@@ -83,7 +83,7 @@ def test_a_bad_go_duration_is_refused_with_the_remedy(text: str, remedy: str) ->
         (-90, "-1m30s"),
     ],
 )
-def test_defaults_are_shown_as_the_guide_writes_them(seconds: float, text: str) -> None:
+def test_go_duration_is_formatted_compactly(seconds: float, text: str) -> None:
     assert format_go_duration(seconds) == text
 
 
@@ -143,7 +143,7 @@ def test_a_time_is_written_as_go_prints_it() -> None:
         "2025-02-09 11:09:01 +0000 UTC m=+0.000012345",  # a monotonic reading that Go once left in a record
     ],
 )
-def test_every_text_the_go_program_has_written_is_read(text: str) -> None:
+def test_all_go_time_formats_are_parsed(text: str) -> None:
     assert parse_go_time(text) == AT
 
 
@@ -158,7 +158,7 @@ def test_every_text_the_go_program_has_written_is_read(text: str) -> None:
         "9999-12-31 23:59:59 -0100 UTC",
     ],
 )
-def test_anything_else_is_refused(text: str) -> None:
+def test_invalid_go_time_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"time|day"):
         parse_go_time(text)
 
@@ -168,7 +168,7 @@ def test_milliseconds_are_unix_time() -> None:
 
 
 @pytest.mark.parametrize("text", ["Tue, 24 Nov 2026 12:00:00 GMT", "Tue, 24 Nov 2026 12:00:00 -0000", "yesterday", ""])
-def test_the_date_of_a_response_is_read_if_it_is_one(text: str) -> None:
+def test_http_date_is_parsed_or_none(text: str) -> None:
     assert parse_http_date(text) == (datetime(2026, 11, 24, 12, tzinfo=UTC) if "2026" in text else None)
 
 
@@ -186,5 +186,5 @@ def test_the_date_of_a_response_is_read_if_it_is_one(text: str) -> None:
         (730.5 * 86400, "2 years"),
     ],
 )
-def test_a_span_is_told_in_the_largest_unit_of_which_there_are_two(seconds: float, text: str) -> None:
+def test_approximate_duration_uses_largest_unit_with_at_least_two(seconds: float, text: str) -> None:
     assert format_approximate_duration(seconds) == text

@@ -15,7 +15,7 @@ BOOKS = "xn--bcher-kva.example"
 
 
 @pytest.mark.parametrize(
-    ("one", "title", "subtitle"),
+    ("certificate", "title", "subtitle"),
     [
         (Certificate(domain="www.example"), "www.example", ""),
         (Certificate(domain="www.example", name="web"), "web", "www.example"),
@@ -29,13 +29,11 @@ BOOKS = "xn--bcher-kva.example"
         (Certificate(domain=BOOKS, name="books", acme_account="x"), "bücher.example", f"books · {BOOKS}"),
     ],
 )
-def test_names_are_shown_as_people_read_them_and_below_as_dns_has_them(
-    one: Certificate, title: str, subtitle: str
-) -> None:
-    assert (format_certificate_title(one), format_certificate_subtitle(one)) == (title, subtitle)
+def test_title_is_readable_name_and_subtitle_is_dns_name(certificate: Certificate, title: str, subtitle: str) -> None:
+    assert (format_certificate_title(certificate), format_certificate_subtitle(certificate)) == (title, subtitle)
 
 
-def test_a_page_is_about_a_certificate_by_its_name_or_by_issuer_and_domain() -> None:
+def test_page_url_identifies_certificate_by_name_or_issuer_and_domain() -> None:
     named = Certificate(owner="eve", issuer="le", domain="www.example", name="a b")
     assert build_certificate_page_url(named) == "certificate?owner=eve&name=a+b"
     assert build_certificate_page_url(replace(named, name=""), "change", step=["1", "", "2"], none=None) == (

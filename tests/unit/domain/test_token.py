@@ -51,7 +51,7 @@ def test_a_bearer_value_is_base64_of_id_and_secret() -> None:
 @pytest.mark.parametrize(
     "value", ["", "!", "dGVzdA==", base64.b64encode(b"\xff:x").decode(), "dGVzdHVzZXI6dGVzdHBhc", "dGVz*dHVzZXI6eA=="]
 )
-def test_what_is_no_bearer_value_is_refused(value: str) -> None:
+def test_invalid_bearer_value_is_rejected(value: str) -> None:
     with pytest.raises(NotAuthenticated, match="invalid token format"):
         decode_bearer_token(value)
 
@@ -67,7 +67,7 @@ def test_a_sha1_that_an_early_version_stored_is_honoured() -> None:
     assert not secret_matches_hash("testpas", "206c80413b9a96c1312cc346b7d2517b84463edd")
 
 
-def test_a_token_ends_at_its_instant() -> None:
+def test_token_is_rejected_from_its_expiry_time() -> None:
     token = attrs.evolve(TOKEN, expires=format_token_expiry(NOW))
     verify_token_secret(token, "s3cret", NOW - timedelta(seconds=1))
     with pytest.raises(NotAuthenticated, match="token expired"):
@@ -89,8 +89,8 @@ def test_records_round_trip_and_hold_no_clear_value() -> None:
     assert "token" not in secret
     assert {"id", "tokenHash", "scope", "username", "expires", "duration"} <= set(secret)
     assert "id" not in token_to_json(token)
-    made = attrs.evolve(token, updated_at=1)
-    assert ["updated_at" in token_to_storage_record(made, include_updated_at=dated) for dated in (True, False)] == [
+    updated = attrs.evolve(token, updated_at=1)
+    assert ["updated_at" in token_to_storage_record(updated, include_updated_at=dated) for dated in (True, False)] == [
         True,
         False,
     ]
@@ -109,7 +109,7 @@ def test_a_secret_of_the_go_program_is_read() -> None:
 
 
 @pytest.mark.parametrize("record", [{}, {"tokenHash": "x"}, {"tokenHash": "x", "username": "u", "scope": ["root"]}])
-def test_what_is_no_token_is_refused(record: dict[str, object]) -> None:
+def test_invalid_token_record_is_rejected(record: dict[str, object]) -> None:
     with pytest.raises(ValueError, match=r"token|Scope"):
         token_from_json("x", record)
 
@@ -119,11 +119,12 @@ def test_the_hash_never_shows_in_a_repr() -> None:
 
 
 DAY = timedelta(days=1)
-LIFE, LIMIT = 90 * DAY, 365 * DAY
+LIFE = 90 * DAY
+LIMIT = 365 * DAY
 
 
 def token(**changes: object) -> Token:
-    made = Token(
+    default = Token(
         id="t1",
         token_hash=hash_secret("first"),
         username="web",
@@ -132,7 +133,7 @@ def token(**changes: object) -> Token:
         duration="90d",
         updated_at=to_unix_milliseconds(NOW),
     )
-    return attrs.evolve(made, **changes)
+    return attrs.evolve(default, **changes)
 
 
 def is_valid(known: Token, secret: str, day: float) -> bool:
@@ -146,7 +147,7 @@ def is_valid(known: Token, secret: str, day: float) -> bool:
 RENEWABLE = set_token_renewal_period(token(), NOW + LIMIT)
 
 
-def test_it_is_renewed_in_the_second_half_of_its_life_for_as_long_as_before() -> None:
+def test_token_is_renewed_in_second_half_of_lifetime_for_same_duration() -> None:
     assert [is_token_renewal_due(RENEWABLE, "first", NOW + day * DAY) for day in (1, 44, 45, 89)] == [
         False,
         False,
@@ -161,7 +162,7 @@ def test_it_is_renewed_in_the_second_half_of_its_life_for_as_long_as_before() ->
     assert attrs.evolve(after, expires="", updated_at=0, renewal=None) == token(expires="", updated_at=0)
 
 
-def test_all_who_hold_a_secret_get_the_same_next_one_however_often_they_ask() -> None:
+def test_renewal_is_idempotent_for_same_secret() -> None:
     after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
     assert is_token_renewal_due(after, "first", NOW + 51 * DAY), "an answer may have been lost"
     assert not is_token_renewal_due(after, second, NOW + 51 * DAY)
@@ -172,20 +173,22 @@ def test_all_who_hold_a_secret_get_the_same_next_one_however_often_they_ask() ->
     )
 
 
-def test_it_ends_where_its_administrator_says_and_goes_on_if_they_allow_it() -> None:
-    known, secret, day = RENEWABLE, "first", 0
-    while is_valid(known, secret, day):
-        known, secret = renew_token_if_due(known, secret, NOW + day * DAY)
+def test_renewal_stops_at_period_end_unless_extended() -> None:
+    current = RENEWABLE
+    secret = "first"
+    day = 0
+    while is_valid(current, secret, day):
+        current, secret = renew_token_if_due(current, secret, NOW + day * DAY)
         day += 1
     assert day == 365
-    assert not is_token_renewal_due(known, secret, NOW + 364 * DAY), "the next one would end with it"
-    more = set_token_renewal_period(known, NOW + 2 * LIMIT)
+    assert not is_token_renewal_due(current, secret, NOW + 364 * DAY), "the next one would end with it"
+    more = set_token_renewal_period(current, NOW + 2 * LIMIT)
     assert is_token_renewal_due(more, secret, NOW + 364 * DAY)
-    after, following = renew_token_if_due(more, secret, NOW + 364 * DAY)
-    assert is_valid(after, following, 364 + 89)
+    after, next_secret = renew_token_if_due(more, secret, NOW + 364 * DAY)
+    assert is_valid(after, next_secret, 364 + 89)
 
 
-def test_of_a_token_whose_duration_can_not_be_read_nobody_knows_when_it_was_made() -> None:
+def test_secret_creation_time_is_estimated_from_update_time_or_duration() -> None:
     assert (
         estimate_secret_creation_time(token(updated_at=0), NOW + LIFE)
         == estimate_secret_creation_time(token(duration="1d"), NOW + LIFE)
@@ -196,8 +199,8 @@ def test_of_a_token_whose_duration_can_not_be_read_nobody_knows_when_it_was_made
     )
 
 
-def test_only_what_lives_for_days_has_to_be_replaced_before_it_ends() -> None:
-    assert [is_credential_expiring_soon(NOW, NOW + life * DAY, NOW + (life - 0.1) * DAY) for life in (2.9, 3, 90)] == [
+def test_only_credentials_living_several_days_count_as_expiring_soon() -> None:
+    assert [is_credential_expiring_soon(NOW, NOW + days * DAY, NOW + (days - 0.1) * DAY) for days in (2.9, 3, 90)] == [
         False,
         True,
         True,
@@ -209,13 +212,13 @@ def test_only_what_lives_for_days_has_to_be_replaced_before_it_ends() -> None:
     ]
 
 
-def test_without_leave_it_stays_as_it_is() -> None:
-    for known in (token(), token(expires="Never"), set_token_renewal_period(token(expires="Never"), NOW + LIMIT)):
-        assert not is_token_renewal_due(known, "first", NOW + 80 * DAY)
-        assert renew_token_if_due(known, "first", NOW + 80 * DAY) == (known, "first")
+def test_token_without_renewal_permission_is_unchanged() -> None:
+    for current in (token(), token(expires="Never"), set_token_renewal_period(token(expires="Never"), NOW + LIMIT)):
+        assert not is_token_renewal_due(current, "first", NOW + 80 * DAY)
+        assert renew_token_if_due(current, "first", NOW + 80 * DAY) == (current, "first")
 
 
-def test_when_it_may_be_renewed_no_longer_the_last_secret_goes_on_to_its_end() -> None:
+def test_last_secret_stays_valid_after_renewal_is_disabled() -> None:
     assert set_token_renewal_period(RENEWABLE, None) == token()
     after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
     forbidden = set_token_renewal_period(after, None)
@@ -226,21 +229,22 @@ def test_when_it_may_be_renewed_no_longer_the_last_secret_goes_on_to_its_end() -
     )
 
 
-def test_the_end_of_an_old_secret_is_its_end_and_a_wrong_one_is_wrong() -> None:
-    known, secret = RENEWABLE, "first"
+def test_old_secret_is_reported_expired_and_wrong_secret_invalid() -> None:
+    current = RENEWABLE
+    secret = "first"
     for day in (50, 100, 150):
-        known, secret = renew_token_if_due(known, secret, NOW + day * DAY)
+        current, secret = renew_token_if_due(current, secret, NOW + day * DAY)
     with pytest.raises(NotAuthenticated, match="token expired"):
-        verify_token_secret(known, "first", NOW + 150 * DAY)
+        verify_token_secret(current, "first", NOW + 150 * DAY)
     with pytest.raises(NotAuthenticated, match="invalid token"):
-        verify_token_secret(known, "another", NOW + 150 * DAY)
+        verify_token_secret(current, "another", NOW + 150 * DAY)
 
 
-def test_its_record_comes_back_whole_and_has_no_secret() -> None:
+def test_renewable_token_round_trips_without_secrets() -> None:
     after, second = renew_token_if_due(RENEWABLE, "first", NOW + 50 * DAY)
-    for known in (RENEWABLE, after):
-        record = token_to_json(known)
-        assert token_from_json("t1", record) == known
+    for current in (RENEWABLE, after):
+        record = token_to_json(current)
+        assert token_from_json("t1", record) == current
         assert all([*record.values(), *record["renewal"].values()]), "zero values take no room"
         assert "first" not in str(record)
         assert second not in str(record)
@@ -252,61 +256,68 @@ Visits = Sequence[tuple[int, int, bool]]
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 44), st.booleans()), max_size=40))
-def test_no_host_that_comes_in_time_is_ever_refused(visits: Visits) -> None:
-    """Four copies of a host ask in any order; some answers are lost, and each comes at least every half life."""
-    known, day = set_token_renewal_period(token(), NOW + 100 * LIMIT), 0
+def test_hosts_that_renew_in_time_are_never_rejected(visits: Visits) -> None:
+    """Four copies of a host renew in any order, each at least every half lifetime. Some responses are lost."""
+    current = set_token_renewal_period(token(), NOW + 100 * LIMIT)
+    day = 0
     secrets: Mapping[int, str] = dict.fromkeys(range(4), "first")
-    seen = dict.fromkeys(range(4), 0)
+    last_renewal_day = dict.fromkeys(range(4), 0)
     for host, pause, lost in visits:
-        day += min(pause, 44 - max(day - one for one in seen.values()))
-        for one in {host, *(other for other, last in seen.items() if day - last >= 44)}:
-            assert is_valid(known, secrets[one], day)
-            known, following = renew_token_if_due(known, secrets[one], NOW + day * DAY)
-            if not lost or day - seen[one] >= 44:
-                secrets = {**secrets, one: following}
-                seen[one] = day
-        assert len([*known.secret_hashes]) <= 3
-        assert all(known.secret_hashes)
+        day += min(pause, 44 - max(day - last_day for last_day in last_renewal_day.values()))
+        for copy in {host, *(other for other, last in last_renewal_day.items() if day - last >= 44)}:
+            assert is_valid(current, secrets[copy], day)
+            current, next_secret = renew_token_if_due(current, secrets[copy], NOW + day * DAY)
+            if not lost or day - last_renewal_day[copy] >= 44:
+                secrets = {**secrets, copy: next_secret}
+                last_renewal_day[copy] = day
+        assert len([*current.secret_hashes]) <= 3
+        assert all(current.secret_hashes)
 
 
-def test_a_token_sees_what_it_can_change_and_more_if_an_earlier_release_made_it() -> None:
-    one = Token(id="1", token_hash="", username="eve", scope=(Scope.CREATE,), domains=("*.example",), issuers=("le",))
-    assert one.write_access == CertificateAccessFilter("eve", ("*.example",), ("le",))
-    assert (one.read_access, one.reads_beyond_write_access) == (CertificateAccessFilter("eve"), True)
-    assert attrs.evolve(one, token_hash=INTERNAL_TOKEN_HASH).read_access == CertificateAccessFilter("eve", own=True)
-    assert attrs.evolve(one, certificates=("eve/web",)).write_access.keys == ("eve/web",)
-    assert not attrs.evolve(one, scope=(Scope.REPORT,)).read_access.covers(Certificate(owner="eve"))
-    limited = attrs.evolve(one, limits_reading=True)
-    assert (limited.read_access, limited.reads_beyond_write_access) == (one.write_access, False)
+def test_read_access_equals_write_access_except_for_legacy_tokens() -> None:
+    sample = Token(
+        id="1", token_hash="", username="eve", scope=(Scope.CREATE,), domains=("*.example",), issuers=("le",)
+    )
+    assert sample.write_access == CertificateAccessFilter("eve", ("*.example",), ("le",))
+    assert (sample.read_access, sample.reads_beyond_write_access) == (CertificateAccessFilter("eve"), True)
+    assert attrs.evolve(sample, token_hash=INTERNAL_TOKEN_HASH).read_access == CertificateAccessFilter("eve", own=True)
+    assert attrs.evolve(sample, certificates=("eve/web",)).write_access.keys == ("eve/web",)
+    assert not attrs.evolve(sample, scope=(Scope.REPORT,)).read_access.covers(Certificate(owner="eve"))
+    limited = attrs.evolve(sample, limits_reading=True)
+    assert (limited.read_access, limited.reads_beyond_write_access) == (sample.write_access, False)
 
 
 @pytest.mark.parametrize(
-    ("domains", "scope", "can"), [(("*",), Scope.CREATE, True), ((), Scope.CREATE, False), (("*",), Scope.READ, False)]
+    ("domains", "scope", "expected"),
+    [(("*",), Scope.CREATE, True), ((), Scope.CREATE, False), (("*",), Scope.READ, False)],
 )
 def test_acme_clients_order_with_tokens_that_can_create_and_name_domains(
-    domains: tuple[str, ...], scope: Scope, can: bool
+    domains: tuple[str, ...], scope: Scope, expected: bool
 ) -> None:
-    assert Token(id="1", token_hash="", username="eve", scope=(scope,), domains=domains).has_eab_credentials is can
+    assert Token(id="1", token_hash="", username="eve", scope=(scope,), domains=domains).has_eab_credentials is expected
 
 
-def test_whoever_may_do_anything_may_report_and_nothing_else_follows() -> None:
+def test_any_scope_implies_report_scope_only() -> None:
     for scopes, rights in (((), ""), ((Scope.REPORT,), "report"), ((Scope.READ, Scope.DELETE), "read delete report")):
-        assert " ".join(one for one in Scope if one.is_granted_by(scopes)) == rights
+        assert " ".join(scope for scope in Scope if scope.is_granted_by(scopes)) == rights
 
 
-def test_the_purpose_of_a_token_tells_who_has_made_it() -> None:
+def test_token_purpose_names_its_creator() -> None:
     assert get_creating_team_member(token(purpose=append_creator_to_purpose("laptop", "Anna"))) == "Anna"
     assert append_creator_to_purpose("laptop, made by Anna", "Ben") == "laptop, made by Ben"
     assert token(purpose="laptop, made by Anna").creator == "oidc Anna"
     assert get_creating_team_member(token(purpose="laptop")) == ""
 
 
-def test_a_token_has_expired_at_its_end_if_it_has_one() -> None:
+def test_token_expiry_is_parsed_and_compared() -> None:
     end = datetime(2026, 11, 24, 12, tzinfo=UTC)
-    one = Token(id="1", token_hash="", username="eve", expires=format_go_time(end))
-    assert (has_token_expired(one, end - timedelta(seconds=1)), has_token_expired(one, end + timedelta(seconds=1))) == (
+    sample = Token(id="1", token_hash="", username="eve", expires=format_go_time(end))
+    assert (
+        has_token_expired(sample, end - timedelta(seconds=1)),
+        has_token_expired(sample, end + timedelta(seconds=1)),
+    ) == (
         False,
         True,
     )
-    assert not any(has_token_expired(attrs.evolve(one, expires=text), end) for text in (NEVER_EXPIRES, "soon"))
-    assert parse_token_expiry("soon") < parse_token_expiry(one.expires) == end < parse_token_expiry(NEVER_EXPIRES)
+    assert not any(has_token_expired(attrs.evolve(sample, expires=text), end) for text in (NEVER_EXPIRES, "soon"))
+    assert parse_token_expiry("soon") < parse_token_expiry(sample.expires) == end < parse_token_expiry(NEVER_EXPIRES)

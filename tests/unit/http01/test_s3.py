@@ -62,21 +62,20 @@ def test_every_region_of_aws_has_its_own_endpoint() -> None:
         ([403], False, 0),
     ],
 )
-async def test_a_store_that_is_overloaded_is_asked_again(
+async def test_overloaded_store_is_retried(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, statuses: list[int], stored: bool, seconds: float
 ) -> None:
-    left, document = iter(statuses), "<Error><Code>SlowDown</Code></Error>"
-    wire = httpx.MockTransport(lambda _: httpx.Response(next(left), text=document))
-    monkeypatch.setattr("acme_manager.http01.s3.ProxyAwareHttpTransport", lambda *_, **__: wire)
+    remaining = iter(statuses)
+    document = "<Error><Code>SlowDown</Code></Error>"
+    transport = httpx.MockTransport(lambda _: httpx.Response(next(remaining), text=document))
+    monkeypatch.setattr("acme_manager.http01.s3.ProxyAwareHttpTransport", lambda *_, **__: transport)
     environ = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
-    store, before = (
-        S3ChallengeStore(config=apply_s3_defaults(S3Config(bucket="b"), {}), environ=environ, clock=SystemClock()),
-        trio.current_time(),
-    )
+    store = S3ChallengeStore(config=apply_s3_defaults(S3Config(bucket="b"), {}), environ=environ, clock=SystemClock())
+    before = trio.current_time()
     if stored:
         await store.put_response("token", "answer")
     else:
         with pytest.raises(ChallengeFailed, match=f"status {statuses[-1]} SlowDown"):
             await store.put_response("token", "answer")
-    assert list(left) == []
+    assert list(remaining) == []
     assert trio.current_time() - before == pytest.approx(seconds)

@@ -1,4 +1,4 @@
-"""Files for a web server: what may be read, and where nothing is ever written."""
+"""Tests webroot challenge files: their permissions, and that symbolic links are never followed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def file_of(root: Path, token: str = "token") -> Path:
     return root / ".well-known/acme-challenge" / token
 
 
-async def test_everybody_may_read_an_answer_whatever_our_umask_is(tmp_path: Path, private: None) -> None:
+async def test_challenge_file_is_world_readable_regardless_of_umask(tmp_path: Path, private: None) -> None:
     store = WebrootChallengeStore((tmp_path,))
     await store.put_response("token", "first")
     await store.put_response("token", "answer")
@@ -36,7 +36,7 @@ async def test_everybody_may_read_an_answer_whatever_our_umask_is(tmp_path: Path
     assert file_of(tmp_path).stat().st_mode & 0o777 == 0o644
     for folder in file_of(tmp_path).parents[:2]:
         assert folder.stat().st_mode & 0o777 == 0o755
-    assert [one.name for one in file_of(tmp_path).parent.iterdir()] == ["token"]  # no temporary file stays
+    assert [path.name for path in file_of(tmp_path).parent.iterdir()] == ["token"]  # no temporary file stays
     await store.remove_response("token")
     await store.remove_response("token")
     assert list(file_of(tmp_path).parent.iterdir()) == []
@@ -50,7 +50,8 @@ async def test_folders_that_are_there_keep_their_mode(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("link", [".well-known", ".well-known/acme-challenge"])
 async def test_links_below_the_root_are_not_followed(tmp_path: Path, link: str) -> None:
-    root, elsewhere = tmp_path / "root", tmp_path / "elsewhere"
+    root = tmp_path / "root"
+    elsewhere = tmp_path / "elsewhere"
     for folder in (root, elsewhere, (root / link).parent):
         folder.mkdir(exist_ok=True)
     (root / link).symlink_to(elsewhere)
@@ -60,7 +61,7 @@ async def test_links_below_the_root_are_not_followed(tmp_path: Path, link: str) 
         await store.put_response("token", "answer")
     with pytest.raises(ChallengeFailed, match="not be symbolic links"):
         await store.remove_response("token")
-    assert [(one.name, one.read_text()) for one in elsewhere.iterdir()] == [("token", "ours")]
+    assert [(path.name, path.read_text()) for path in elsewhere.iterdir()] == [("token", "ours")]
 
 
 async def test_a_link_in_the_place_of_an_answer_is_replaced_and_its_target_stays(tmp_path: Path) -> None:
@@ -81,10 +82,10 @@ async def test_a_root_that_is_not_there_is_named_and_the_others_are_cleaned_up(t
     assert not file_of(tmp_path).exists()
 
 
-async def test_a_root_whose_host_is_off_keeps_nobody_from_a_certificate_unless_it_is_the_only_one(
+async def test_unresponsive_root_is_skipped_unless_it_is_the_only_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A load balancer asks no server that is off."""
+    """A load balancer sends no requests to a server that is down."""
 
     async def in_folder(root: Path, do: Callable[[Path], None], *_: object) -> None:
         if root.name == "off":

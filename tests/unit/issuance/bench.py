@@ -1,4 +1,4 @@
-"""An issuer before a fake CA, and a solver that only remembers. For tests in virtual time."""
+"""An issuer connected to a fake CA, and an in-memory solver, for tests in virtual time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.fakes.order import obtain
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.fake_ca import BASE, NOW, FakeCa
 
-ACCOUNT = "certificates/.acme-manager/accounts/ca"  # where storage has it
+ACCOUNT = "certificates/.acme-manager/accounts/ca"  # the storage key
 
 
 class FixedClock:
@@ -37,7 +37,7 @@ class FixedClock:
 
 @attrs.define
 class MemorySolver:
-    """Keeps what is visible in a list. The switches make one of its methods fail."""
+    """Keeps the presented records in a list. Each `fails_to_…` flag makes one method fail."""
 
     type: str = "dns-01"
     fails_to_plan: bool = False
@@ -49,8 +49,8 @@ class MemorySolver:
     async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         if self.fails_to_plan:
             raise DnsFailed("no zone")
-        self.seen += [one.key_authorization for one in challenges]
-        return [{"name": one.identifier.base, "value": one.key_authorization} for one in challenges]
+        self.seen += [challenge.key_authorization for challenge in challenges]
+        return [{"name": challenge.identifier.base, "value": challenge.key_authorization} for challenge in challenges]
 
     @asynccontextmanager
     async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
@@ -68,7 +68,7 @@ class MemorySolver:
         self._drop(records)
 
     def _drop(self, traces: Sequence[ChallengeRecord]) -> None:
-        self.visible = [one for one in self.visible if one not in traces]
+        self.visible = [record for record in self.visible if record not in traces]
 
 
 def opened(
@@ -116,10 +116,10 @@ async def issue(
     late: Callable[[float], Awaitable[None]] | None = None,
     client_lost: bool = False,
 ) -> IssuedChain:
-    kept = [] if placed is None else placed
+    placed_orders = [] if placed is None else placed
 
-    async def keep(told: PlacedOrder) -> None:
-        kept.append(told)
+    async def keep(order: PlacedOrder) -> None:
+        placed_orders.append(order)
 
     def ignore(_step: IssuanceStep) -> None:
         pass

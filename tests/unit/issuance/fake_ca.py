@@ -1,4 +1,4 @@
-"""A CA inside the test, behind httpx: it checks every signature, issues real certificates, and fails on demand."""
+"""An in-process ACME CA as an httpx transport. It verifies signatures, issues real certificates and fails on demand."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ from tests.unit.issuance.habits import CAS, Answer, Habits
 
 BASE = "https://ca.test"
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
-KID, HMAC = "kid-1", b"the hmac of an external account"
+KID = "kid-1"
+HMAC = b"the hmac of an external account"
 Fault = Callable[[httpx.Request], httpx.Response | Exception | None]
 
 
@@ -41,29 +42,31 @@ def problem(code: str, status: int = 400, headers: Mapping[str, str] | None = No
 
 @attrs.define
 class FakeCa(httpx.AsyncBaseTransport):
-    """The fields are the switches: a test changes what it wants to be wrong."""
+    """A fake ACME CA. Tests set the fields to inject faults and quirks."""
 
     habits: Habits = attrs.field(factory=Habits)
     failures: list[dict[str, Any]] = attrs.field(factory=list)  # the errors of the next validations
     paused: dict[str, str] = attrs.field(factory=dict)  # names, and the links that unpause them
-    faults: list[Fault] = attrs.field(factory=list)  # asked in turn, each once: an answer or an error instead of ours
-    always: Fault = lambda _: None  # asked about every request; what it answers brings no nonce
-    lost: list[str] = attrs.field(factory=list)  # paths whose next request is carried out, and its answer gets lost
-    order_says: dict[str, Any] = attrs.field(factory=dict)  # put into every order
-    missing: tuple[str, ...] = ()  # what orders and challenges have as null until there is a value
-    unanswered: str = "pending"  # the status of a challenge before its answer
-    failed_says: dict[str, Any] = attrs.field(factory=dict)  # put into orders that have failed
+    faults: list[Fault] = attrs.field(
+        factory=list
+    )  # each is called for one request, and may return a response or error instead
+    always: Fault = lambda _: None  # called for every request; its responses have no nonce
+    lost: list[str] = attrs.field(factory=list)  # paths whose next request is processed but loses its response
+    order_says: dict[str, Any] = attrs.field(factory=dict)  # merged into every order
+    missing: tuple[str, ...] = ()  # members of orders and challenges that are null until set
+    unanswered: str = "pending"  # the status of a challenge before the client responds
+    failed_says: dict[str, Any] = attrs.field(factory=dict)  # merged into failed orders
     order_headers: dict[str, str] = attrs.field(factory=dict)
     certificate_headers: dict[str, str] = attrs.field(factory=dict)
     meta: dict[str, Any] = attrs.field(factory=dict)
-    renewal_info: httpx.Response | None = None  # the answer to every question about renewal; without one, it knows none
+    renewal_info: httpx.Response | None = None  # the response to every ARI request; None: no ARI support
     revoked: list[dict[str, Any]] = attrs.field(factory=list)  # with the `kid` that signed, empty for the key itself
     token: str = "dG9rZW4tb2YtdGhlLXRlc3QtY2EtZm9yLWEtY2hhbGxlbmdl"
     foreign_key: bool = False
-    today: datetime = NOW  # when its certificates begin
+    today: datetime = NOW  # the start of the certificates' validity
     depth: int = 1  # certificates in a chain
-    public: bool = False  # as these say
-    turn: Callable[[list[str]], list[str]] = lambda blocks: blocks  # puts those of a chain in another order
+    public: bool = False  # certificates have the policy of a public CA
+    turn: Callable[[list[str]], list[str]] = lambda blocks: blocks  # reorders the blocks of a chain
     old_nonce: httpx.Response = attrs.field(factory=lambda: httpx.Response(500, html="<html>HTTP Status 500</html>"))
     validates: bool = True
     relative: bool = False  # `Location` has only a path
@@ -86,7 +89,7 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     @classmethod
     def like(cls, name: str) -> FakeCa:
-        """Return a CA with the habits of that one."""
+        """Return a CA with the quirks of the named real CA."""
         habits = CAS[name]
         ca = cls(habits=habits, meta=dict(habits.meta))
         if habits.renewal_info:
@@ -100,27 +103,27 @@ class FakeCa(httpx.AsyncBaseTransport):
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         await request.aread()
         self.requests.append((request.method, request.url.path))
-        if isinstance(answer := self.always(request), httpx.Response):
-            return _unread(answer)
-        found = self.faults.pop(0)(request) if self.faults else None
-        if isinstance(found, Exception):
-            raise found
-        if found is not None:
-            return self._with_nonce(found)
-        answer = self._answer(request)
-        answer = _unread(answer) if answer is self.old_nonce else self._with_nonce(answer)
-        if self.relative and "location" in answer.headers:
-            answer.headers["Location"] = answer.headers["Location"].removeprefix(BASE)
+        if isinstance(response := self.always(request), httpx.Response):
+            return _unread(response)
+        fault = self.faults.pop(0)(request) if self.faults else None
+        if isinstance(fault, Exception):
+            raise fault
+        if fault is not None:
+            return self._with_nonce(fault)
+        response = self._answer(request)
+        response = _unread(response) if response is self.old_nonce else self._with_nonce(response)
+        if self.relative and "location" in response.headers:
+            response.headers["Location"] = response.headers["Location"].removeprefix(BASE)
         lost = next((path for path in self.lost if request.url.path.startswith(path)), None)
         if lost is not None:
             self.lost.remove(lost)
             raise httpx.ReadTimeout("the answer got lost", request=request)
-        return answer
+        return response
 
     def _with_nonce(self, answer: httpx.Response) -> httpx.Response:
         # Base64url whose last character has stray bits: a client that decodes nonces sends another one back.
         nonce = f"nonce{next(self._numbers):05d}z"
-        if "html" not in answer.headers.get("content-type", ""):  # a page comes from what is in front of the CA
+        if "html" not in answer.headers.get("content-type", ""):  # an HTML page comes from a proxy in front of the CA
             self._nonces[nonce] = trio.current_time()
             answer.headers["Replay-Nonce"] = nonce
         return _unread(answer)
@@ -138,7 +141,8 @@ class FakeCa(httpx.AsyncBaseTransport):
         return self._signed(request)
 
     def _signed(self, request: httpx.Request) -> httpx.Response:
-        path, habits = request.url.path, self.habits
+        path = request.url.path
+        habits = self.habits
         message = json.loads(request.content)
         protected = json.loads(_decode(message["protected"]))
         issued = self._nonces.pop(protected["nonce"], None)
@@ -165,23 +169,24 @@ class FakeCa(httpx.AsyncBaseTransport):
     def _directory(self) -> dict[str, Any]:
         names = ["newNonce", "newAccount", "newOrder", "revokeCert", "keyChange"]
         names += ["renewalInfo"] if self.renewal_info is not None else []
-        found = {name: f"{BASE}/{name}" for name in names} | {"meta": self.meta}
-        return {name: found[name] for name in found if name not in self.habits.lacks}
+        directory = {name: f"{BASE}/{name}" for name in names} | {"meta": self.meta}
+        return {name: directory[name] for name in directory if name not in self.habits.lacks}
 
     def _too_fast(self) -> bool:
-        second, count = int(trio.current_time()), self._this_second[1]
+        second = int(trio.current_time())
+        count = self._this_second[1]
         self._this_second = (second, count + 1 if self._this_second[0] == second else 1)
         self.too_many += self._this_second[1] > self.habits.rate
         return self._this_second[1] > self.habits.rate
 
     def _said(self, to: str) -> httpx.Response | None:
-        """Return the CA's fixed answer to something."""
+        """Return the CA's fixed response to an action, if it has one."""
         return as_response(self.habits.says[to]) if to in self.habits.says else None
 
     def _missing(self, doing: str, given: Mapping[str, Any]) -> httpx.Response | None:
-        """Return the answer to a request that lacks what this CA wants for it."""
-        wanted = ((need.partition(" ")[2], answer) for need, answer in self.habits.needs.items() if doing in need)
-        return next((as_response(answer) for field, answer in wanted if not given.get(field)), None)
+        """Return the error response if the request lacks a field that this CA requires for the action."""
+        required = ((need.partition(" ")[2], response) for need, response in self.habits.needs.items() if doing in need)
+        return next((as_response(response) for field, response in required if not given.get(field)), None)
 
     def _resource(self, path: str, payload: Any, key: JWK, kid: str) -> httpx.Response:
         _, kind, *rest = path.split("/")
@@ -199,8 +204,8 @@ class FakeCa(httpx.AsyncBaseTransport):
                 return self._refused_order(payload) or self._new_order(payload, kid)
             case "revokeCert":
                 leaf = _decode(payload["certificate"])
-                for one, (cert, *_) in self._certificates.items():
-                    if kid not in {"", self._orders[one]["kid"]} and PEM_cert_to_DER_cert(cert) == leaf:
+                for order_number, (cert, *_) in self._certificates.items():
+                    if kid not in {"", self._orders[order_number]["kid"]} and PEM_cert_to_DER_cert(cert) == leaf:
                         return problem("unauthorized", 403, detail="another account has ordered it")
                 self.revoked.append({**payload, "kid": kid})
                 return httpx.Response(200)
@@ -231,13 +236,13 @@ class FakeCa(httpx.AsyncBaseTransport):
         return problem("malformed", 404)
 
     def _refused_order(self, payload: Any) -> httpx.Response | None:
-        refused = next((said for field in payload if (said := self._said(field)) is not None), None)
+        refused = next((response for field in payload if (response := self._said(field)) is not None), None)
         paused = [name for name in _names(payload) if self.habits.limited and name in self.paused]
         if refused is not None:
             return refused
         if paused:  # boulder, wfe2/wfe.go: NewOrder
-            told = f"Your account is temporarily prevented from requesting certificates for {', '.join(paused)}"
-            link = f"{told} and possibly others. Please visit: {self.paused[paused[0]]}"
+            detail = f"Your account is temporarily prevented from requesting certificates for {', '.join(paused)}"
+            link = f"{detail} and possibly others. Please visit: {self.paused[paused[0]]}"
             return problem("rateLimited", 429, detail=link)
         if self.habits.limited:
             try:
@@ -250,28 +255,29 @@ class FakeCa(httpx.AsyncBaseTransport):
     def _list(self, kid: str, page: int) -> httpx.Response:
         if not self.habits.lists:
             return problem("malformed", 404)
-        pending = [f"{BASE}/order/{one}" for one, order in self._orders.items() if order["status"] == "pending"]
+        pending = [f"{BASE}/order/{number}" for number, order in self._orders.items() if order["status"] == "pending"]
         if self.habits.lists == "array":
             return httpx.Response(200, json=pending)
         more = {"Link": f'<{kid}/orders/{page + 1}>;rel="next"'} if page + 1 < len(pending) else {}
         return httpx.Response(200, json={"orders": pending[page : page + 1]}, headers=more)
 
     def _new_order(self, payload: Any, kid: str) -> httpx.Response:
-        for there, order in self._orders.items():
+        for existing_number, order in self._orders.items():
             same = sorted(_names(order)) == sorted(_names(payload)) and order["status"] in {"pending", "ready"}
             if same and self.habits.reuses:
-                return self._order(there, 201)
+                return self._order(existing_number, 201)
         self.placed.append(payload)
         number = str(len(self.placed))
-        known = set(_names(payload)) <= self._validated and self.habits.remembers
-        status = "ready" if self.habits.validated or known else "pending"
+        already_validated = set(_names(payload)) <= self._validated and self.habits.remembers
+        status = "ready" if self.habits.validated or already_validated else "pending"
         self._orders[number] = {"status": status, "identifiers": payload["identifiers"], "kid": kid}
         return self._order(number, 201)
 
     def _new_account(self, payload: Any, key: JWK) -> httpx.Response:
-        held = (url for url, one in self._keys.items() if one == key)
+        held = (url for url, account_key in self._keys.items() if account_key == key)
         url = next(held, f"{BASE}/account/{b64encode(key.thumbprint()).decode()}")
-        only_find, binding = payload.get("onlyReturnExisting"), payload.get("externalAccountBinding")
+        only_find = payload.get("onlyReturnExisting")
+        binding = payload.get("externalAccountBinding")
         missing = self._missing("find" if only_find else "register", payload)
         if binding and self.habits.needs and not _is_bound(binding, key):
             return problem("unauthorized", 403, detail="External Account Binding JWS verification failed")
@@ -287,8 +293,8 @@ class FakeCa(httpx.AsyncBaseTransport):
         if status == 201:
             self._keys[url], self._contacts[url] = key, payload.get("contact", [])
         body = {"status": "valid", "contact": self._contacts[url]}
-        answer = {"text": ""} if self.habits.silent else {"json": body}
-        return httpx.Response(status, headers={"Location": url}, **answer)  # type: ignore[arg-type]
+        content = {"text": ""} if self.habits.silent else {"json": body}
+        return httpx.Response(status, headers={"Location": url}, **content)  # type: ignore[arg-type]
 
     def _account(self, payload: Any, kid: str) -> httpx.Response:
         updates = bool(payload and "contact" in payload)
@@ -334,7 +340,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         order = self._orders[number]
         if order["status"] == "pending" and trio.current_time() >= order.get("validated", math.inf):
             order["status"] = "ready"
-            self._validated |= {one["value"] for one in order["identifiers"]}
+            self._validated |= {identifier["value"] for identifier in order["identifiers"]}
 
     def _authorization(self, number: str, payload: Any) -> httpx.Response:
         self._validate(number)
@@ -343,11 +349,17 @@ class FakeCa(httpx.AsyncBaseTransport):
             self.given_up.append(number)
         status = order["status"] if order["status"] in {"pending", "invalid"} else "valid"
         error = {"error": order["failure"]} if "failure" in order else {}
-        shown = "processing" if status == "pending" and "validated" in order else status
-        shown = self.unanswered if shown == "pending" else shown
+        challenge_status = "processing" if status == "pending" and "validated" in order else status
+        challenge_status = self.unanswered if challenge_status == "pending" else challenge_status
         challenges = [
             dict.fromkeys(self.missing)
-            | {"type": kind, "url": f"{BASE}/challenge/{number}", "token": self.token, "status": shown, **error}
+            | {
+                "type": kind,
+                "url": f"{BASE}/challenge/{number}",
+                "token": self.token,
+                "status": challenge_status,
+                **error,
+            }
             for kind in self.habits.challenges
         ]
         identifier = order["identifiers"][0]
@@ -368,16 +380,18 @@ class FakeCa(httpx.AsyncBaseTransport):
             self._validate(number)
         if self.habits.silent:
             return httpx.Response(200)
-        known = self._authorization(number, None).json()["challenges"][0]
-        return httpx.Response(200, json=known if self.habits.once else known | {"status": "processing"})
+        challenge = self._authorization(number, None).json()["challenges"][0]
+        return httpx.Response(200, json=challenge if self.habits.once else challenge | {"status": "processing"})
 
     def _finalize(self, number: str, payload: Any) -> httpx.Response:
         order = self._orders[number]
         if order["status"] != "ready":
             return problem("orderNotReady", 403)
         missing = self._missing("finalize", {"contact": self._contacts.get(order["kid"])})
-        wanted = self.placed[int(number) - 1]
-        refused = next((said for one in wanted if (said := self._said(f"finalize {one}")) is not None), missing)
+        order_payload = self.placed[int(number) - 1]
+        refused = next(
+            (response for field in order_payload if (response := self._said(f"finalize {field}")) is not None), missing
+        )
         if refused is not None:
             return refused
         csr = x509.load_der_x509_csr(_decode(payload["csr"]))
@@ -397,7 +411,7 @@ def _decode(text: str) -> bytes:
 
 
 def _names(order: Mapping[str, Any]) -> list[str]:
-    return [one["value"] for one in order["identifiers"]]
+    return [identifier["value"] for identifier in order["identifiers"]]
 
 
 def as_response(answer: Answer) -> httpx.Response:
@@ -414,5 +428,5 @@ def _is_bound(binding: Mapping[str, str], key: JWK) -> bool:
 
 
 def _unread(answer: httpx.Response) -> httpx.Response:
-    """Return an answer as it comes from the network."""
+    """Return a copy of the response with an unread body, as if it came from the network."""
     return httpx.Response(answer.status_code, headers=answer.headers, stream=httpx.ByteStream(answer.content))

@@ -1,4 +1,4 @@
-"""What each CA does in its own way, as data for FakeCa. The sources are beside each fact."""
+"""The quirks of real CAs, as data for FakeCa. Each fact cites its source."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ def refusal(code: str, detail: str, status: int = 400) -> Answer:
 
 @attrs.frozen(kw_only=True)
 class Habits:
-    """Without any, a CA does what RFC 8555 says."""
+    """A CA's deviations from RFC 8555. The defaults follow the RFC."""
 
     directory: str = "/dir"
-    lacks: tuple[str, ...] = ()  # what the directory does not have
+    lacks: tuple[str, ...] = ()  # members that the directory lacks
     meta: Mapping[str, Any] = attrs.field(factory=dict)
     challenges: tuple[str, ...] = ("http-01", "dns-01")
     renewal_info: bool = False
@@ -42,7 +42,7 @@ class Habits:
     once: bool = False  # a challenge that has failed stays pending, with its error, until it is posted again
     validating: float = 0.0  # seconds from the challenge to its validation
     processing: float = 0.0  # seconds from finalize to the certificate
-    retry_after: str = ""  # what the CA says meanwhile
+    retry_after: str = ""  # the Retry-After header while processing
     lags: int = 0  # how often something new is unknown at first: replicas of the database are behind
     reuses: bool = False  # returns a pending order again for the same names
     lists: str = ""  # accounts have a list of their pending orders: an `object`, as in the RFC, or an `array`

@@ -1,4 +1,4 @@
-"""The account's folder, in the Go original's layout."""
+"""Tests the local account files, which use the layout of the Go original."""
 
 from __future__ import annotations
 
@@ -39,15 +39,16 @@ def _mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_what_the_go_original_wrote_is_read_and_written_alike(tmp_path: Path) -> None:
-    there, other = tmp_path / "there", tmp_path / "accounts" / "ca"
-    there.mkdir()
+def test_go_original_account_files_round_trip(tmp_path: Path) -> None:
+    go_folder = tmp_path / "there"
+    other = tmp_path / "accounts" / "ca"
+    go_folder.mkdir()
     key = generate_account_key()
-    (there / "private_key.pem").write_text(key)
-    (there / "account.json").write_text(FROM_GO)
-    found = LocalAccountFiles(there).load_account()
-    assert found == CaAccountRecord(key=key, registration=REGISTERED)
-    LocalAccountFiles(other).save_account(found)
+    (go_folder / "private_key.pem").write_text(key)
+    (go_folder / "account.json").write_text(FROM_GO)
+    account = LocalAccountFiles(go_folder).load_account()
+    assert account == CaAccountRecord(key=key, registration=REGISTERED)
+    LocalAccountFiles(other).save_account(account)
     assert (other / "account.json").read_text() == FROM_GO
     assert (other / "private_key.pem").read_text() == key
     assert [_mode(path) for path in (other, other / "account.json", other / "private_key.pem")] == [0o700, 0o600, 0o600]
@@ -57,16 +58,16 @@ def test_what_the_go_original_wrote_is_read_and_written_alike(tmp_path: Path) ->
 @pytest.mark.parametrize(
     "text", ["", "{", "[]", "7", '{"email": 7}', '{"registration": null}', '{"registration": {"uri": 5}}', "\xff"]
 )
-def test_an_account_file_that_makes_no_sense_counts_as_none(tmp_path: Path, text: str) -> None:
+def test_invalid_account_file_is_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / "private_key.pem").write_text(generate_account_key())
     (tmp_path / "account.json").write_text(text, encoding="latin-1")
-    found = LocalAccountFiles(tmp_path).load_account()
-    assert found is not None
-    assert found.registration is None
+    account = LocalAccountFiles(tmp_path).load_account()
+    assert account is not None
+    assert account.registration is None
 
 
 @pytest.mark.parametrize("text", ["precious", "pr\xe9cieux", ""])
-def test_a_key_file_that_is_none_is_an_error_that_names_it_and_is_never_overwritten(tmp_path: Path, text: str) -> None:
+def test_invalid_key_file_is_reported_and_never_overwritten(tmp_path: Path, text: str) -> None:
     (tmp_path / "private_key.pem").write_text(text, encoding="latin-1")
     with pytest.raises(ValueError, match=r"private_key\.pem is not a usable private key .*: restore the file"):
         LocalAccountFiles(tmp_path).load_account()
@@ -76,7 +77,9 @@ def test_a_key_file_that_is_none_is_an_error_that_names_it_and_is_never_overwrit
 
 
 def test_a_rolled_over_key_takes_the_place_of_the_old_one(tmp_path: Path) -> None:
-    files, old, new = LocalAccountFiles(tmp_path), generate_account_key(), generate_account_key()
+    files = LocalAccountFiles(tmp_path)
+    old = generate_account_key()
+    new = generate_account_key()
     files.save_account(CaAccountRecord(key=old, registration=REGISTERED))
     files.save_account(CaAccountRecord(key=new, registration=REGISTERED))
     assert files.load_account() == CaAccountRecord(key=new, registration=REGISTERED)
@@ -84,16 +87,18 @@ def test_a_rolled_over_key_takes_the_place_of_the_old_one(tmp_path: Path) -> Non
 
 
 def test_another_account_in_the_folder_is_renamed_and_not_overwritten(tmp_path: Path) -> None:
-    files, theirs, ours = LocalAccountFiles(tmp_path), generate_account_key(), generate_account_key()
-    files.save_account(CaAccountRecord(key=theirs, registration=REGISTERED))
-    files.save_account(CaAccountRecord(key=ours))
-    assert files.load_account() == CaAccountRecord(key=ours)
-    (kept,) = tmp_path.glob("private_key.?*.pem")
-    assert kept.read_text() == theirs
+    files = LocalAccountFiles(tmp_path)
+    old_key = generate_account_key()
+    new_key = generate_account_key()
+    files.save_account(CaAccountRecord(key=old_key, registration=REGISTERED))
+    files.save_account(CaAccountRecord(key=new_key))
+    assert files.load_account() == CaAccountRecord(key=new_key)
+    (renamed_key,) = tmp_path.glob("private_key.?*.pem")
+    assert renamed_key.read_text() == old_key
     assert len(list(tmp_path.glob("account.?*.json"))) == 1
 
 
-def test_to_forget_is_to_delete_both(tmp_path: Path) -> None:
+def test_delete_removes_both_files_and_is_idempotent(tmp_path: Path) -> None:
     files = LocalAccountFiles(tmp_path)
     files.save_account(CaAccountRecord(key=generate_account_key(), registration=REGISTERED))
     files.delete_files()

@@ -1,4 +1,4 @@
-"""The account in storage: shared by all nodes, brought along in files, re-keyed and given up whatever fails."""
+"""Tests the ACME account in storage: sharing between nodes, import from files, key rotation and deactivation."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def _account_used(ca: FakeCa, storage: MemoryStorage, folder: Path | None 
         return (await issuer.fetch_metadata()).account
 
 
-def test_a_record_comes_back_as_it_was() -> None:
+def test_account_record_round_trips_through_json() -> None:
     registration = AccountRegistration("a@example.org", "https://ca.test/account/1", {"status": "valid"})
     for record in (
         CaAccountRecord(key=generate_account_key()),
@@ -63,7 +63,8 @@ def test_a_record_comes_back_as_it_was() -> None:
 
 
 async def test_nodes_without_a_folder_make_one_account_and_share_it(autojump_clock: MockClock) -> None:
-    ca, storage = FakeCa(), new_storage()
+    ca = FakeCa()
+    storage = new_storage()
     used = []
 
     async def node() -> None:
@@ -77,37 +78,42 @@ async def test_nodes_without_a_folder_make_one_account_and_share_it(autojump_clo
     assert (await _kept(storage)).registration is not None
 
 
-async def test_an_account_that_a_standby_of_storage_does_not_show_yet_is_used_all_the_same(
+async def test_account_is_reused_despite_stale_standby_read(
     autojump_clock: MockClock,
 ) -> None:
-    ca, storage = FakeCa(), new_storage()
+    ca = FakeCa()
+    storage = new_storage()
     used = await _account_used(ca, storage)
     storage.behind = {ACCOUNT}
     assert await _account_used(ca, storage) == used
 
 
 @pytest.mark.parametrize("others_first", [True, False])
-async def test_an_account_in_the_folder_is_put_into_storage_by_whoever_starts_first(
+async def test_first_node_imports_its_local_account_into_storage(
     tmp_path: Path, autojump_clock: MockClock, *, others_first: bool
 ) -> None:
-    ca, storage, one, two = FakeCa(), new_storage(), tmp_path / "1", tmp_path / "2"
-    accounts = [await _account_used(ca, new_storage(), folder) for folder in (one, two)]
+    ca = FakeCa()
+    storage = new_storage()
+    first_folder = tmp_path / "1"
+    second_folder = tmp_path / "2"
+    accounts = [await _account_used(ca, new_storage(), folder) for folder in (first_folder, second_folder)]
     if others_first:
-        (one / "ca").rename(tmp_path / "x")
-        (two / "ca").rename(one / "ca")
-        (tmp_path / "x").rename(two / "ca")
+        (first_folder / "ca").rename(tmp_path / "x")
+        (second_folder / "ca").rename(first_folder / "ca")
+        (tmp_path / "x").rename(second_folder / "ca")
         accounts.reverse()
-    ours = LocalAccountFiles(one / "ca").load_account()
-    assert await _account_used(ca, storage, one) == accounts[0]
-    assert await _account_used(ca, storage, two) == accounts[0]
-    assert await _kept(storage) == ours == LocalAccountFiles(two / "ca").load_account()
-    assert len(list((two / "ca").glob("private_key.?*.pem"))) == 1
+    local = LocalAccountFiles(first_folder / "ca").load_account()
+    assert await _account_used(ca, storage, first_folder) == accounts[0]
+    assert await _account_used(ca, storage, second_folder) == accounts[0]
+    assert await _kept(storage) == local == LocalAccountFiles(second_folder / "ca").load_account()
+    assert len(list((second_folder / "ca").glob("private_key.?*.pem"))) == 1
 
 
-async def test_a_registered_account_in_the_folder_counts_more_than_one_in_storage_that_came_to_nothing(
+async def test_registered_local_account_replaces_unregistered_stored_account(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    ca, storage = FakeCa(), new_storage()
+    ca = FakeCa()
+    storage = new_storage()
     brought = await _account_used(ca, new_storage(), tmp_path)
     ca.faults = [lambda _: None] * 2 + [lambda _: problem("externalAccountRequired", 403)]
     with pytest.raises(IssuanceFailed):
@@ -120,7 +126,8 @@ async def test_a_registered_account_in_the_folder_counts_more_than_one_in_storag
 async def test_a_folder_that_can_not_be_read_or_written_matters_only_where_storage_has_no_account(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    ca, storage = FakeCa(), new_storage()
+    ca = FakeCa()
+    storage = new_storage()
     (tmp_path / "ca").mkdir()
     (tmp_path / "ca" / "private_key.pem").write_text("precious")
     with pytest.raises(IssuanceFailed, match=r"private_key\.pem is not a usable private key"):
@@ -133,7 +140,7 @@ async def test_a_folder_that_can_not_be_read_or_written_matters_only_where_stora
     assert (tmp_path / "ca" / "private_key.pem").read_text() == "precious"
 
 
-async def test_what_storage_has_and_is_no_account_is_named_and_left_alone(autojump_clock: MockClock) -> None:
+async def test_invalid_stored_account_is_reported_and_unchanged(autojump_clock: MockClock) -> None:
     for value in (
         {"x": 1},
         {"private_key": "precious"},
@@ -148,29 +155,30 @@ async def test_what_storage_has_and_is_no_account_is_named_and_left_alone(autoju
 
 
 @pytest.mark.parametrize("error", [AWAY, StorageDenied("no permission to read")])
-async def test_without_storage_an_account_that_is_known_is_used_and_another_waited_for(
+async def test_storage_outage_blocks_only_nodes_without_loaded_account(
     autojump_clock: MockClock, error: Exception
 ) -> None:
-    ca, storage = FakeCa(), new_storage()
-    async with opened(ca, storage=storage) as knows, opened(ca, storage=storage) as new:
-        await issue(knows)
+    ca = FakeCa()
+    storage = new_storage()
+    async with opened(ca, storage=storage) as loaded, opened(ca, storage=storage) as new:
+        await issue(loaded)
         storage.down = error
         with pytest.raises(type(error)):
             await issue(new)
-        await issue(knows)
-        await knows.check_account()
+        await issue(loaded)
+        await loaded.check_account()
         ca.faults = [lambda _: problem("unauthorized", 403)]
         with pytest.raises(IssuanceFailed, match="denied authorization"):  # most likely it isn't about the account
-            await issue(knows)
+            await issue(loaded)
         ca.forget_accounts()
         with pytest.raises(type(error)):
-            await issue(knows)
+            await issue(loaded)
         storage.down = None
-        await issue(knows)
+        await issue(loaded)
         await issue(new)
 
 
-async def test_an_account_that_others_change_all_the_time_is_no_endless_loop(autojump_clock: MockClock) -> None:
+async def test_constant_write_conflicts_end_with_an_error(autojump_clock: MockClock) -> None:
     class Busy(MemoryStorage):
         async def put(self, key: str, value: object, *, expected: int) -> int:
             raise StaleVersion(key, expected)
@@ -183,13 +191,14 @@ class _Died(Exception):
     pass
 
 
-async def test_a_roll_over_that_dies_between_any_two_steps_leaves_every_node_an_account_that_works(
+async def test_key_rotation_interrupted_at_any_step_leaves_a_working_account(
     autojump_clock: MockClock,
 ) -> None:
     """Steps are requests, to the CA and to storage; each is lost before it is done, or right after."""
     for turn in itertools.count():
         step, done = divmod(turn, 2)
-        ca, storage = FakeCa(), new_storage()
+        ca = FakeCa()
+        storage = new_storage()
         async with opened(ca, storage=storage) as running:
             await issue(running)
             before = await _kept(storage)
@@ -200,7 +209,7 @@ async def test_a_roll_over_that_dies_between_any_two_steps_leaves_every_node_an_
                     with _dying_at(step, ca, storage, done=bool(done)):
                         await issuer.accounts.rotate_account_key()
                     completed = True
-            await issue(running)  # it knows the old key only
+            await issue(running)  # this node has only the old key
             async with opened(ca, storage=storage) as another:
                 await issue(another)
                 await another.accounts.rotate_account_key()
@@ -218,7 +227,8 @@ class _dying_at:  # noqa: N801 it reads as a verb
     """Count requests to the CA and to storage from now on, and die at one of them, before or after it has effect."""
 
     def __init__(self, step: int, ca: FakeCa, storage: MemoryStorage, *, done: bool) -> None:
-        self._left, self._done = step, done
+        self._left = step
+        self._done = done
         self._parts = ((ca, ("handle_async_request",)), (storage, ("get", "put")))
 
     def __enter__(self) -> None:
@@ -236,40 +246,44 @@ class _dying_at:  # noqa: N801 it reads as a verb
             self._left -= 1
             if self._left == -1 and not self._done:
                 raise _Died
-            answer = await request(*args, **named)  # type: ignore[misc]
+            response = await request(*args, **named)  # type: ignore[misc]
             if self._left == -1:
                 raise _Died
-            return answer
+            return response
 
         return instead
 
 
-@pytest.mark.parametrize(("code", "kept"), [("malformed", False), ("rateLimited", True)])
-async def test_a_new_key_that_the_ca_refuses_is_not_kept(autojump_clock: MockClock, code: str, kept: bool) -> None:
-    ca, storage = FakeCa(), new_storage()
+@pytest.mark.parametrize(("code", "next_key_kept"), [("malformed", False), ("rateLimited", True)])
+async def test_next_key_is_dropped_only_if_ca_rejects_it_permanently(
+    autojump_clock: MockClock, code: str, next_key_kept: bool
+) -> None:
+    ca = FakeCa()
+    storage = new_storage()
     async with opened(ca, storage=storage) as issuer:
         await issuer.check_account()
         before = await _kept(storage)
-        ca.faults = [lambda _: problem(code, 429 if kept else 400, {"Retry-After": "86400"})]
+        ca.faults = [lambda _: problem(code, 429 if next_key_kept else 400, {"Retry-After": "86400"})]
         with pytest.raises(IssuanceFailed):
             await issuer.accounts.rotate_account_key()
         after = await _kept(storage)
-        assert (after.key, bool(after.next_key)) == (before.key, kept)
+        assert (after.key, bool(after.next_key)) == (before.key, next_key_kept)
         await issuer.accounts.rotate_account_key()
         assert (await _kept(storage)).key != before.key
 
 
-async def test_a_roll_over_that_storage_did_not_hear_the_end_of_is_finished_by_the_next(
+async def test_key_rotation_interrupted_by_storage_outage_is_completed_later(
     autojump_clock: MockClock,
 ) -> None:
-    ca, storage = FakeCa(), new_storage()
+    ca = FakeCa()
+    storage = new_storage()
     async with opened(ca, storage=storage) as issuer:
         await issuer.check_account()
 
-        def away(_request: object) -> None:
-            storage.down = AWAY  # once the CA has been asked, and has done as it was told
+        def take_storage_down(_request: object) -> None:
+            storage.down = AWAY  # storage fails after the CA has accepted the key change
 
-        ca.faults = [away]
+        ca.faults = [take_storage_down]
         with pytest.raises(StorageUnavailable):
             await issuer.accounts.rotate_account_key()
         half = await _kept_when_back(storage)
@@ -283,13 +297,14 @@ async def _kept_when_back(storage: MemoryStorage) -> CaAccountRecord:
     return await _kept(storage)
 
 
-async def test_unregister_removes_it_everywhere_and_each_node_may_ask_for_it(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
-    ca, storage, one, two = FakeCa(), new_storage(), tmp_path / "1", tmp_path / "2"
-    for folder in (one, two):
+async def test_unregister_removes_account_from_storage_and_each_node(tmp_path: Path, autojump_clock: MockClock) -> None:
+    ca = FakeCa()
+    storage = new_storage()
+    first_folder = tmp_path / "1"
+    second_folder = tmp_path / "2"
+    for folder in (first_folder, second_folder):
         await _account_used(ca, storage, folder)
-    for folder in (one, two):
+    for folder in (first_folder, second_folder):
         async with opened(ca, folder, storage=storage, unregister=True) as issuer:
             await issuer.check_account()
             assert await issuer.accounts.deactivate_account() is False
@@ -298,8 +313,9 @@ async def test_unregister_removes_it_everywhere_and_each_node_may_ask_for_it(
     assert (await storage.get(ACCOUNT)).version == 0
 
 
-async def test_an_account_of_a_ca_that_is_away_is_not_forgotten(autojump_clock: MockClock) -> None:
-    ca, storage = FakeCa(), new_storage()
+async def test_account_is_kept_if_deactivation_fails(autojump_clock: MockClock) -> None:
+    ca = FakeCa()
+    storage = new_storage()
     used = await _account_used(ca, storage)
     async with opened(ca, storage=storage, unregister=True) as issuer:
         ca.faults = [lambda _: problem("serverInternal", 503, {"Retry-After": "3600"})]

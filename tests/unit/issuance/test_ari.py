@@ -1,4 +1,4 @@
-"""Renewal information (RFC 9773): what we call a certificate, and what we make of an answer."""
+"""Tests renewal information (ARI, RFC 9773): certificate IDs and parsing of responses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ yNQwCgYIKoZIzj0EAwIDRwAwRAIge09+S5TZAlw5tgtiVvuERV6cT4mfutXIlwTb
 -----END CERTIFICATE-----
 """
 NAME = "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
-START, END = datetime(2025, 1, 2, 4, tzinfo=UTC), datetime(2025, 1, 3, 4, tzinfo=UTC)
+START = datetime(2025, 1, 2, 4, tzinfo=UTC)
+END = datetime(2025, 1, 3, 4, tzinfo=UTC)
 ANSWER = {
     "suggestedWindow": {"start": "2025-01-02T04:00:00Z", "end": "2025-01-03T04:00:00Z"},
     "explanationURL": "https://acme.example.com/docs/ari",
@@ -42,7 +43,8 @@ ANSWER = {
 
 
 def _leaf(serial: int, extension: x509.ExtensionType | None) -> str:
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime(2026, 1, 1, tzinfo=UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime(2026, 1, 1, tzinfo=UTC)
     builder = (
         x509.CertificateBuilder()
         .subject_name(x509.Name([]))
@@ -57,7 +59,7 @@ def _leaf(serial: int, extension: x509.ExtensionType | None) -> str:
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()
 
 
-def test_the_rfcs_own_certificate_has_the_rfcs_own_name() -> None:
+def test_certificate_id_matches_rfc_example() -> None:
     assert compute_ari_certificate_id(LEAF) == NAME
 
 
@@ -70,19 +72,21 @@ def test_a_serial_that_would_look_negative_has_a_zero_before_it(serial: int, nam
     )
 
 
-def test_a_certificate_that_does_not_name_its_issuers_key_has_no_name() -> None:
+def test_certificate_without_authority_key_id_has_no_id() -> None:
     by_serial = x509.AuthorityKeyIdentifier(None, [x509.DNSName("ca.test")], 7)
     assert compute_ari_certificate_id(_leaf(1, None)) == compute_ari_certificate_id(_leaf(1, by_serial)) == ""
 
 
-def test_an_answer_is_read() -> None:
-    told = RenewalInfo(start=START, end=END, explanation="https://acme.example.com/docs/ari", ask_again=21600)
-    assert parse_renewal_info(ANSWER, 21600) == told
+def test_renewal_info_is_parsed() -> None:
+    expected = RenewalInfo(start=START, end=END, explanation="https://acme.example.com/docs/ari", ask_again=21600)
+    assert parse_renewal_info(ANSWER, 21600) == expected
 
 
-@pytest.mark.parametrize(("asked", "pause"), [(None, 21600), (0, 60), (59, 60), (61, 61), (86400, 86400), (1e9, 86400)])
-def test_the_pause_that_a_ca_asks_for_is_kept_within_bounds(asked: float | None, pause: float) -> None:
-    assert parse_renewal_info(ANSWER, asked).ask_again == pause
+@pytest.mark.parametrize(
+    ("retry_after", "pause"), [(None, 21600), (0, 60), (59, 60), (61, 61), (86400, 86400), (1e9, 86400)]
+)
+def test_retry_after_is_clamped(retry_after: float | None, pause: float) -> None:
+    assert parse_renewal_info(ANSWER, retry_after).ask_again == pause
 
 
 @pytest.mark.parametrize(
@@ -99,7 +103,7 @@ def test_an_explanation_that_is_no_link_is_left_out(url: object) -> None:
 
 
 @pytest.mark.parametrize(
-    ("window", "complaint"),
+    ("window", "message"),
     [
         (None, "'suggestedWindow' is not an object"),
         ([], "'suggestedWindow' is not an object"),
@@ -112,8 +116,8 @@ def test_an_explanation_that_is_no_link_is_left_out(url: object) -> None:
         ({"start": "2025-01-02T04:00:00Z", "end": "2025-01-01T04:00:00Z"}, "not after its start"),
     ],
 )
-def test_an_answer_that_can_not_be_used_says_why(window: object, complaint: str) -> None:
-    with pytest.raises(UnreadableResponse, match=complaint):
+def test_invalid_window_is_rejected_with_reason(window: object, message: str) -> None:
+    with pytest.raises(UnreadableResponse, match=message):
         parse_renewal_info({"suggestedWindow": window}, None)
 
 
@@ -122,7 +126,7 @@ def _told(status: int = 200, document: Any = ANSWER, retry_after: str | None = N
     return httpx.Response(status, json=document, headers=headers)
 
 
-async def test_a_ca_is_asked_without_a_signature_or_an_account(autojump_clock: MockClock) -> None:
+async def test_ari_request_needs_no_signature_or_account(autojump_clock: MockClock) -> None:
     ca = FakeCa(renewal_info=_told(retry_after="3600"))
     async with opened(ca) as issuer:
         info = await issuer.fetch_renewal_info(NAME)
@@ -130,7 +134,7 @@ async def test_a_ca_is_asked_without_a_signature_or_an_account(autojump_clock: M
     assert ca.requests == [("GET", "/dir"), ("GET", f"/renewalInfo/{NAME}")]
 
 
-async def test_there_is_nothing_to_hear_from_a_ca_without_such_a_thing_or_about_a_certificate_it_does_not_know(
+async def test_renewal_info_is_none_without_ari_support_or_for_unknown_certificate(
     autojump_clock: MockClock,
 ) -> None:
     async with opened(FakeCa()) as issuer:
@@ -143,7 +147,7 @@ async def test_there_is_nothing_to_hear_from_a_ca_without_such_a_thing_or_about_
 
 
 @pytest.mark.parametrize(
-    ("answer", "error", "retry_after"),
+    ("response", "error", "retry_after"),
     [
         (_told(document={"suggestedWindow": {}}, retry_after="70"), IssuerUnavailable, 70),
         (_told(document=[]), IssuerUnavailable, 5),
@@ -151,10 +155,10 @@ async def test_there_is_nothing_to_hear_from_a_ca_without_such_a_thing_or_about_
         (problem("rateLimited", 429, {"Retry-After": "3600"}), IssuerRateLimited, 3600),
     ],
 )
-async def test_what_is_no_answer_is_an_error_with_the_cas_own_retry_after(
-    autojump_clock: MockClock, answer: httpx.Response, error: type[IssuerUnavailable], retry_after: float
+async def test_failed_ari_request_carries_retry_after(
+    autojump_clock: MockClock, response: httpx.Response, error: type[IssuerUnavailable], retry_after: float
 ) -> None:
-    async with opened(FakeCa(renewal_info=answer)) as issuer:
+    async with opened(FakeCa(renewal_info=response)) as issuer:
         with pytest.raises(error) as caught:
             await issuer.fetch_renewal_info(NAME)
     assert caught.value.retry_after == retry_after
@@ -165,15 +169,16 @@ async def _issued(ca: FakeCa, **wanted: Any) -> Any:
         return await issue(issuer, make_request(**wanted))
 
 
-async def test_an_order_names_the_certificate_that_it_replaces_where_the_ca_wants_to_know(
+async def test_order_includes_replaces_only_if_ca_supports_ari(
     autojump_clock: MockClock,
 ) -> None:
-    knowing, other = FakeCa(renewal_info=_told()), FakeCa()
-    for ca in (knowing, other):
+    with_ari = FakeCa(renewal_info=_told())
+    other = FakeCa()
+    for ca in (with_ari, other):
         await _issued(ca, replaces=LEAF)
         await _issued(ca, replaces="nonsense")
         await _issued(ca)
-    assert [order.get("replaces") for order in knowing.placed] == [NAME, None, None]
+    assert [order.get("replaces") for order in with_ari.placed] == [NAME, None, None]
     assert [order.get("replaces") for order in other.placed] == [None] * 3
 
 

@@ -1,4 +1,4 @@
-"""An issuer gets another CA, its CA another name, or we a new contract: each time the right account, and back again."""
+"""Tests which account is used when the CA, directory URL or EAB credentials of an issuer change, and change back."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def new_storage() -> MemoryStorage:
 
 
 async def used(ca: FakeCa, storage: MemoryStorage, folder: Path | None = None, **settings: object) -> str:
-    """Get a certificate, as a node does after its start. Return the account."""
+    """Issue a certificate as a freshly started node does, and return the account URL."""
     async with opened(ca, folder, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
         await issuer.check_account()
         await issue(issuer)
@@ -43,21 +43,24 @@ def registrations(ca: FakeCa) -> int:
     return ca.requests.count(("POST", "/newAccount"))
 
 
-async def test_each_ca_keeps_its_account_while_the_url_goes_there_and_back(
+async def test_each_ca_keeps_its_account_when_url_changes_and_reverts(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    storage, test, real = new_storage(), FakeCa(), FakeCa(habits=Habits(directory="/real"))
+    storage = new_storage()
+    test = FakeCa()
+    real = FakeCa(habits=Habits(directory="/real"))
     for folder in (None, tmp_path):
         first = await used(test, storage, folder)
         second = await used(real, storage, folder, **REAL)
-        asked = registrations(test), registrations(real)
+        counts = registrations(test), registrations(real)
         assert await used(test, storage, folder) == first
         assert await used(real, storage, folder, **REAL) == second
-        assert (registrations(test), registrations(real)) == asked
+        assert (registrations(test), registrations(real)) == counts
 
 
-async def test_only_a_ca_that_did_not_know_us_counts_as_another(autojump_clock: MockClock) -> None:
-    storage, ca = new_storage(), FakeCa()
+async def test_new_ca_since_is_set_only_if_ca_does_not_know_the_account(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    ca = FakeCa()
 
     async def since(ca: FakeCa, **settings: object) -> int:
         async with opened(ca, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
@@ -72,55 +75,61 @@ async def test_only_a_ca_that_did_not_know_us_counts_as_another(autojump_clock: 
     assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == to_unix_milliseconds(NOW)
 
 
-async def test_a_ca_with_a_new_name_finds_the_account_that_it_has(autojump_clock: MockClock) -> None:
-    storage, ca = new_storage(), FakeCa()
+async def test_account_is_found_at_new_directory_url_of_same_ca(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    ca = FakeCa()
     first = await used(ca, storage, **OLD)
     ca.habits = Habits(directory="/real")
     assert await used(ca, storage, **REAL, **OLD) == first
 
 
-async def test_a_new_contract_gets_an_account_of_its_own_and_the_old_one_stays(
-    autojump_clock: MockClock, tmp_path: Path
-) -> None:
-    storage, ca = new_storage(), FakeCa()
+async def test_new_eab_credentials_get_a_separate_account(autojump_clock: MockClock, tmp_path: Path) -> None:
+    storage = new_storage()
+    ca = FakeCa()
     unbound = await used(ca, storage, tmp_path)
-    old, new = await used(ca, storage, tmp_path, **OLD), await used(ca, storage, tmp_path, **NEW)
+    old = await used(ca, storage, tmp_path, **OLD)
+    new = await used(ca, storage, tmp_path, **NEW)
     assert len({unbound, old, new}) == 3
     assert await used(ca, storage, tmp_path, **OLD) == old
     assert await used(ca, storage, **NEW) == new
 
 
-async def test_what_an_earlier_account_has_ordered_can_be_revoked(autojump_clock: MockClock) -> None:
-    storage, ca = new_storage(), FakeCa()
+async def test_certificate_of_earlier_account_can_be_revoked(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    ca = FakeCa()
     async with opened(ca, storage=storage, **OLD) as issuer:
-        issued, account = await issue(issuer), (await issuer.fetch_metadata()).account
+        issued = await issue(issuer)
+        account = (await issuer.fetch_metadata()).account
     async with opened(ca, storage=storage, **NEW) as issuer:
         assert await issuer.revoke_certificate(issued.chain, 1)
-    assert [one["kid"] for one in ca.revoked] == [account]
+    assert [revocation["kid"] for revocation in ca.revoked] == [account]
 
 
-async def test_a_binding_that_is_taken_out_once_it_is_used_changes_nothing(autojump_clock: MockClock) -> None:
-    storage, ca = new_storage(), FakeCa()
+async def test_removing_used_eab_credentials_keeps_the_account(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    ca = FakeCa()
     first = await used(ca, storage, **OLD)
     assert await used(ca, storage) == first
     assert await used(ca, storage, **OLD) == first
 
 
 async def test_a_binding_that_the_ca_refused_can_be_corrected(autojump_clock: MockClock) -> None:
-    wants = {"register externalAccountBinding": refusal("externalAccountRequired", "bind it")}
-    storage, ca = new_storage(), FakeCa(habits=Habits(needs=wants))
+    required = {"register externalAccountBinding": refusal("externalAccountRequired", "bind it")}
+    storage = new_storage()
+    ca = FakeCa(habits=Habits(needs=required))
     with pytest.raises(AccountRefused, match="get new EAB credentials"):
         await used(ca, storage, **OLD)
     await used(ca, storage, **NEW)
-    kept = (await storage.get(ACCOUNT)).value
-    assert kept is not None
-    assert kept.keys() == {"owner", "private_key", "account", "directory", "kid", "created_at"}
+    record = (await storage.get(ACCOUNT)).value
+    assert record is not None
+    assert record.keys() == {"owner", "private_key", "account", "directory", "kid", "created_at"}
 
 
-async def test_an_account_from_before_is_taken_over_and_marked_once_all_nodes_read_that(
+async def test_legacy_account_is_adopted_and_labelled_once_format_allows(
     autojump_clock: MockClock,
 ) -> None:
-    storage, ca = new_storage(), FakeCa()
+    storage = new_storage()
+    ca = FakeCa()
     first = await used(ca, storage, **OLD, format=[formats.INDEX_SNAPSHOT])
     before = (await storage.get(ACCOUNT)).value
     assert before is not None
@@ -130,8 +139,10 @@ async def test_an_account_from_before_is_taken_over_and_marked_once_all_nodes_re
     assert await used(ca, storage, **NEW) != first
 
 
-async def test_a_node_marks_its_account_while_it_runs(autojump_clock: MockClock) -> None:
-    storage, ca, version = new_storage(), FakeCa(), [formats.INDEX_SNAPSHOT]
+async def test_running_node_labels_account_after_format_upgrade(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    ca = FakeCa()
+    version = [formats.INDEX_SNAPSHOT]
     async with opened(ca, storage=storage, **OLD, format=version) as issuer:
         await issuer.check_account()
         version[0] = formats.ORIGINS
@@ -140,7 +151,8 @@ async def test_a_node_marks_its_account_while_it_runs(autojump_clock: MockClock)
 
 
 async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_used(autojump_clock: MockClock) -> None:
-    storage, ca = new_storage(), FakeCa()
+    storage = new_storage()
+    ca = FakeCa()
     elsewhere = CaAccountRecord(
         key=generate_account_key(), registration=AccountRegistration("", "https://test.example/account/7")
     )
@@ -148,9 +160,12 @@ async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_u
     assert (await used(ca, storage)).startswith(BASE)
 
 
-async def test_to_give_up_one_account_leaves_the_others_and_does_not_bring_it_back(autojump_clock: MockClock) -> None:
-    storage, test, real = new_storage(), FakeCa(), FakeCa(habits=Habits(directory="/real"))
-    first, second = await used(test, storage), await used(real, storage, **REAL)
+async def test_deactivation_is_permanent_and_keeps_other_accounts(autojump_clock: MockClock) -> None:
+    storage = new_storage()
+    test = FakeCa()
+    real = FakeCa(habits=Habits(directory="/real"))
+    first = await used(test, storage)
+    second = await used(real, storage, **REAL)
     async with opened(test, storage=storage, unregister=True) as issuer:
         assert await issuer.accounts.deactivate_account()
         assert not await issuer.accounts.deactivate_account()
@@ -158,7 +173,7 @@ async def test_to_give_up_one_account_leaves_the_others_and_does_not_bring_it_ba
     assert await used(test, storage) != first
 
 
-async def test_an_order_at_the_ca_before_is_placed_anew_without_asking_there(autojump_clock: MockClock) -> None:
+async def test_order_of_previous_ca_is_placed_again_without_lookup(autojump_clock: MockClock) -> None:
     ca = FakeCa()
     async with opened(ca) as issuer:
         await issue(issuer, resume=PlacedOrder("https://before.example/order/1"))

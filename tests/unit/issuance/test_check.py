@@ -26,12 +26,12 @@ async def test_a_check_asks_the_ca_for_the_account_each_time() -> None:
             await issuer.check_account()
 
 
-async def test_a_directory_that_can_not_be_read_is_told_from_trouble_with_the_account(
+async def test_unreadable_directory_is_reported_as_directory_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     ca = FakeCa()
     async with opened(ca) as issuer:
-        for answer, told in (
+        for response, message in (
             (httpx.Response(503), "503"),
             (httpx.Response(200, text="<html>"), "correct its ca_dir_url"),
             (
@@ -42,12 +42,12 @@ async def test_a_directory_that_can_not_be_read_is_told_from_trouble_with_the_ac
             (httpx.Response(403, html="<title>Blocked by\n IT"), "the CA answered 403 with a web page$"),
             (httpx.Response(403, html="<title>Blocked by\n IT</title>"), "403 with the web page 'Blocked by IT'$"),
         ):
-            ca.faults = [lambda _, answer=answer: answer] * 10  # type: ignore[misc]
-            with pytest.raises(AcmeDirectoryUnavailable, match=told):
+            ca.faults = [lambda _, response=response: response] * 10  # type: ignore[misc]
+            with pytest.raises(AcmeDirectoryUnavailable, match=message):
                 await issuer.check_account()
 
 
-async def test_an_account_that_can_not_be_read_is_found_without_asking_the_ca(tmp_path: Path) -> None:
+async def test_invalid_local_account_is_detected_without_ca_request(tmp_path: Path) -> None:
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
         await issuer.check_stored_account()  # there is none yet

@@ -1,4 +1,4 @@
-"""A CA that limits some requests by themselves: these wait for each other, and orders don't wait for them."""
+"""Tests per-endpoint request limits of a CA: such requests wait for each other, but don't delay orders."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_revocations_keep_to_their_limit_and_orders_go_on_meanwhile(autoju
 
 @pytest.mark.parametrize("path", ["/revokeCert", "/renewalInfo/id"])
 @pytest.mark.usefixtures("few_revocations")
-async def test_a_refused_revocation_or_question_about_a_renewal_does_not_slow_down_orders(
+async def test_throttled_revocation_or_ari_request_does_not_slow_down_orders(
     path: str, autojump_clock: MockClock
 ) -> None:
     ca = FakeCa.like("Let's Encrypt")
@@ -58,22 +58,23 @@ async def test_a_refused_revocation_or_question_about_a_renewal_does_not_slow_do
         assert issuer._client.transport._overall_group.limiter.rate >= before
 
 
-async def test_many_orders_at_once_ask_for_no_more_nonces_than_lets_encrypt_gives(
+async def test_concurrent_orders_respect_lets_encrypt_nonce_limit(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
-    known = get_ca_request_rates("acme-v02.api.letsencrypt.org")
+    rates = get_ca_request_rates("acme-v02.api.letsencrypt.org")
     monkeypatch.setitem(
         rate_limits._REQUEST_RATES_BY_HOST,
         "ca.test",
-        CaRequestRates(known.max_rate, known.max_rate, known.max_by_resource),
+        CaRequestRates(rates.max_rate, rates.max_rate, rates.max_by_resource),
     )
-    ca, asked = FakeCa(), Counter[int]()
+    ca = FakeCa()
+    nonces_per_second = Counter[int]()
 
     def count(request: httpx.Request) -> None:
-        asked[int(trio.current_time())] += request.url.path == "/newNonce"
+        nonces_per_second[int(trio.current_time())] += request.url.path == "/newNonce"
 
     ca.always = count
     async with opened(ca, overall_request_limit=0, max_orders=60) as issuer, trio.open_nursery() as nursery:
         for number in range(60):
             nursery.start_soon(issue, issuer, make_request(f"www{number}.example.org"))
-    assert max(asked.values()) <= 20 < asked.total()
+    assert max(nonces_per_second.values()) <= 20 < nonces_per_second.total()

@@ -33,7 +33,7 @@ async def test_a_crl_is_fetched_over_http_too() -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "told"),
+    ("url", "message"),
     [
         ("http://ca.test/moved", "status 302"),
         ("http://ca.test/long", "more than 5 bytes"),
@@ -43,11 +43,9 @@ async def test_a_crl_is_fetched_over_http_too() -> None:
         ("http://ca.test:port/", "not a valid URL"),
     ],
 )
-async def test_whatever_else_a_certificate_names_is_refused(
-    url: str, told: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_invalid_crl_url_or_response_is_rejected(url: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crl, "MAX_CRL_BYTES", 5)
-    with pytest.raises(IssuerUnavailable, match=told):
+    with pytest.raises(IssuerUnavailable, match=message):
         await crl.fetch_crl(url, CONFIG, {}, http_transport=httpx.MockTransport(_answer))
 
 
@@ -60,7 +58,7 @@ async def test_whatever_else_a_certificate_names_is_refused(
     ],
     ids=lambda key: type(key).__name__,
 )
-def test_a_crl_counts_if_the_ca_has_signed_it_with_whatever_key(key: Any) -> None:
+def test_crl_signature_is_verified_for_all_key_types(key: Any) -> None:
     builder = x509.CertificateRevocationListBuilder().issuer_name(x509.Name([]))
     builder = builder.last_update(NOW).next_update(NOW + timedelta(days=7))
     for serial in range(1, 20):

@@ -1,4 +1,4 @@
-"""What an issuer makes of a CA that fails, in virtual time."""
+"""Tests how an issuer handles a failing CA, in virtual time."""
 
 from __future__ import annotations
 
@@ -41,8 +41,10 @@ def _closed(request: httpx.Request) -> Exception:
     return httpx.RemoteProtocolError("Server disconnected without sending a response.", request=request)
 
 
-async def test_all_goes_well_when_the_ca_does(tmp_path: Path, autojump_clock: MockClock) -> None:
-    ca, request, solver = FakeCa(), make_request(), MemorySolver()
+async def test_issuance_succeeds_without_faults(tmp_path: Path, autojump_clock: MockClock) -> None:
+    ca = FakeCa()
+    request = make_request()
+    solver = MemorySolver()
     async with opened(ca, tmp_path) as issuer:
         issued = await issue(issuer, request, solver)
     assert leaf_matches_csr_key(issued.chain, request.csr)
@@ -71,7 +73,7 @@ async def test_retry_after_as_a_date_counts_from_the_cas_own_clock(tmp_path: Pat
 
 
 @pytest.mark.parametrize(("code", "error"), [("rateLimited", IssuerRateLimited), ("serverInternal", IssuerUnavailable)])
-async def test_a_retry_after_beyond_the_deadline_is_told_at_once(
+async def test_retry_after_beyond_deadline_fails_immediately(
     tmp_path: Path, autojump_clock: MockClock, code: str, error: type[IssuerRateLimited]
 ) -> None:
     status = 429 if code == "rateLimited" else 503
@@ -86,10 +88,10 @@ async def test_a_retry_after_beyond_the_deadline_is_told_at_once(
     assert trio.current_time() - start < 1
 
 
-async def test_a_date_counts_from_our_clock_where_the_ca_does_not_tell_its_own(autojump_clock: MockClock) -> None:
+async def test_retry_after_date_uses_local_clock_without_date_header(autojump_clock: MockClock) -> None:
     later = {"Retry-After": format_datetime(NOW + timedelta(hours=2), usegmt=True)}
-    for answer in (httpx.Response(503, headers=later), httpx.Response(503, headers=later | {"Date": "today"})):
-        async with opened(FakeCa(faults=[_on("/dir", answer)])) as issuer:
+    for response in (httpx.Response(503, headers=later), httpx.Response(503, headers=later | {"Date": "today"})):
+        async with opened(FakeCa(faults=[_on("/dir", response)])) as issuer:
             with pytest.raises(IssuerUnavailable) as caught:
                 await issue(issuer)
         assert caught.value.retry_after == 7200
@@ -97,9 +99,7 @@ async def test_a_date_counts_from_our_clock_where_the_ca_does_not_tell_its_own(a
 
 @pytest.mark.parametrize("path", ["/newOrder", "/authz/1", "/challenge/1", "/finalize/1", "/certificate/1"])
 @pytest.mark.parametrize("code", ["rateLimited", "serverInternal"])
-async def test_wherever_an_order_meets_a_limit_the_cas_own_pause_is_told(
-    autojump_clock: MockClock, path: str, code: str
-) -> None:
+async def test_retry_after_is_reported_at_every_order_step(autojump_clock: MockClock, path: str, code: str) -> None:
     refusal = problem(code, 429 if code == "rateLimited" else 503, {"Retry-After": "3600"})
 
     def refuse(request: httpx.Request) -> httpx.Response | None:
@@ -110,19 +110,19 @@ async def test_wherever_an_order_meets_a_limit_the_cas_own_pause_is_told(
     async with opened(ca) as issuer:
         with pytest.raises(AcmeManagerError) as caught:
             await issue(issuer)
-    error = caught.value  # later than at its placement, the CA still has the order
+    error = caught.value  # after placement, the CA still has the order
     assert isinstance(error, IssuerRateLimited if (code, path) == ("rateLimited", "/newOrder") else IssuerUnavailable)
     assert error.retry_after == 3600
 
 
-async def test_nobody_waits_an_hour_even_without_a_deadline(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_long_retry_after_is_not_awaited_even_without_deadline(tmp_path: Path, autojump_clock: MockClock) -> None:
     busy = httpx.Response(503, headers={"Retry-After": "3600"})
     async with opened(FakeCa(faults=[lambda _: busy]), tmp_path) as issuer:
         with pytest.raises(IssuerUnavailable):
             await issue(issuer)
 
 
-async def test_pauses_double_up_to_the_longest_and_end_after_the_last_retry(
+async def test_backoff_doubles_up_to_maximum_and_ends_after_last_retry(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     ca = FakeCa(faults=[_away] * 99)
@@ -134,7 +134,7 @@ async def test_pauses_double_up_to_the_longest_and_end_after_the_last_retry(
     assert trio.current_time() - start == pytest.approx(1 + 2 + 4 + 8 + 10)
 
 
-async def test_a_connection_that_was_closed_meanwhile_costs_no_pause(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_closed_connection_is_retried_without_backoff(tmp_path: Path, autojump_clock: MockClock) -> None:
     ca = FakeCa(faults=[_closed])
     async with opened(ca, tmp_path) as issuer:
         start = trio.current_time()
@@ -183,8 +183,9 @@ async def test_a_refused_nonce_is_replaced_by_the_one_that_comes_with_the_refusa
 
 
 @pytest.mark.parametrize("path", ["/newOrder", "/challenge", "/finalize", "/certificate", "/authz", "/newAccount"])
-async def test_an_answer_that_gets_lost_does_no_harm(tmp_path: Path, autojump_clock: MockClock, path: str) -> None:
-    ca, request = FakeCa(lost=[path]), make_request()
+async def test_issuance_survives_a_lost_response(tmp_path: Path, autojump_clock: MockClock, path: str) -> None:
+    ca = FakeCa(lost=[path])
+    request = make_request()
     async with opened(ca, tmp_path) as issuer:
         issued = await issue(issuer, request)
     assert ca.lost == []
@@ -237,7 +238,7 @@ async def test_a_poll_waits_as_long_as_the_ca_asks_for(tmp_path: Path, autojump_
     assert [path for _, path in ca.requests].count("/order/1") == 2
 
 
-async def test_a_refused_order_says_what_is_wrong_with_each_name(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_rejected_order_reports_subproblem_for_each_name(tmp_path: Path, autojump_clock: MockClock) -> None:
     below = [
         {
             "type": "urn:ietf:params:acme:error:rejectedIdentifier",
@@ -256,15 +257,15 @@ async def test_a_refused_order_says_what_is_wrong_with_each_name(tmp_path: Path,
         ca.faults = [lambda _: problem("compound", 400, detail="2 names", subproblems=below)]
         with pytest.raises(IssuanceFailed, match=r"bank\.example: .*high risk; b\.example: CAA records.*") as caught:
             await issue(issuer)
-    found = caught.value.problem
-    assert found is not None
-    assert [(one.code, one.identifier) for one in found.subproblems] == [
+    document = caught.value.problem
+    assert document is not None
+    assert [(subproblem.code, subproblem.identifier) for subproblem in document.subproblems] == [
         ("rejectedIdentifier", "bank.example"),
         ("caa", "b.example"),
     ]
 
 
-async def test_a_ca_can_not_send_us_to_plain_http(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_non_https_urls_from_ca_are_rejected(tmp_path: Path, autojump_clock: MockClock) -> None:
     for url in ("http://127.0.0.1:80/finalize", "ftp://ca.test/x", "http://169.254.169.254/latest", "https:///x"):
         ca = FakeCa(order_says={"finalize": url})
         async with opened(ca, tmp_path) as issuer:
@@ -273,7 +274,7 @@ async def test_a_ca_can_not_send_us_to_plain_http(tmp_path: Path, autojump_clock
         assert all("latest" not in path for _, path in ca.requests)
 
 
-async def test_a_redirect_is_not_followed_but_told(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_redirect_is_reported_and_not_followed(tmp_path: Path, autojump_clock: MockClock) -> None:
     moved = httpx.Response(301, headers={"Location": "https://elsewhere.test/dir"})
     async with opened(FakeCa(faults=[lambda _: moved]), tmp_path) as issuer:
         with pytest.raises(AcmeDirectoryUnavailable, match=r"redirects to https://elsewhere\.test/dir"):
@@ -281,9 +282,7 @@ async def test_a_redirect_is_not_followed_but_told(tmp_path: Path, autojump_cloc
 
 
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b"{", b"[" * 100_000, b'{"status": 7}', b"\xff"])
-async def test_an_answer_that_makes_no_sense_is_an_error_of_the_ca(
-    tmp_path: Path, autojump_clock: MockClock, body: bytes
-) -> None:
+async def test_invalid_response_body_is_a_ca_error(tmp_path: Path, autojump_clock: MockClock, body: bytes) -> None:
     ca = FakeCa()
     async with opened(ca, tmp_path) as issuer:
         await issuer.check_account()
@@ -292,7 +291,7 @@ async def test_an_answer_that_makes_no_sense_is_an_error_of_the_ca(
             await issue(issuer)
 
 
-async def test_an_answer_without_end_is_cut_off(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_oversized_response_is_rejected(tmp_path: Path, autojump_clock: MockClock) -> None:
     async with opened(FakeCa(faults=[lambda _: httpx.Response(200, content=b" " * 2_000_000)]), tmp_path) as issuer:
         with pytest.raises(IssuerUnavailable, match="more than 1048576 bytes"):
             await issuer.check_account()
@@ -305,16 +304,17 @@ async def test_a_page_that_is_no_directory_points_at_the_setting(tmp_path: Path,
 
 
 async def test_a_ca_gets_no_private_key(tmp_path: Path, autojump_clock: MockClock) -> None:
-    key, sent = ec.generate_private_key(ec.SECP256R1()), list[bytes]()
+    key = ec.generate_private_key(ec.SECP256R1())
+    sent = list[bytes]()
     async with opened(FakeCa(always=lambda request: sent.append(request.content)), tmp_path) as issuer:
         await issue(issuer, make_request(key=key))
-    payloads = [decode_b64jose(json.loads(one)["payload"]) for one in sent if one]
-    (csr,) = [decode_b64jose(json.loads(one)["csr"]) for one in payloads if b'"csr"' in one]
+    payloads = [decode_b64jose(json.loads(body)["payload"]) for body in sent if body]
+    (csr,) = [decode_b64jose(json.loads(payload)["csr"]) for payload in payloads if b'"csr"' in payload]
     numbers = key.private_numbers()
     assert numbers.public_numbers.x.to_bytes(32, "big") in csr
-    for one in (csr, *payloads):
-        assert numbers.private_value.to_bytes(32, "big") not in one
-        assert b"PRIVATE" not in one
+    for content in (csr, *payloads):
+        assert numbers.private_value.to_bytes(32, "big") not in content
+        assert b"PRIVATE" not in content
 
 
 async def test_a_certificate_for_another_key_is_not_taken(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -323,10 +323,9 @@ async def test_a_certificate_for_another_key_is_not_taken(tmp_path: Path, autoju
             await issue(issuer)
 
 
-async def test_a_renewal_that_brings_the_old_certificate_is_ordered_once_more_and_else_fails(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
-    ca, key = FakeCa(), ec.generate_private_key(ec.SECP256R1())
+async def test_renewal_returning_old_certificate_is_retried_once(tmp_path: Path, autojump_clock: MockClock) -> None:
+    ca = FakeCa()
+    key = ec.generate_private_key(ec.SECP256R1())
     async with opened(ca, tmp_path) as issuer:
         old = (await issue(issuer, make_request(key=key))).chain
         renewal = make_request(key=key, replaces=split_chain(old)[0])
@@ -340,7 +339,8 @@ async def test_a_renewal_that_brings_the_old_certificate_is_ordered_once_more_an
 
 async def test_a_token_goes_into_the_key_authorization_as_it_came(tmp_path: Path, autojump_clock: MockClock) -> None:
     # Decoding this one and encoding it again gives another last character.
-    ca, solver = FakeCa(token="abcdefghijklmnopqrstuvwxyzabcdefghijklmnopq"), MemorySolver()
+    ca = FakeCa(token="abcdefghijklmnopqrstuvwxyzabcdefghijklmnopq")
+    solver = MemorySolver()
     async with opened(ca, tmp_path) as issuer:
         await issue(issuer, solver=solver)
     assert solver.seen[0].startswith("abcdefghijklmnopqrstuvwxyzabcdefghijklmnopq.")

@@ -22,7 +22,7 @@ KEYS = {
 
 
 @pytest.mark.parametrize("alg", KEYS)
-def test_a_message_is_what_josepy_accepts(alg: str) -> None:
+def test_signed_message_verifies_with_josepy(alg: str) -> None:
     key = AccountKey.from_private_key(KEYS[alg])
     message = JWS.json_loads(key.sign_jws("https://ca.test/x", b'{"a":1}', nonce="bm9uY2Uy").decode())
     public: Any = JWK.from_json(key.jwk)
@@ -33,7 +33,7 @@ def test_a_message_is_what_josepy_accepts(alg: str) -> None:
     assert key.compute_key_authorization("token") == f"token.{key.thumbprint}"
 
 
-def test_with_the_accounts_url_the_key_stays_at_home() -> None:
+def test_header_has_kid_instead_of_jwk() -> None:
     key = AccountKey.from_private_key(KEYS["ES256"])
     protected = JWS.json_loads(
         key.sign_jws("https://ca.test/x", b"", nonce="bm9uY2Uy", kid="https://ca.test/a").decode()
@@ -58,11 +58,12 @@ def test_other_keys_are_refused() -> None:
 
 
 def test_a_binding_is_signed_with_the_cas_key() -> None:
-    key, text = AccountKey.from_private_key(KEYS["ES256"]), "-_-_AAAAAAAAAAAAAAAAAAAAAA"
+    key = AccountKey.from_private_key(KEYS["ES256"])
+    text = "-_-_AAAAAAAAAAAAAAAAAAAAAA"
     binding = JWS.from_json(build_external_account_binding(key, "https://ca.test/newAccount", "kid-1", text))
     assert binding.verify(JWKOct(key=b"\xfb\xff\xbf" + bytes(16)))
     assert json.loads(binding.payload) == key.jwk
 
 
-def test_a_key_shows_nothing_of_itself() -> None:
+def test_account_key_repr_hides_key_material() -> None:
     assert "signature" not in repr(AccountKey.from_private_key(KEYS["ES256"]))

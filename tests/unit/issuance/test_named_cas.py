@@ -1,4 +1,4 @@
-"""The whole life of an account and its certificates at each CA, with the habits of that CA."""
+"""Tests the lifecycle of an account and its certificates against the quirks of each known CA."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BOUND: dict[str, object] = {"eab": True, "kid": KID, "hmac": base64.urlsafe_b64e
 
 
 @pytest.mark.parametrize("name", CAS)
-async def test_a_whole_life_at_each_ca(autojump_clock: MockClock, name: str) -> None:
+async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: MockClock, name: str) -> None:
     ca = FakeCa.like(name)
     settings: dict[str, object] = {"ca_dir_url": BASE + ca.habits.directory, "certificate_timeout": 60.0, **CONTACT}
     settings |= BOUND if "register externalAccountBinding" in ca.habits.needs else {}
@@ -37,12 +37,14 @@ async def test_a_whole_life_at_each_ca(autojump_clock: MockClock, name: str) -> 
         for _ in range(2):  # register, and find the account in order
             await issuer.check_account()
 
-        issued = [await issue(issuer, make_request(f"{one}.example.org"), MemorySolver(one)) for one in methods]
+        issued = [
+            await issue(issuer, make_request(f"{method}.example.org"), MemorySolver(method)) for method in methods
+        ]
         leaf = issued[-1].chain
         assert (await issuer.fetch_renewal_info(compute_ari_certificate_id(leaf)) is not None) is ca.habits.renewal_info
         renewal = make_request(f"{methods[-1]}.example.org", replaces=leaf)
         issued.append(await issue(issuer, renewal, MemorySolver(methods[-1])))
-        assert len({one.url for one in issued}) == len(ca.placed) == ca.count("finalize") == len(methods) + 1
+        assert len({chain.url for chain in issued}) == len(ca.placed) == ca.count("finalize") == len(methods) + 1
 
         await issuer.revoke_certificate(leaf)
         assert len(ca.revoked) == 1
@@ -82,7 +84,7 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
 
 
 @pytest.mark.parametrize(
-    ("name", "request_", "said", "cause", "cure"),
+    ("name", "request_", "message", "cause", "recovery"),
     [
         ("Let's Encrypt", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
         ("step-ca", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
@@ -96,16 +98,16 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
         ("Let's Encrypt", {}, "Please visit: https://ca.test/sfe/v1/unpause?jwt=x", "paused", FailureRecovery.PERSON),
     ],
 )
-async def test_a_refused_order_says_what_to_change_and_who_can(
-    autojump_clock: MockClock, name: str, request_: dict[str, Any], said: str, cause: str, cure: FailureRecovery
+async def test_rejected_order_has_advice_and_recovery(
+    autojump_clock: MockClock, name: str, request_: dict[str, Any], message: str, cause: str, recovery: FailureRecovery
 ) -> None:
     ca = FakeCa.like(name)
     ca.paused = {"www.example.org": f"{BASE}/sfe/v1/unpause?jwt=x"}
     async with opened(ca, **CONTACT) as issuer:
-        with pytest.raises(AcmeManagerError, match=re.escape(said)) as caught:
+        with pytest.raises(AcmeManagerError, match=re.escape(message)) as caught:
             await issue(issuer, make_request(**request_))
-    found = classify_issuance_error(caught.value)
-    assert (found.name, found.cure) == (cause, cure)
+    classified = classify_issuance_error(caught.value)
+    assert (classified.name, classified.cure) == (cause, recovery)
     assert ca.count("newOrder") <= 1
     assert ca.count("finalize") <= 2
 
@@ -114,7 +116,9 @@ async def test_a_refused_order_says_what_to_change_and_who_can(
 async def test_nodes_that_start_together_share_an_account_although_its_binding_is_accepted_once(
     autojump_clock: MockClock, name: str
 ) -> None:
-    ca, storage, used = FakeCa.like(name), MemoryStorage(FixedClock()), set()
+    ca = FakeCa.like(name)
+    storage = MemoryStorage(FixedClock())
+    used = set()
 
     async def node() -> None:
         async with opened(ca, storage=storage, **BOUND, **CONTACT) as issuer:
@@ -127,8 +131,9 @@ async def test_nodes_that_start_together_share_an_account_although_its_binding_i
     assert len(used) == ca.accounts == 1
 
 
-async def test_an_account_whose_contact_can_not_be_changed_is_used_all_the_same(autojump_clock: MockClock) -> None:
-    ca, storage = FakeCa.like("SSL.com"), MemoryStorage(FixedClock())
+async def test_account_is_used_even_if_contact_update_fails(autojump_clock: MockClock) -> None:
+    ca = FakeCa.like("SSL.com")
+    storage = MemoryStorage(FixedClock())
     ca.depth = 2
     for contact in ("old@example.org", "new@example.org"):
         with capture_logs() as logs:
@@ -147,7 +152,7 @@ async def test_urls_in_headers_may_be_relative(autojump_clock: MockClock) -> Non
         await issue(issuer)
 
 
-async def test_a_limit_of_lets_encrypt_is_passed_on_with_when_it_ends(autojump_clock: MockClock) -> None:
+async def test_lets_encrypt_rate_limit_is_reported_with_retry_after(autojump_clock: MockClock) -> None:
     ca = FakeCa.like("Let's Encrypt")
     async with opened(ca, **CONTACT) as issuer:
         for _ in range(5):
@@ -159,8 +164,9 @@ async def test_a_limit_of_lets_encrypt_is_passed_on_with_when_it_ends(autojump_c
         await issue(issuer, make_request("other.example.org"))
 
 
-async def test_many_orders_at_once_keep_to_what_a_ca_accepts(autojump_clock: MockClock) -> None:
-    ca, issued = FakeCa.like("ZeroSSL"), []
+async def test_concurrent_orders_respect_ca_request_rate(autojump_clock: MockClock) -> None:
+    ca = FakeCa.like("ZeroSSL")
+    issued = []
     limit = get_ca_request_rates("acme.zerossl.com").max_rate
     async with opened(ca, **BOUND, **CONTACT, overall_request_limit=limit) as issuer:
 
@@ -175,8 +181,9 @@ async def test_many_orders_at_once_keep_to_what_a_ca_accepts(autojump_clock: Moc
     assert ca.too_many == 0
 
 
-async def test_certificates_with_the_same_names_and_other_keys_are_issued_at_once(autojump_clock: MockClock) -> None:
-    ca, requests = FakeCa.like("Let's Encrypt"), [make_request() for _ in range(3)]
+async def test_same_names_with_different_keys_are_issued_concurrently(autojump_clock: MockClock) -> None:
+    ca = FakeCa.like("Let's Encrypt")
+    requests = [make_request() for _ in range(3)]
     issued = dict[int, str]()
     async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
 
@@ -185,11 +192,11 @@ async def test_certificates_with_the_same_names_and_other_keys_are_issued_at_onc
 
         for number in range(3):
             nursery.start_soon(order, number)
-    assert [leaf_matches_csr_key(issued[number], one.csr) for number, one in enumerate(requests)] == [True] * 3
+    assert [leaf_matches_csr_key(issued[number], request.csr) for number, request in enumerate(requests)] == [True] * 3
     assert len(ca.placed) == ca.count("finalize") == 3
 
 
-async def test_an_order_that_waits_for_its_csr_gives_way_to_a_certificate_that_has_one(
+async def test_order_waiting_for_csr_yields_to_request_with_csr(
     autojump_clock: MockClock,
 ) -> None:
     ca = FakeCa.like("Let's Encrypt")
@@ -208,7 +215,7 @@ async def test_an_order_that_waits_for_its_csr_gives_way_to_a_certificate_that_h
 
 @pytest.mark.parametrize("name", ["", *(name for name, habits in CAS.items() if habits.reuses or habits.lists)])
 @pytest.mark.parametrize("lost", [1, 2])
-async def test_an_order_whose_answer_got_lost_is_found_again(autojump_clock: MockClock, name: str, lost: int) -> None:
+async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock, name: str, lost: int) -> None:
     ca = FakeCa.like(name) if name else FakeCa(habits=Habits(lists="object"))
     ca.lost = ["/newOrder"] * lost
     async with opened(ca, **CONTACT) as issuer:
@@ -219,7 +226,7 @@ async def test_an_order_whose_answer_got_lost_is_found_again(autojump_clock: Moc
 
 
 @pytest.mark.parametrize("lists", ["array", "object"])
-async def test_an_order_for_something_else_is_not_taken_for_a_lost_one(autojump_clock: MockClock, lists: str) -> None:
+async def test_unrelated_order_is_not_mistaken_for_lost_order(autojump_clock: MockClock, lists: str) -> None:
     ca = FakeCa(habits=Habits(lists=lists))
     ca.validates = False
     async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
@@ -227,14 +234,15 @@ async def test_an_order_for_something_else_is_not_taken_for_a_lost_one(autojump_
         await trio.sleep(3)
         with pytest.raises(IssuerUnavailable), trio.fail_after(60):
             await issue(issuer, make_request("other.example.org"))
-        ca.validates, ca.lost = True, ["/newOrder"]
+        ca.validates = True
+        ca.lost = ["/newOrder"]
         await issue(issuer)
         nursery.cancel_scope.cancel()
     assert len(ca.placed) == 3
     assert ca.count("finalize") == 1
 
 
-async def test_a_csr_for_clients_is_refused_before_the_order_where_the_ca_would_refuse_it_at_the_end(
+async def test_client_auth_csr_is_rejected_early_if_ca_forbids_it(
     autojump_clock: MockClock,
 ) -> None:
     request = attrs.evolve(make_request("example.com"), csr=for_clients().public_bytes(Encoding.DER))

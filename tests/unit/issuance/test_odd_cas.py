@@ -1,4 +1,4 @@
-"""CAs that are slow, lag behind themselves, or break a promise: nothing that was ordered or issued is lost."""
+"""Tests that no order or certificate is lost at CAs that are slow, have lagging replicas, or violate the RFC."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ HTML = httpx.Response(500, html="<html>Sorry</html>")
 def answering(
     path: str, answer: httpx.Response, times: int = 10**6
 ) -> Callable[[httpx.Request], httpx.Response | None]:
-    """A habit: an answer to the first requests for a path."""
+    """Return a fault that responds to the first `times` requests for a path."""
     left = [times]
 
-    def habit(request: httpx.Request) -> httpx.Response | None:
+    def fault(request: httpx.Request) -> httpx.Response | None:
         if not request.url.path.startswith(path) or not left[0]:
             return None
         left[0] -= 1
         return answer
 
-    return habit
+    return fault
 
 
 def finalized(ca: FakeCa) -> int:
@@ -48,7 +48,7 @@ def finalized(ca: FakeCa) -> int:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         problem("malformed", 404, detail="Certificate not found"),
         problem("unauthorized", 403),
@@ -56,10 +56,13 @@ def finalized(ca: FakeCa) -> int:
         HTML,
     ],
 )
-async def test_a_broken_alternate_chain_costs_no_certificate(autojump_clock: MockClock, answer: httpx.Response) -> None:
-    ca, request = FakeCa(), make_request()
+async def test_a_broken_alternate_chain_costs_no_certificate(
+    autojump_clock: MockClock, response: httpx.Response
+) -> None:
+    ca = FakeCa()
+    request = make_request()
     ca.certificate_headers = {"Link": f'<{BASE}/alternate/1>;rel="alternate"'}
-    ca.always = answering("/alternate", answer)
+    ca.always = answering("/alternate", response)
     async with opened(ca, preferred_chain="Another Root") as issuer:
         with capture_logs() as logs, trio.fail_after(20):
             issued = await issue(issuer, request)
@@ -80,7 +83,8 @@ async def test_an_alternate_chain_may_have_a_relative_url(autojump_clock: MockCl
 async def test_a_chain_in_another_order_is_put_in_order(
     autojump_clock: MockClock, turn: Callable[[list[str]], list[str]]
 ) -> None:
-    ca, request = FakeCa(depth=3), make_request()
+    ca = FakeCa(depth=3)
+    request = make_request()
     async with opened(ca) as issuer:
         straight = (await issue(issuer, request)).chain
         ca.turn = turn
@@ -89,18 +93,14 @@ async def test_a_chain_in_another_order_is_put_in_order(
     assert split_chain(straight)[1].count("BEGIN") == 2
 
 
-async def test_people_hear_of_a_certificate_that_clients_refuse_as_its_issuers_or_timestamps_are_missing(
-    autojump_clock: MockClock, tmp_path: Path
-) -> None:
-    key, name = (
-        generate_private_key(KeyType.EC256),
-        x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Fake Root")]),
-    )
+async def test_missing_intermediates_and_scts_are_logged_and_counted(autojump_clock: MockClock, tmp_path: Path) -> None:
+    key = generate_private_key(KeyType.EC256)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "Fake Root")])
     root = x509.CertificateBuilder(name, name, key.public_key(), 1, NOW, NOW + timedelta(days=90))
     root = root.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
     bundle = tmp_path / "root.pem"
     bundle.write_bytes(root.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM))
-    for depth, public, ca_bundle, told in (
+    for depth, public, ca_bundle, missing in (
         (1, False, None, ["CN=Fake Root"]),
         (1, False, bundle, []),
         (2, False, None, []),
@@ -110,13 +110,15 @@ async def test_people_hear_of_a_certificate_that_clients_refuse_as_its_issuers_o
         async with opened(FakeCa(depth=depth, public=public), registry=registry, ca_bundle=ca_bundle) as issuer:
             with capture_logs() as logs:
                 await issue(issuer)
-        assert registry.get_sample_value("acme_manager_issuer_incomplete_chains_total", {"issuer": "ca"}) == len(told)
-        assert [line["missing"] for line in logs if "missing" in line] == told
+        assert registry.get_sample_value("acme_manager_issuer_incomplete_chains_total", {"issuer": "ca"}) == len(
+            missing
+        )
+        assert [line["missing"] for line in logs if "missing" in line] == missing
 
 
 @pytest.mark.parametrize("path", ["/authz/1", "/challenge/1", "/order/1", "/finalize/1", "/certificate/1"])
 @pytest.mark.parametrize(
-    "answer",
+    "response",
     [
         problem("malformed", 404, detail="not found"),
         httpx.Response(404, html="<html>Not Found</html>"),
@@ -124,11 +126,10 @@ async def test_people_hear_of_a_certificate_that_clients_refuse_as_its_issuers_o
         problem("serverInternal", 500),
     ],
 )
-async def test_a_refusal_that_passes_is_asked_again(
-    autojump_clock: MockClock, path: str, answer: httpx.Response
-) -> None:
-    ca, request = FakeCa(), make_request()
-    ca.always = answering(path, answer, times=3)
+async def test_transient_error_is_retried(autojump_clock: MockClock, path: str, response: httpx.Response) -> None:
+    ca = FakeCa()
+    request = make_request()
+    ca.always = answering(path, response, times=3)
     async with opened(ca) as issuer:
         with trio.fail_after(60):
             issued = await issue(issuer, request)
@@ -138,7 +139,8 @@ async def test_a_refusal_that_passes_is_asked_again(
 
 
 async def test_a_replica_that_has_not_seen_the_validation_yet_costs_no_order(autojump_clock: MockClock) -> None:
-    ca, request = FakeCa(), make_request()
+    ca = FakeCa()
+    request = make_request()
     ca.always = answering("/finalize/1", problem("orderNotReady", 403), times=2)  # dogtagpki/pki pull request 4562
     async with opened(ca) as issuer:
         issued = await issue(issuer, request)
@@ -147,7 +149,9 @@ async def test_a_replica_that_has_not_seen_the_validation_yet_costs_no_order(aut
 
 
 async def test_an_order_is_not_given_up_because_a_replica_does_not_know_it(autojump_clock: MockClock) -> None:
-    ca, request, placed = FakeCa(), make_request(), list[PlacedOrder]()
+    ca = FakeCa()
+    request = make_request()
+    placed = list[PlacedOrder]()
     async with opened(ca) as issuer:
         await issue(issuer, request, placed=placed)
         ca.always = answering("/order/1", problem("malformed", 404), times=2)
@@ -201,32 +205,35 @@ async def test_a_ca_that_is_busy_when_asked_for_a_nonce_is_asked_again(autojump_
         {"Retry-After": format_datetime(NOW - timedelta(days=2), usegmt=True)},
     ],
 )
-async def test_a_slow_ca_gets_its_time_and_one_csr(
+async def test_slow_ca_is_polled_and_finalized_once(
     autojump_clock: MockClock, takes: float, headers: dict[str, str]
 ) -> None:
-    ca, request, told = FakeCa(order_headers=headers), make_request(), list[tuple[float, float]]()
+    ca = FakeCa(order_headers=headers)
+    request = make_request()
+    delays = list[tuple[float, float]]()
     ca.habits = Habits(validating=8, processing=takes)
     ca.lost = ["/finalize/1"]
     start = trio.current_time()
 
     async def late(wait: float) -> None:
-        told.append((trio.current_time(), wait))
+        delays.append((trio.current_time(), wait))
 
     async with opened(ca) as issuer:
         issued = await issue(issuer, request, late=late)
     assert leaf_matches_csr_key(issued.chain, request.csr)
     assert (len(ca.placed), finalized(ca)) == (1, 1)
     assert trio.current_time() - start <= takes + 3601
-    assert bool(told) == (takes > 30) or (headers and takes > 9)
-    assert all(0 < wait <= 3600 for _, wait in told)
-    if told:
-        assert told[0][0] - (ca._orders["1"]["issued"] - takes) <= 31
-    looks = [path for _, path in ca.requests].count("/order/1")
-    assert looks <= 100
+    assert bool(delays) == (takes > 30) or (headers and takes > 9)
+    assert all(0 < wait <= 3600 for _, wait in delays)
+    if delays:
+        assert delays[0][0] - (ca._orders["1"]["issued"] - takes) <= 31
+    polls = [path for _, path in ca.requests].count("/order/1")
+    assert polls <= 100
 
 
-async def test_an_hour_without_an_answer_ends_the_wait_but_not_the_order(autojump_clock: MockClock) -> None:
-    ca, placed = FakeCa(habits=Habits(processing=10**9)), list[PlacedOrder]()
+async def test_an_hour_of_errors_ends_polling_but_keeps_the_order(autojump_clock: MockClock) -> None:
+    ca = FakeCa(habits=Habits(processing=10**9))
+    placed = list[PlacedOrder]()
 
     async def late(_wait: float) -> None:
         ca.always = answering("/", HTML)
@@ -242,39 +249,38 @@ async def test_an_hour_without_an_answer_ends_the_wait_but_not_the_order(autojum
 MISSING = {"type": "urn:ietf:params:acme:error:dns", "detail": "error looking up TXT records"}
 
 
-async def test_a_challenge_that_was_looked_for_too_early_is_answered_again(autojump_clock: MockClock) -> None:
-    ca, solver = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 2), MemorySolver()
+async def test_prematurely_validated_challenge_is_retried(autojump_clock: MockClock) -> None:
+    ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 2)
+    solver = MemorySolver()
     async with opened(ca) as issuer:
         with capture_logs() as logs:
             await issue(issuer, solver=solver)
     assert elapsed() < 8
     assert ca.answered == 3
-    said = [line["reason"] for line in logs if "has not validated the name yet" in line["event"]]
-    assert len(said) == 2
-    assert "error looking up TXT records" in said[0]
+    reasons = [line["reason"] for line in logs if "has not validated the name yet" in line["event"]]
+    assert len(reasons) == 2
+    assert "error looking up TXT records" in reasons[0]
 
 
-@pytest.mark.parametrize(("kind", "longest"), [("dns-01", 61), ("http-01", 7)])
-async def test_a_name_that_can_not_be_validated_is_the_reason_and_not_the_ca(
-    autojump_clock: MockClock, kind: str, longest: float
-) -> None:
+@pytest.mark.parametrize(("kind", "timeout"), [("dns-01", 61), ("http-01", 7)])
+async def test_validation_failure_is_blamed_on_the_name(autojump_clock: MockClock, kind: str, timeout: float) -> None:
     ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 99)
     async with opened(ca) as issuer:
-        with pytest.raises(IssuanceFailed, match="error looking up TXT records") as caught, trio.fail_after(longest):
+        with pytest.raises(IssuanceFailed, match="error looking up TXT records") as caught, trio.fail_after(timeout):
             await issue(issuer, solver=MemorySolver(type=kind))
     assert caught.value.problem is not None
     assert (caught.value.problem.code, caught.value.problem.identifier) == ("dns", "www.example.org")
     assert ca.given_up == ["1"]
 
 
-async def test_a_name_that_a_ca_refuses_without_a_reason_is_told(autojump_clock: MockClock) -> None:
+async def test_validation_failure_without_reason_is_reported(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(failures=[{}])) as issuer:
         with pytest.raises(IssuanceFailed, match=r"www\.example\.org: the CA did not receive .*: no reason was given"):
             await issue(issuer)
 
 
 @pytest.mark.parametrize("left", [None, [f"{BASE}/authz/1"]])
-async def test_the_reason_is_told_although_an_order_lists_only_what_has_not_failed(
+async def test_failure_reason_is_found_if_order_omits_failed_authorizations(
     autojump_clock: MockClock, left: list[str] | None
 ) -> None:
     ca = FakeCa(failed_says={"authorizations": left})  # OpenBao, builtin/logical/pki/path_acme_order.go
@@ -285,7 +291,7 @@ async def test_the_reason_is_told_although_an_order_lists_only_what_has_not_fail
             await issue(issuer)
 
 
-async def test_a_ca_that_takes_few_requests_gets_as_few_and_no_order_fails(autojump_clock: MockClock) -> None:
+async def test_request_rate_adapts_to_ca_without_failing_orders(autojump_clock: MockClock) -> None:
     ca = FakeCa(habits=Habits(rate=7))
     async with opened(ca, overall_request_limit=0) as issuer:
 
@@ -300,7 +306,7 @@ async def test_a_ca_that_takes_few_requests_gets_as_few_and_no_order_fails(autoj
     assert 280 / 7 < elapsed() < 2 * 280 / 7
 
 
-async def test_a_busy_ca_that_speaks_of_rate_limits_has_none_for_our_orders(autojump_clock: MockClock) -> None:
+async def test_rate_limited_with_status_503_counts_as_unavailable(autojump_clock: MockClock) -> None:
     ca = FakeCa()  # https://community.letsencrypt.org/t/184174
     ca.always = answering("/newOrder", problem("rateLimited", 503, {"Retry-After": "600"}, detail="Service busy"))
     async with opened(ca) as issuer:
@@ -309,7 +315,7 @@ async def test_a_busy_ca_that_speaks_of_rate_limits_has_none_for_our_orders(auto
 
 
 @pytest.mark.parametrize("unanswered", ["pending", "", "new"])
-async def test_what_a_ca_leaves_open_may_be_null_or_have_another_word(
+async def test_null_members_and_nonstandard_pending_status_are_accepted(
     autojump_clock: MockClock, unanswered: str
 ) -> None:
     ca = FakeCa(missing=("certificate", "error", "validated", "status"), unanswered=unanswered)
@@ -319,30 +325,30 @@ async def test_what_a_ca_leaves_open_may_be_null_or_have_another_word(
     assert ca.answered == 1
 
 
-async def test_a_ca_that_says_nothing_to_a_challenge_has_heard_it_all_the_same(autojump_clock: MockClock) -> None:
+async def test_empty_challenge_response_is_accepted(autojump_clock: MockClock) -> None:
     ca = FakeCa(habits=Habits(silent=True, validating=1))
     async with opened(ca) as issuer:
         await issue(issuer)
     assert ca.answered == 1
 
 
-async def test_an_order_in_a_state_of_the_cas_own_is_told_as_that(autojump_clock: MockClock) -> None:
+async def test_nonstandard_order_status_is_reported(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(order_says={"status": "on hold"})) as issuer:
         with pytest.raises(IssuanceFailed, match="the order is in a state that RFC 8555 does not define"):
             await issue(issuer)
 
 
-async def test_a_directory_may_say_nothing_about_the_ca(autojump_clock: MockClock) -> None:
+async def test_directory_meta_may_be_null(autojump_clock: MockClock) -> None:
     async with opened(FakeCa(meta=None)) as issuer:  # type: ignore[arg-type]
         await issuer.check_account()
         await issue(issuer)
 
 
-async def test_a_nonce_comes_by_get_where_something_before_the_ca_refuses_head(autojump_clock: MockClock) -> None:
+async def test_nonce_request_falls_back_to_get_if_head_is_rejected(autojump_clock: MockClock) -> None:
     ca = FakeCa()
     ca.always = lambda request: httpx.Response(404) if request.method == "HEAD" else None
     async with opened(ca) as issuer:
         await issue(issuer)
-    asked = [method for method, path in ca.requests if path == "/newNonce"]
-    assert asked[:2] == ["HEAD", "GET"]
-    assert asked.count("HEAD") == 1
+    methods = [method for method, path in ca.requests if path == "/newNonce"]
+    assert methods[:2] == ["HEAD", "GET"]
+    assert methods.count("HEAD") == 1

@@ -1,4 +1,4 @@
-"""An order's course where Pebble can't take it: failing solvers, crashes, resuming, odd CAs. In virtual time."""
+"""Tests order flows that Pebble can't produce, in virtual time: failing solvers, crashes, resumption and CA quirks."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ OLD = {"name": "www.example.org", "value": "from an earlier process"}
 
 
 @pytest.mark.parametrize("how", ["fails_to_plan", "fails_to_present"])
-async def test_a_solver_that_fails_lets_go_of_the_authorization(
+async def test_solver_failure_deactivates_the_authorization(
     tmp_path: Path, autojump_clock: MockClock, how: str
 ) -> None:
-    ca, solver = FakeCa(), MemorySolver()
+    ca = FakeCa()
+    solver = MemorySolver()
     setattr(solver, how, True)
     async with opened(ca, tmp_path) as issuer:
         with pytest.raises(DnsFailed):
@@ -37,7 +38,9 @@ async def test_a_solver_that_fails_lets_go_of_the_authorization(
 
 
 async def test_an_order_that_is_cancelled_stays_resumable(tmp_path: Path, autojump_clock: MockClock) -> None:
-    ca, solver, placed = FakeCa(validates=False), MemorySolver(), list[PlacedOrder]()
+    ca = FakeCa(validates=False)
+    solver = MemorySolver()
+    placed = list[PlacedOrder]()
     async with opened(ca, tmp_path) as issuer:
         request = make_request()
         with trio.move_on_after(10) as scope:
@@ -55,10 +58,10 @@ async def test_an_order_that_is_cancelled_stays_resumable(tmp_path: Path, autoju
     assert len(ca.placed) == 1
 
 
-async def test_traces_that_could_not_be_removed_are_remembered_with_the_new_order(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
-    ca, solver, placed = FakeCa(), MemorySolver(fails_to_remove=True), list[PlacedOrder]()
+async def test_unremoved_challenge_records_are_stored_with_new_order(tmp_path: Path, autojump_clock: MockClock) -> None:
+    ca = FakeCa()
+    solver = MemorySolver(fails_to_remove=True)
+    placed = list[PlacedOrder]()
     async with opened(ca, tmp_path) as issuer:
         with capture_logs() as logs:
             resume = PlacedOrder(f"{BASE}/order/unknown", (OLD,))
@@ -69,8 +72,11 @@ async def test_traces_that_could_not_be_removed_are_remembered_with_the_new_orde
     assert any("interrupted order could not be removed" in line["event"] for line in logs)
 
 
-async def test_old_traces_go_even_when_the_new_order_fails(tmp_path: Path, autojump_clock: MockClock) -> None:
-    ca, solver = FakeCa(), MemorySolver(visible=[OLD])
+async def test_old_challenge_records_are_removed_even_if_new_order_fails(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    ca = FakeCa()
+    solver = MemorySolver(visible=[OLD])
     async with opened(ca, tmp_path) as issuer:
         await issuer.check_account()
         ca.faults = [lambda _: problem("malformed", 404), lambda _: problem("rejectedIdentifier", 400)]
@@ -93,19 +99,19 @@ async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
     assert [path for _, path in ca.requests[before:]].count("/newAccount") == 2  # looked for, then registered
 
 
-@pytest.mark.parametrize("said", [(500, {}), refusal("unauthorized", "", 401)])
-async def test_an_account_is_registered_again_if_the_ca_only_says_of_its_key_that_it_is_unknown(
-    autojump_clock: MockClock, said: Answer
+@pytest.mark.parametrize("rejection", [(500, {}), refusal("unauthorized", "", 401)])
+async def test_account_is_registered_again_if_lookup_by_key_finds_none(
+    autojump_clock: MockClock, rejection: Answer
 ) -> None:
-    ca = FakeCa(habits=Habits(says={"unknown account": said}))
+    ca = FakeCa(habits=Habits(says={"unknown account": rejection}))
     async with opened(ca) as issuer:
         for use in (issuer.check_account, partial(issue, issuer)):
             await issue(issuer)
             ca.forget_accounts()
             await use()
         before = len(ca.requests)
-        ca.always = lambda request: as_response(said) if request.url.path in {"/newOrder", "/newAccount"} else None
-        with pytest.raises(AccountRefused if said[0] == 401 else IssuerUnavailable, match="new order"):
+        ca.always = lambda request: as_response(rejection) if request.url.path in {"/newOrder", "/newAccount"} else None
+        with pytest.raises(AccountRefused if rejection[0] == 401 else IssuerUnavailable, match="new order"):
             await issue(issuer)  # disabled, or the CA is broken
     assert ("POST", "/newAccount") in ca.requests[before:]
 
@@ -129,19 +135,19 @@ async def test_a_profile_is_passed_on_or_refused_by_what_the_ca_offers(
     ("meta", "message"),
     [({"externalAccountRequired": True}, "set the issuer's 'eab', 'kid' and 'hmac'"), ({"profiles": 7}, "profiles")],
 )
-async def test_a_directory_says_more_than_urls(
+async def test_directory_meta_requires_eab_and_tolerates_invalid_profiles(
     tmp_path: Path, autojump_clock: MockClock, meta: dict[str, Any], message: str
 ) -> None:
     async with opened(FakeCa(meta=meta), tmp_path) as issuer:
         if "profiles" in meta:
-            await issue(issuer)  # what isn't asked for does no harm
+            await issue(issuer)  # invalid members that are not used are ignored
             return
         with pytest.raises(IssuanceFailed, match=message):
             await issuer.check_account()
 
 
 @pytest.mark.parametrize(
-    ("answer", "outcome"),
+    ("response", "outcome"),
     [
         (None, "issued"),
         (problem("rateLimited", 429, {"Retry-After": "999"}), "rate_limited"),
@@ -150,14 +156,16 @@ async def test_a_directory_says_more_than_urls(
     ],
 )
 async def test_every_order_is_counted_by_its_outcome(
-    tmp_path: Path, autojump_clock: MockClock, answer: httpx.Response | None, outcome: str
+    tmp_path: Path, autojump_clock: MockClock, response: httpx.Response | None, outcome: str
 ) -> None:
-    ca, registry, labels = FakeCa(), CollectorRegistry(), {"issuer": "ca", "outcome": outcome}
+    ca = FakeCa()
+    registry = CollectorRegistry()
+    labels = {"issuer": "ca", "outcome": outcome}
     async with opened(ca, tmp_path, registry=registry) as issuer:
         assert registry.get_sample_value("acme_manager_issuer_orders_total", labels) == 0
         await issuer.check_account()
-        ca.faults = [lambda _: answer]
-        if answer is None:
+        ca.faults = [lambda _: response]
+        if response is None:
             await issue(issuer)
         else:
             with pytest.raises(Exception, match="issuer 'ca'"):
@@ -167,9 +175,9 @@ async def test_every_order_is_counted_by_its_outcome(
 
 
 async def test_a_rate_limit_met_while_validating_keeps_its_kind(tmp_path: Path, autojump_clock: MockClock) -> None:
-    said = {"status": "invalid", "error": {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}}
+    overrides = {"status": "invalid", "error": {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}}
     for headers, retry_after in ({"Retry-After": "3600"}, 3600), ({}, None):
-        async with opened(FakeCa(order_says=said, order_headers=headers), tmp_path) as issuer:
+        async with opened(FakeCa(order_says=overrides, order_headers=headers), tmp_path) as issuer:
             with pytest.raises(IssuerRateLimited, match="too many") as caught:
                 await issue(issuer)
         assert caught.value.retry_after == retry_after
@@ -190,7 +198,8 @@ async def test_an_expired_certificate_is_not_revoked_again(tmp_path: Path, autoj
 async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_account(
     autojump_clock: MockClock,
 ) -> None:
-    ca, key = FakeCa(), generate_private_key(KeyType.EC256)
+    ca = FakeCa()
+    key = generate_private_key(KeyType.EC256)
     async with opened(ca) as issuer:
         issued = await issue(issuer, make_request(key=key))
         await issuer.revoke_certificate(issued.chain, 1)
@@ -211,16 +220,16 @@ async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_a
     assert by_key == {**by_account, "kid": ""}
 
 
-async def test_what_a_ca_says_about_itself_is_read_as_far_as_it_makes_sense(autojump_clock: MockClock) -> None:
+async def test_ca_metadata_ignores_invalid_members(autojump_clock: MockClock) -> None:
     meta = {"caaIdentities": ["ca.test", 7], "profiles": {"classic": "https://ca.test/classic", "short": None}}
     async with opened(FakeCa(meta=meta, renewal_info=httpx.Response(404))) as issuer:
-        facts = await issuer.fetch_metadata()
-    assert facts.account.startswith(f"{BASE}/account/")
-    assert facts == IssuerMetadata(
+        metadata = await issuer.fetch_metadata()
+    assert metadata.account.startswith(f"{BASE}/account/")
+    assert metadata == IssuerMetadata(
         caa_identities=("ca.test",),
         profiles={"classic": "https://ca.test/classic", "short": ""},
         renewal_info=True,
-        account=facts.account,
+        account=metadata.account,
     )
     async with opened(FakeCa(meta={"caaIdentities": 7, "profiles": []}), unregister=True) as issuer:
         assert await issuer.fetch_metadata() == IssuerMetadata()

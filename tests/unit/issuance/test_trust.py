@@ -1,4 +1,4 @@
-"""Which URLs and roots are used."""
+"""Tests which CA URLs are accepted and which roots are trusted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.issuance.bench import FixedClock
 @pytest.mark.parametrize(
     "url", ["https://ca.example/dir", "http://127.0.0.1:4000/d", "http://[::1]/d", "http://localhost:8200/v1/pki"]
 )
-def test_tls_or_this_very_machine_is_what_a_directory_needs(url: str) -> None:
+def test_directory_url_may_be_https_or_loopback(url: str) -> None:
     assert str(validate_ca_url("ca", url)) == url
 
 
@@ -41,18 +41,19 @@ def test_a_password_in_a_url_is_not_repeated() -> None:
 
 
 @pytest.mark.parametrize("url", ["http://127.0.0.1/x", "http://ca.example/x", "//ca.example/x", "file:///etc/passwd"])
-def test_a_ca_under_tls_can_not_send_us_elsewhere(url: str) -> None:
+def test_urls_from_https_ca_must_be_https(url: str) -> None:
     with pytest.raises(IssuanceFailed, match="a URL from the CA"):
         validate_ca_url("ca", url, httpx.URL("https://ca.example/dir"))
 
 
 def test_bundles_add_to_the_systems_roots_and_legos_variable_replaces_them(tmp_path: Path) -> None:
-    ours, theirs = tmp_path / "ours.pem", tmp_path / "theirs.pem"
-    ours.write_bytes(trustme.CA(organization_name="ours").cert_pem.bytes())
-    theirs.write_bytes(trustme.CA(organization_name="theirs").cert_pem.bytes())
-    config = IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=ours)
+    bundle = tmp_path / "ours.pem"
+    lego_bundle = tmp_path / "theirs.pem"
+    bundle.write_bytes(trustme.CA(organization_name="ours").cert_pem.bytes())
+    lego_bundle.write_bytes(trustme.CA(organization_name="theirs").cert_pem.bytes())
+    config = IssuerConfig(name="ca", ca_dir_url="https://ca.example", ca_bundle=bundle)
     system = len(create_ca_tls_context(IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {}).get_ca_certs())
-    lego = {"LEGO_CA_CERTIFICATES": f"{theirs}"}
+    lego = {"LEGO_CA_CERTIFICATES": f"{lego_bundle}"}
     assert len(create_ca_tls_context(config, {}).get_ca_certs()) == system + 1
     assert len(create_ca_tls_context(config, lego).get_ca_certs()) == 2
     for word in ("true", "Yes", "1"):
@@ -61,7 +62,7 @@ def test_bundles_add_to_the_systems_roots_and_legos_variable_replaces_them(tmp_p
         )
 
 
-async def test_an_address_that_can_not_work_is_told_when_the_issuer_is_opened() -> None:
+async def test_invalid_directory_url_fails_when_issuer_is_opened() -> None:
     config = IssuerConfig(name="ca", ca_dir_url="http://ca.example")
     accounts = AccountStorageLocation(MemoryStorage(FixedClock()), "ca")
     with pytest.raises(ConfigInvalid, match=r"issuer\.ca\.ca_dir_url"):
@@ -70,7 +71,8 @@ async def test_an_address_that_can_not_work_is_told_when_the_issuer_is_opened() 
 
 
 async def test_a_proxy_that_can_not_be_used_is_the_reason_why_a_ca_is_unavailable() -> None:
-    config, environ = IssuerConfig(name="ca", ca_dir_url="https://ca.example"), {"ALL_PROXY": "socks5://p:1"}
+    config = IssuerConfig(name="ca", ca_dir_url="https://ca.example")
+    environ = {"ALL_PROXY": "socks5://p:1"}
     async with open_acme_issuer(
         config,
         CommonConfig(),

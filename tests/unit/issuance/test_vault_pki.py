@@ -1,4 +1,4 @@
-"""The issuer for a role of a PKI engine, without an engine."""
+"""Tests the Vault PKI issuer with a mocked engine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import OrderRequest
 from acme_manager.util.clock import SystemClock
 
-KEY, NAME = generate_private_key(KeyType.EC256), x509.Name([])
+KEY = generate_private_key(KeyType.EC256)
+NAME = x509.Name([])
 
 
 def issuer_of(engine: AsyncMock) -> PkiIssuer:
@@ -32,7 +33,7 @@ def issuer_of(engine: AsyncMock) -> PkiIssuer:
     return PkiIssuer(config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), SystemClock(), AsyncMock())
 
 
-async def test_a_record_that_can_not_be_read_is_refused_as_by_other_cas_and_not_sent_to_the_engine() -> None:
+async def test_revoking_unreadable_certificate_fails_without_engine_request() -> None:
     engine = AsyncMock()
     with pytest.raises(IssuanceFailed, match="issuer 'house': the data is not a certificate"):
         await issuer_of(engine).revoke_certificate("nonsense")
@@ -42,15 +43,16 @@ async def test_a_record_that_can_not_be_read_is_refused_as_by_other_cas_and_not_
 def signed(extension: x509.ExtensionType) -> str:
     begin = datetime(2026, 1, 1, tzinfo=UTC)
     builder = x509.CertificateBuilder(NAME, NAME, KEY.public_key(), 1, begin, begin.replace(year=2040))
-    one = builder.add_extension(extension, critical=True).sign(KEY, SHA256())
-    return one.public_bytes(Encoding.PEM).decode()
+    certificate = builder.add_extension(extension, critical=True).sign(KEY, SHA256())
+    return certificate.public_bytes(Encoding.PEM).decode()
 
 
-DOMAINS, NETWORKS = [x509.DNSName("example.com")], [x509.IPAddress(ip_network("10.0.0.0/8"))]
+DOMAINS = [x509.DNSName("example.com")]
+NETWORKS = [x509.IPAddress(ip_network("10.0.0.0/8"))]
 
 
 @pytest.mark.parametrize(
-    ("wanted", "permitted", "excluded", "wrong"),
+    ("san", "permitted", "excluded", "error"),
     [
         ("a.example.com, EXAMPLE.com, 192.0.2.1, spiffe://other/a", DOMAINS, None, ""),
         ("a.example.com, badexample.com", DOMAINS, None, "nameConstraints do not permit badexample.com:"),
@@ -60,19 +62,21 @@ DOMAINS, NETWORKS = [x509.DNSName("example.com")], [x509.IPAddress(ip_network("1
         ("a.example.com", None, [x509.DNSName("")], "nameConstraints do not permit a.example.com:"),
     ],
 )
-async def test_what_clients_refuse_because_of_its_root_is_not_issued(
-    wanted: str, permitted: list[x509.GeneralName] | None, excluded: list[x509.GeneralName] | None, wrong: str
+async def test_certificate_violating_name_constraints_is_rejected(
+    san: str, permitted: list[x509.GeneralName] | None, excluded: list[x509.GeneralName] | None, error: str
 ) -> None:
-    names, engine = parse_san(wanted), AsyncMock()
-    leaf = signed(x509.SubjectAlternativeName([identifier_to_general_name(one) for one in names]))
+    names = parse_san(san)
+    engine = AsyncMock()
+    leaf = signed(x509.SubjectAlternativeName([identifier_to_general_name(name) for name in names]))
     root = signed(x509.NameConstraints(permitted, excluded) if permitted or excluded else x509.OCSPNoCheck())
     engine.send_request.return_value = {"certificate": leaf, "ca_chain": [root]}
-    await check(engine, OrderRequest(identifiers=names, csr=create_csr(KEY, names)), wrong)
+    await check(engine, OrderRequest(identifiers=names, csr=create_csr(KEY, names)), error)
 
 
 async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certificates_only() -> None:
-    """Of those from before, somebody may use the common name."""
-    names, engine = parse_san("10.1.2.3"), AsyncMock()
+    """Clients of an existing certificate may rely on its common name, so renewals only log a warning."""
+    names = parse_san("10.1.2.3")
+    engine = AsyncMock()
     leaf = signed(x509.SubjectAlternativeName([x509.DNSName("10.1.2.3")]))
     engine.send_request.return_value = {"certificate": leaf, "issuing_ca": signed(x509.OCSPNoCheck())}
     request = OrderRequest(identifiers=names, csr=create_csr(KEY, names))

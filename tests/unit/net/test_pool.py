@@ -1,4 +1,4 @@
-"""Which way a request takes, and what is said if it takes none."""
+"""Tests the HTTP connection pool: routing through proxies, connection reuse, response parsing and errors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from acme_manager.net.pool import HttpConnectionPool, ProxyAwareHttpTransport, r
 
 @attrs.define
 class Answering:
-    """A server on this machine that remembers what it is asked. It answers as a proxy for any address."""
+    """A local HTTP server that records requests. It also acts as a proxy for any address."""
 
     url: str
     asked: list[bytes] = attrs.field(factory=list)
@@ -43,7 +43,7 @@ async def answering(answer: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r
 
 @asynccontextmanager
 async def saying(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
-    """A server that answers whatever comes first in each connection, in pieces, and closes it."""
+    """Run a server that sends the response in pieces of `step` bytes, and then closes the connection."""
 
     async def serve(stream: trio.SocketStream) -> None:
         async with stream:
@@ -59,12 +59,14 @@ async def saying(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def connections(environ: Mapping[str, str]) -> AsyncIterator[httpx.AsyncClient]:
-    wire = ProxyAwareHttpTransport(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), environ, max_connections=2, idle_timeout=5)
-    async with httpx.AsyncClient(transport=wire) as client:
+    transport = ProxyAwareHttpTransport(
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), environ, max_connections=2, idle_timeout=5
+    )
+    async with httpx.AsyncClient(transport=transport) as client:
         yield client
 
 
-async def test_each_request_takes_the_way_of_its_own_address() -> None:
+async def test_proxy_is_selected_per_request() -> None:
     async with answering() as server, answering() as proxy:
         environ = {"HTTP_PROXY": proxy.url, "NO_PROXY": "10.0.0.0/8"}
         async with connections(environ) as client:
@@ -77,27 +79,27 @@ async def test_each_request_takes_the_way_of_its_own_address() -> None:
         assert b"hush" not in b"".join(proxy.asked)
 
 
-@pytest.mark.parametrize(("longest", "needed"), [(600, 1), (0, 3)])
-async def test_a_connection_is_used_again_but_not_for_ever(
-    monkeypatch: pytest.MonkeyPatch, longest: float, needed: int
+@pytest.mark.parametrize(("max_age", "needed"), [(600, 1), (0, 3)])
+async def test_connection_is_reused_until_maximum_age(
+    monkeypatch: pytest.MonkeyPatch, max_age: float, needed: int
 ) -> None:
-    monkeypatch.setattr("acme_manager.net.pool._MAX_CONNECTION_AGE_SECONDS", longest)
+    monkeypatch.setattr("acme_manager.net.pool._MAX_CONNECTION_AGE_SECONDS", max_age)
     async with answering() as server, connections({}) as client:
         for _ in range(3):
             await client.get(server.url)
         assert server.connections == needed
 
 
-async def test_connections_that_nobody_needs_are_closed_while_others_are_used() -> None:
-    wire = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
-    async with answering() as server, httpx.AsyncClient(transport=wire) as client:
+async def test_idle_connections_are_closed_during_other_requests() -> None:
+    transport = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
+    async with answering() as server, httpx.AsyncClient(transport=transport) as client:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(client.get, server.url)
-        assert len(wire._idle_connections) == 3
-        wire._idle_connections[0]._idle_deadline = wire._idle_connections[1]._idle_deadline = 0.0
+        assert len(transport._idle_connections) == 3
+        transport._idle_connections[0]._idle_deadline = transport._idle_connections[1]._idle_deadline = 0.0
         await client.get(server.url)
-        assert len(wire._idle_connections) == 1
+        assert len(transport._idle_connections) == 1
         assert server.connections == 3
 
 
@@ -124,7 +126,7 @@ async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> 
 
 
 @pytest.mark.parametrize(
-    ("answer", "body"),
+    ("response", "body"),
     [
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x\r\nde\r\n0\r\nX: 1\r\n\r\n", b"abcde"),
         (b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabcde", b"abcde"),
@@ -141,10 +143,10 @@ async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> 
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("step", [1, 7, 1000])
-async def test_a_response_arrives_in_any_pieces_and_whole_or_not_at_all(
-    answer: bytes, body: bytes | None, step: int
+async def test_response_is_read_in_any_pieces_and_truncation_is_detected(
+    response: bytes, body: bytes | None, step: int
 ) -> None:
-    async with saying(answer, step) as url, connections({}) as client:
+    async with saying(response, step) as url, connections({}) as client:
         if body is None:
             with pytest.raises(httpx.RemoteProtocolError, match="the connection was closed"):
                 await client.get(url)
@@ -153,8 +155,8 @@ async def test_a_response_arrives_in_any_pieces_and_whole_or_not_at_all(
 
 
 async def test_a_chunk_that_is_longer_than_it_says_is_refused() -> None:
-    answer = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
-    async with saying(answer) as url, connections({}) as client:
+    response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
+    async with saying(response) as url, connections({}) as client:
         with pytest.raises(httpx.RemoteProtocolError, match="longer than its declared size"):
             await client.get(url)
 
@@ -176,7 +178,7 @@ CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
 @pytest.mark.parametrize(
-    ("answer", "message"),
+    ("response", "message"),
     [
         (b"SSH-2.0-OpenSSH_9.2\r\n\r\n", "is not HTTP/1.1"),
         (b"HTTP/2.0 200 OK\r\n\r\n", "is not HTTP/1.1"),
@@ -190,15 +192,15 @@ CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
         (CHUNKED + b"0x10\r\n", "invalid chunk"),
     ],
 )
-async def test_malformed_response_is_rejected_without_quoting_it(answer, message):
-    async with saying(answer, len(answer)) as url, connections({}) as client:
+async def test_malformed_response_is_rejected_without_quoting_it(response, message):
+    async with saying(response, len(response)) as url, connections({}) as client:
         with pytest.raises(httpx.RemoteProtocolError, match=message) as caught:
             await client.get(url)
     assert "hush" not in "".join(traceback.format_exception(caught.value))
 
 
 @pytest.mark.parametrize(
-    ("method", "answer", "reusable"),
+    ("method", "response", "reusable"),
     [
         ("GET", OK + b"Content-Length: 2\r\n\r\nok", True),
         ("GET", CHUNKED + b"2\r\nok\r\n0\r\n\r\n", True),
@@ -210,8 +212,8 @@ async def test_malformed_response_is_rejected_without_quoting_it(answer, message
         ("GET", b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\nok", False),
     ],
 )
-async def test_connection_is_reused_only_after_an_unambiguous_response(method, answer, reusable):
-    async with answering(answer) as server, connections({}) as client:
+async def test_connection_is_reused_only_after_an_unambiguous_response(method, response, reusable):
+    async with answering(response) as server, connections({}) as client:
         for _ in range(2):
             await client.request(method, server.url)
         assert server.connections == (1 if reusable else 2)

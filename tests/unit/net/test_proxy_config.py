@@ -1,4 +1,4 @@
-"""Which proxy a request goes through. What `no_proxy` means is what curl does with it."""
+"""Tests proxy selection. `no_proxy` is interpreted as curl does."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ PROXY = {"http_proxy": "http://p:1", "https_proxy": "http://p:1"}
 def test_the_variable_for_the_scheme_comes_before_that_for_all(
     url: str, environ: dict[str, str], proxy: str | None
 ) -> None:
-    found = select_proxy_for_url(url, environ)
-    assert (found and found.url) == proxy
-    assert found is None or environ[found.variable]
+    selected = select_proxy_for_url(url, environ)
+    assert (selected and selected.url) == proxy
+    assert selected is None or environ[selected.variable]
 
 
 @pytest.mark.parametrize(
@@ -39,7 +39,7 @@ def test_the_variable_for_the_scheme_comes_before_that_for_all(
         *("[::ffff:127.0.0.1]", "0.0.0.0", "[::]", "2130706433"),
     ],
 )
-def test_no_proxy_is_asked_for_a_server_on_this_machine(host: str) -> None:
+def test_loopback_hosts_bypass_the_proxy(host: str) -> None:
     for scheme in ("http", "https"):
         assert select_proxy_for_url(f"{scheme}://{host}:8989/api/v1", {**PROXY, "no_proxy": "other"}) is None
 
@@ -82,10 +82,10 @@ def test_hosts_in_no_proxy_are_reached_directly(entry: str, direct: list[str], b
         assert [host for host in by_proxy if not select_proxy_for_url(f"https://{host}/x", environ)] == []
 
 
-def test_of_two_lists_of_exceptions_the_one_that_counts_is_named() -> None:
-    found = select_proxy_for_url("https://b.test", {**PROXY, "no_proxy": "a.test", "NO_PROXY": "b.test"})
-    assert found is not None
-    assert found.no_proxy_variable == "no_proxy"
+def test_lowercase_no_proxy_takes_precedence_and_is_named() -> None:
+    selected = select_proxy_for_url("https://b.test", {**PROXY, "no_proxy": "a.test", "NO_PROXY": "b.test"})
+    assert selected is not None
+    assert selected.no_proxy_variable == "no_proxy"
 
 
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_of_two_lists_of_exceptions_the_one_that_counts_is_named() -> None:
         ),
     ],
 )
-def test_a_proxy_that_can_not_be_used_is_told_with_its_variable_and_only_if_it_would_be_used(value: str) -> None:
+def test_unusable_proxy_is_reported_only_if_needed(value: str) -> None:
     environ = {"ALL_PROXY": value, "NO_PROXY": "corp.test"}
     with pytest.raises(ProxyUnusable, match=r"^ALL_PROXY ") as caught:
         select_proxy_for_url("https://ca.example", environ)

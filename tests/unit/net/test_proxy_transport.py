@@ -1,4 +1,4 @@
-"""What a company's proxy refuses is told as its refusal, and costs no account."""
+"""Tests that proxy errors are attributed to the proxy, and that a wrong password can't lock the proxy account."""
 
 from __future__ import annotations
 
@@ -65,22 +65,24 @@ async def company(status: str = WRONG, tls: ssl.SSLContext | None = None) -> Asy
 async def ask(
     environ: Mapping[str, str], url: str = "https://ca.example/dir", tls: ssl.SSLContext | None = None
 ) -> str:
-    """Return why there is no answer. Each caller has connections of its own, as our parts do."""
-    wire = ProxyAwareHttpTransport(tls or create_client_tls_context(), environ, max_connections=2, idle_timeout=5)
+    """Request the URL and return the proxy error. Each call has its own transport, as the server's components do."""
+    transport = ProxyAwareHttpTransport(tls or create_client_tls_context(), environ, max_connections=2, idle_timeout=5)
     with pytest.raises(httpx.ProxyError) as caught:
-        async with httpx.AsyncClient(transport=wire) as client:
+        async with httpx.AsyncClient(transport=transport) as client:
             await client.get(url)
-    said = str(caught.value)
-    assert "expired" not in said
-    return ("final: " if isinstance(caught.value, ProxyUnusable) else "passing: ") + said
+    message = str(caught.value)
+    assert "expired" not in message
+    return ("final: " if isinstance(caught.value, ProxyUnusable) else "passing: ") + message
 
 
-async def test_a_password_that_the_proxy_refuses_is_sent_once_whoever_needs_it_and_again_after_an_hour() -> None:
+async def test_rejected_proxy_password_is_not_sent_again_for_an_hour() -> None:
     async with company() as proxy:
-        said = await ask(proxy.variable())
-        assert said.startswith(f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which rejects the user")
-        assert await ask(proxy.variable(), "https://vault.example") == said
-        assert await ask(proxy.variable(), "http://vault.example") == said.replace("HTTPS_PROXY", "http_proxy")
+        message = await ask(proxy.variable())
+        assert message.startswith(
+            f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which rejects the user"
+        )
+        assert await ask(proxy.variable(), "https://vault.example") == message
+        assert await ask(proxy.variable(), "http://vault.example") == message.replace("HTTPS_PROXY", "http_proxy")
         assert proxy.passwords == 1
 
         await ask(proxy.variable("svc-acme:another@"))
@@ -91,14 +93,14 @@ async def test_a_password_that_the_proxy_refuses_is_sent_once_whoever_needs_it_a
         assert proxy.passwords == 3
 
 
-async def test_many_connections_at_once_send_a_wrong_password_once() -> None:
+async def test_concurrent_connections_send_a_wrong_password_once() -> None:
     async with company() as proxy, trio.open_nursery() as nursery:
         for number in range(9):
             nursery.start_soon(ask, proxy.variable(), f"https://host{number}.example")
     assert proxy.passwords == 1
 
 
-async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
+async def test_rejected_password_is_sent_once_for_plain_http() -> None:
     async with company() as proxy:
         for _ in range(2):
             assert "rejects the user name and password" in await ask(proxy.variable(), "http://vault.example")
@@ -106,7 +108,7 @@ async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "told"),
+    ("status", "expected"),
     [
         (WRONG, "final: {}, which requires a user name and password (407 Proxy Authentication Required)"),
         ("403 No <b>way</b>", "final: {}, which denies access to ca.example:443 (403 Forbidden): allow this"),
@@ -114,69 +116,75 @@ async def test_a_proxy_without_tunnels_is_asked_once_as_well() -> None:
         ("502 Bad Gateway", "passing: {}, which can't reach ca.example:443 (502 Bad Gateway); list ca.example in NO"),
     ],
 )
-async def test_what_the_proxy_refuses_is_told_as_its_refusal(status: str, told: str) -> None:
+async def test_proxy_refusal_is_attributed_to_the_proxy(status: str, expected: str) -> None:
     async with company(status) as proxy:
-        place = f"HTTPS_PROXY specifies the proxy localhost:{proxy.port}"
-        assert (await ask(proxy.variable(""))).startswith(told.format(place))
+        prefix = f"HTTPS_PROXY specifies the proxy localhost:{proxy.port}"
+        assert (await ask(proxy.variable(""))).startswith(expected.format(prefix))
 
 
 @pytest.mark.parametrize("status", ["403 Forbidden", "503 Service Unavailable"])
-async def test_an_agent_without_tls_learns_that_the_answer_may_be_the_proxy_s(status: str) -> None:
+async def test_plain_http_error_mentions_possible_proxy_response(status: str) -> None:
     async with company(status) as proxy:
-        wire = ProxyAwareHttpTransport(
+        transport = ProxyAwareHttpTransport(
             create_client_tls_context(), proxy.variable(""), max_connections=1, idle_timeout=5
         )
-        async with httpx.AsyncClient(transport=wire) as client:
-            answer = await client.get("http://acme.example/api/v1/token/self")
-    assert describe_unexpected_response(answer) == (
+        async with httpx.AsyncClient(transport=transport) as client:
+            response = await client.get("http://acme.example/api/v1/token/self")
+    assert describe_unexpected_response(response) == (
         f"http://acme.example/api/v1/token/self answered with nothing (HTTP status {status[:3]}); http_proxy specifies "
         f"the proxy localhost:{proxy.port}, which may have answered itself; list acme.example in NO_PROXY if it can be "
         "reached directly"
     )
 
 
-async def test_a_proxy_that_is_off_is_named() -> None:
+async def test_unreachable_proxy_is_named() -> None:
     async with company() as proxy:
         pass
     for url in ("https://ca.example", "http://ca.example"):
-        said = await ask(proxy.variable(), url)
-        assert said.startswith("passing: ")
+        message = await ask(proxy.variable(), url)
+        assert message.startswith("passing: ")
         assert (
-            said.endswith(
+            message.endswith(
                 f"_PROXY specifies the proxy localhost:{proxy.port}, which can't be reached: Connection refused"
             )
-            or "http_proxy" in said
+            or "http_proxy" in message
         )
 
 
 async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connection() -> None:
-    ca, server = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    ca = trustme.CA()
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.issue_cert("localhost").configure_cert(server)
     async with company("403 Forbidden", server) as proxy:
-        environ, trusting = proxy.variable("", "https"), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        said = await ask(environ)
-        assert "whose TLS certificate is not trusted (unable to get local issuer certificate); add its issuer's" in said
+        environ = proxy.variable("", "https")
+        trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        message = await ask(environ)
+        assert (
+            "whose TLS certificate is not trusted (unable to get local issuer certificate); add its issuer's" in message
+        )
         ca.configure_trust(trusting)
         assert "which denies access to ca.example:443" in await ask(environ, tls=trusting)
 
 
-@pytest.mark.parametrize("whose", ["the system's", "the connection's"])
+@pytest.mark.parametrize("trust_store", ["the system's", "the connection's"])
 async def test_a_proxy_s_new_ca_is_trusted_without_a_restart_once_its_root_is_installed(
-    whose: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    trust_store: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca, server, roots = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), tmp_path / "roots"
+    ca = trustme.CA()
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    roots = tmp_path / "roots"
     ca.issue_cert("localhost").configure_cert(server)
     write_text_atomically(roots, trustme.CA().cert_pem.bytes().decode())
-    if whose == "the system's":
+    if trust_store == "the system's":
         monkeypatch.setenv("SSL_CERT_FILE", str(roots))
     tls = (
         create_client_tls_context()
-        if whose == "the system's"
+        if trust_store == "the system's"
         else ReloadingSslContext(partial(create_client_tls_context, roots), roots)
     )
     async with company("403 Forbidden", server) as proxy:
-        wire = ProxyAwareHttpTransport(tls, proxy.variable("", "https"), max_connections=1, idle_timeout=0)
-        async with httpx.AsyncClient(transport=wire) as client:
+        transport = ProxyAwareHttpTransport(tls, proxy.variable("", "https"), max_connections=1, idle_timeout=0)
+        async with httpx.AsyncClient(transport=transport) as client:
             with pytest.raises(httpx.ProxyError, match="is not trusted"):
                 await client.get("https://ca.example")
             write_text_atomically(roots, ca.cert_pem.bytes().decode())
@@ -197,15 +205,13 @@ async def test_the_certificate_of_a_proxy_is_not_taken_for_that_of_the_server() 
     ):
         with pytest.raises(httpx.ProxyError) as caught:
             await client.get("https://ca.example")
-    assert not [one for one in iter_error_chain(caught.value) if isinstance(one, ssl.SSLError)]
+    assert not [error for error in iter_error_chain(caught.value) if isinstance(error, ssl.SSLError)]
 
 
-async def test_a_proxy_that_looks_into_tls_is_trusted_with_its_ca() -> None:
-    ca, server, trusting = (
-        trustme.CA(),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-    )
+async def test_tls_intercepting_proxy_is_trusted_with_its_ca() -> None:
+    ca = trustme.CA()
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     ca.issue_cert("ca.example").configure_cert(server)
     ca.configure_trust(trusting)
 

@@ -1,4 +1,4 @@
-"""Which private CAs are accepted: the same ones with every Python."""
+"""Tests that the same private CAs are accepted with every Python version."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NOW = datetime.now(UTC)  # noqa: TID251
 
 @pytest.fixture
 def house(tmp_path: Path) -> Path:
-    """The CA of a house as older tools make it, without key identifiers, and a certificate for localhost."""
+    """Create a private CA without key identifiers, as older tools do, and a certificate for localhost."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "House")])
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
     parts: list[tuple[str, x509.Name, x509.ExtensionType]] = [
@@ -43,20 +43,23 @@ def house(tmp_path: Path) -> Path:
     for (file, subject, extension), key in zip(parts, keys, strict=True):
         builder = x509.CertificateBuilder(name, subject, key.public_key(), x509.random_serial_number())
         builder = builder.not_valid_before(NOW - timedelta(1)).not_valid_after(NOW + timedelta(30))
-        made = builder.add_extension(extension, critical=False).sign(keys[0], hashes.SHA256())
-        (tmp_path / file).write_bytes(made.public_bytes(Encoding.PEM))
+        certificate = builder.add_extension(extension, critical=False).sign(keys[0], hashes.SHA256())
+        (tmp_path / file).write_bytes(certificate.public_bytes(Encoding.PEM))
     (tmp_path / "key").write_bytes(keys[1].private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     return tmp_path
 
 
 @pytest.fixture(params=[False, True], ids=["older-python", "newer-python"])
 def python(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `ssl.create_default_context` returns before Python 3.13, and since."""
-    original, ours = ssl.create_default_context, ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+    """Make `ssl.create_default_context` behave as before Python 3.13, or as since then."""
+    original = ssl.create_default_context
+    strict_flags = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
 
     def create(*args: Any, **kwargs: Any) -> ssl.SSLContext:
         context = original(*args, **kwargs)
-        context.verify_flags = context.verify_flags | ours if request.param else context.verify_flags & ~ours
+        context.verify_flags = (
+            context.verify_flags | strict_flags if request.param else context.verify_flags & ~strict_flags
+        )
         return context
 
     monkeypatch.setattr(ssl, "create_default_context", create)
@@ -80,14 +83,14 @@ def _oidc(root: Path) -> ssl.SSLContext:
 
 def _agent(root: Path) -> ssl.SSLContext:
     flags = AgentFlags(tls_ca_file=str(root), manager_url="https://localhost/api/v1", manager_token="x")
-    found = build_connection_settings(flags, {}).tls
-    assert found is not None
-    return found
+    context = build_connection_settings(flags, {}).tls
+    assert context is not None
+    return context
 
 
 @pytest.mark.usefixtures("python")
 @pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, s3._get_tls_context])
-def test_the_root_that_a_user_names_is_enough_also_if_it_is_of_an_older_kind(
+def test_configured_root_without_key_identifiers_is_trusted(
     house: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
     server = create_empty_server_ssl_context()
@@ -98,34 +101,35 @@ def test_the_root_that_a_user_names_is_enough_also_if_it_is_of_an_older_kind(
 
 
 @pytest.mark.parametrize("context", [_issuer, _lego, s3._get_tls_context])
-def test_a_file_with_roots_counts_from_the_next_connection_after_its_replacement(
-    house: Path, context: Callable[[Path], ssl.SSLContext]
-) -> None:
-    server, roots = create_empty_server_ssl_context(), house / "roots"
+def test_replaced_ca_bundle_applies_to_next_connection(house: Path, context: Callable[[Path], ssl.SSLContext]) -> None:
+    server = create_empty_server_ssl_context()
+    roots = house / "roots"
     server.load_cert_chain(house / "server", house / "key")
-    ca, other = (house / "ca").read_text(), trustme.CA().cert_pem.bytes().decode()
+    ca = (house / "ca").read_text()
+    other = trustme.CA().cert_pem.bytes().decode()
     with capture_logs() as log:
-        kept = context(roots)
+        client = context(roots)
     assert "No such file" in log[0]["error"]
     with pytest.raises(ssl.SSLCertVerificationError):
-        perform_in_memory_handshake(server, kept, "localhost")
+        perform_in_memory_handshake(server, client, "localhost")
     write_text_atomically(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
-        perform_in_memory_handshake(server, kept, "localhost")
+        perform_in_memory_handshake(server, client, "localhost")
     write_text_atomically(roots, ca)
-    assert perform_in_memory_handshake(server, kept, "localhost")
+    assert perform_in_memory_handshake(server, client, "localhost")
     write_text_atomically(roots, "no certificate")
     with capture_logs() as log:
-        assert perform_in_memory_handshake(server, kept, "localhost")
-    assert [one["event"].partition(";")[0] for one in log] == ["can't read the changed CA bundle"]
+        assert perform_in_memory_handshake(server, client, "localhost")
+    assert [line["event"].partition(";")[0] for line in log] == ["can't read the changed CA bundle"]
     write_text_atomically(roots, other)
     with pytest.raises(ssl.SSLCertVerificationError):
-        perform_in_memory_handshake(server, kept, "localhost")
+        perform_in_memory_handshake(server, client, "localhost")
 
 
 @pytest.mark.usefixtures("python")
 def test_clients_of_an_older_private_ca_are_accepted(house: Path) -> None:
-    server, client = create_empty_server_ssl_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = create_empty_server_ssl_context()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in (server, client):
         context.load_cert_chain(house / "server", house / "key")
         context.load_verify_locations(house / "ca")

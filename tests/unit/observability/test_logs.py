@@ -69,7 +69,7 @@ def test_a_json_line_has_the_same_fields(out: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "shown"),
+    ("value", "expected"),
     [
         ("plain", "plain"),
         ("two words", '"two words"'),
@@ -90,10 +90,10 @@ def test_a_json_line_has_the_same_fields(out: Any) -> None:
         ([1, "b c"], r'"[1,\"b c\"]"'),
     ],
 )
-def test_a_value_is_quoted_when_it_could_be_misread(out: Any, value: object, shown: str) -> None:
+def test_a_value_is_quoted_when_it_could_be_misread(out: Any, value: object, expected: str) -> None:
     logs.configure_logging("info", "logfmt", out)
     structlog.get_logger().info("x", value=value)
-    assert out.last.rstrip("\n").partition(" value=")[2] == shown
+    assert out.last.rstrip("\n").partition(" value=")[2] == expected
 
 
 @pytest.mark.parametrize("format", ["logfmt", "json"])
@@ -122,7 +122,7 @@ def test_an_exception_is_one_field_of_one_line(out: Any, format: str) -> None:
     assert "KeyError: 'two'" in out.last
 
 
-def test_records_of_libraries_take_the_same_way(out: Any) -> None:
+def test_library_records_use_the_same_format(out: Any) -> None:
     logs.configure_logging("info", "logfmt", out)
     try:
         raise ValueError("inside")
@@ -152,7 +152,7 @@ def test_libraries_that_log_each_request_are_quiet_below_warning(out: Any) -> No
 
 
 @pytest.mark.parametrize(
-    ("level", "shown"),
+    ("level", "expected"),
     [
         ("debug", ["debug", "info", "warning", "error"]),
         ("info", ["info", "warning", "error"]),
@@ -161,13 +161,13 @@ def test_libraries_that_log_each_request_are_quiet_below_warning(out: Any) -> No
         ("nonsense", ["info", "warning", "error"]),
     ],
 )
-def test_the_level_decides_what_is_shown(out: Any, level: str, shown: list[str]) -> None:
+def test_the_level_decides_what_is_shown(out: Any, level: str, expected: list[str]) -> None:
     logs.configure_logging(level, "logfmt", out)
     for name in ("debug", "info", "warning", "error"):
         getattr(structlog.get_logger(), name)(name)
         logging.getLogger("library").log(getattr(logging, name.upper()), name)
-    messages = [found for line in out.writes for found in re.findall(r"msg=(\w+)", line.decode())]
-    assert messages == [name for name in shown for _ in range(2)]
+    messages = [message for line in out.writes for message in re.findall(r"msg=(\w+)", line.decode())]
+    assert messages == [name for name in expected for _ in range(2)]
 
 
 def test_any_format_but_json_is_logfmt(out: Any) -> None:
@@ -234,7 +234,7 @@ def test_the_journal_knows_the_level_of_each_line(format: str, tmp_path: Path, m
             assert [line.partition("{" if format == "json" else "ts=")[0] for line in lines] == marks
 
 
-def test_a_reader_that_has_gone_does_not_end_what_was_going_on(out: Any) -> None:
+def test_broken_pipe_does_not_raise(out: Any) -> None:
     class Gone(Lines):
         def flush(self) -> None:
             raise BrokenPipeError
@@ -244,7 +244,7 @@ def test_a_reader_that_has_gone_does_not_end_what_was_going_on(out: Any) -> None
     logging.getLogger("library").warning("x")
 
 
-def test_a_value_that_json_can_not_hold_does_not_end_what_was_going_on(out: Any) -> None:
+def test_unserializable_value_does_not_raise(out: Any) -> None:
     logs.configure_logging("info", "json", out)
     structlog.get_logger().info("x", value=[{("a", 1): 2, "b": {1}}])
     assert json.loads(out.last)["value"] == [{"b": "{1}"}]
@@ -281,12 +281,12 @@ def test_a_header_that_a_library_can_not_send_is_masked_wherever_its_error_is_lo
     assert [line for line in out.writes if b"hush" in line or b"***" not in line] == []
 
 
-def test_a_wrong_flag_of_a_service_is_told_with_the_place_of_its_flags(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flag_error_of_service_names_defaults_file(monkeypatch: pytest.MonkeyPatch) -> None:
     def sources() -> list[str]:
-        with capture_logs() as found:
+        with capture_logs() as lines:
             for error in (make_flag_error("-x", "is wrong"), make_setting_error("common.x", "is wrong")):
                 logs.log_config_errors(structlog.get_logger(), error)
-        return [one["source"] for one in found]
+        return [line["source"] for line in lines]
 
     monkeypatch.delenv("FLAGS", raising=False)
     assert sources() == [COMMAND_LINE_SOURCE, "config.yml"]

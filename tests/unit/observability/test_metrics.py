@@ -7,7 +7,7 @@ from acme_manager import __version__
 from acme_manager.observability.metrics import ExactNameCounter, create_metrics_registry
 
 
-def test_the_registry_tells_the_version_under_the_label_names_that_dashboards_know() -> None:
+def test_build_info_has_version_and_go_compatible_labels() -> None:
     (sample,) = next(
         family.samples
         for family in create_metrics_registry("server").collect()

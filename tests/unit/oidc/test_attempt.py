@@ -14,15 +14,15 @@ def test_the_challenge_is_that_of_the_example_in_rfc_7636_appendix_b() -> None:
     assert attempt.challenge == "E9Melhoa2OwvFrEMTJguCHaoeK1t8URWbuGJSstw-cM"
 
 
-def test_every_attempt_has_secrets_of_its_own_and_shows_none() -> None:
+def test_attempts_have_unique_secrets_hidden_from_repr() -> None:
     attempts = [generate_login_attempt() for _ in range(100)]
-    secrets = {secret for one in attempts for secret in attrs.astuple(one)}
+    secrets = {secret for attempt in attempts for secret in attrs.astuple(attempt)}
     assert len(secrets) == 300
     assert {len(secret) for secret in secrets} == {43}  # RFC 7636 section 4.1 wants at least that for a verifier
     assert repr(attempts[0]) == "OidcLoginAttempt()"
 
 
-def test_the_code_is_taken_from_an_answer_to_our_question() -> None:
+def test_code_is_extracted_from_matching_response() -> None:
     assert (
         extract_authorization_code({"state": "s", "code": "c", "session_state": "x"}, state="s", issuer=ISSUER) == "c"
     )
@@ -30,7 +30,7 @@ def test_the_code_is_taken_from_an_answer_to_our_question() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "message"),
+    ("parameters", "message"),
     [
         ({}, "does not belong to a login started in this browser"),
         ({"code": "c"}, "does not belong to a login"),
@@ -48,8 +48,8 @@ def test_the_code_is_taken_from_an_answer_to_our_question() -> None:
         ({"state": "s", "error": "<b>\n" * 200, "code": "c"}, "refused the login"),
     ],
 )
-def test_any_other_answer_is_refused(answer: dict[str, str], message: str) -> None:
+def test_invalid_authorization_response_is_rejected(parameters: dict[str, str], message: str) -> None:
     with pytest.raises(LoginFailed, match=message) as caught:
-        extract_authorization_code(answer, state="s", issuer=ISSUER)
+        extract_authorization_code(parameters, state="s", issuer=ISSUER)
     assert str(caught.value).isprintable()
     assert len(str(caught.value)) < 300

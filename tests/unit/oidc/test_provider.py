@@ -28,7 +28,7 @@ P256 = ECKey.generate_key("P-256", {"kid": "first"})
 
 @attrs.define
 class Bench:
-    """Our side before a fake provider."""
+    """An OIDC client connected to a fake identity provider."""
 
     fake: FakeProvider = attrs.field(factory=lambda: FakeProvider(key=P256))
     config: OidcConfig = CONFIG
@@ -39,14 +39,18 @@ class Bench:
         self.provider = OidcClient(self.config, {}, FixedClock(), self.fake)
 
     async def link(self) -> str:
-        one = self.attempt
-        return await self.provider.build_authorization_url(one.state, one.nonce, one.challenge, REDIRECT_URI)
+        attempt = self.attempt
+        return await self.provider.build_authorization_url(
+            attempt.state, attempt.nonce, attempt.challenge, REDIRECT_URI
+        )
 
     async def log_in(self, *, verifier: str = "") -> OidcIdentity:
         code = self.fake.authorize(await self.link())
-        one = self.attempt
+        attempt = self.attempt
         return (
-            await self.provider.exchange_code_for_identity(code, verifier or one.verifier, REDIRECT_URI, one.nonce)
+            await self.provider.exchange_code_for_identity(
+                code, verifier or attempt.verifier, REDIRECT_URI, attempt.nonce
+            )
         )[0]
 
 
@@ -55,10 +59,10 @@ def bench() -> Bench:
     return Bench()
 
 
-# --- what is right ----------------------------------------------------------------------------------------------
+# --- successful logins ---
 
 
-async def test_somebody_who_logs_in_is_known_by_name_and_groups(bench: Bench) -> None:
+async def test_login_returns_username_and_groups(bench: Bench) -> None:
     identity = await bench.log_in()
     assert identity == OidcIdentity(
         subject="alice-1",
@@ -68,7 +72,7 @@ async def test_somebody_who_logs_in_is_known_by_name_and_groups(bench: Bench) ->
     assert bench.fake.asked("userinfo") == []
 
 
-async def test_the_link_says_what_we_want_and_keeps_what_the_provider_has_in_it(bench: Bench) -> None:
+async def test_authorization_url_has_parameters_and_keeps_existing_query(bench: Bench) -> None:
     url = httpx.URL(await bench.link())
     assert dict(url.params) == {
         "tenant": "1",
@@ -84,19 +88,19 @@ async def test_the_link_says_what_we_want_and_keeps_what_the_provider_has_in_it(
 
 
 @pytest.mark.parametrize(
-    ("configured", "offered", "asked"),
+    ("configured", "offered", "requested"),
     [
         (CONFIG.scopes, ["openid", "profile", "email"], "openid profile email"),  # some refuse a scope that they lack
         (CONFIG.scopes, ["profile"], "openid profile"),
-        (("openid", "roles"), ["openid"], "openid roles"),  # not all that there is must be advertised
+        (("openid", "roles"), ["openid"], "openid roles"),  # providers need not advertise all scopes
     ],
 )
-async def test_scopes_that_nobody_has_configured_are_asked_for_where_they_exist(
-    configured: tuple[str, ...], offered: list[str], asked: str
+async def test_default_scopes_are_limited_to_those_offered(
+    configured: tuple[str, ...], offered: list[str], requested: str
 ) -> None:
     fake = FakeProvider(metadata={"scopes_supported": offered})
     url = await Bench(fake, attrs.evolve(CONFIG, scopes=configured)).link()
-    assert httpx.URL(url).params["scope"] == asked
+    assert httpx.URL(url).params["scope"] == requested
 
 
 @pytest.mark.parametrize(
@@ -108,15 +112,17 @@ async def test_scopes_that_nobody_has_configured_are_asked_for_where_they_exist(
         ("", {"token_endpoint_auth_methods_supported": ["none"]}),
     ],
 )
-async def test_we_authenticate_as_the_provider_supports_it(secret: str, metadata: dict[str, Any]) -> None:
+async def test_client_authenticates_with_supported_method(secret: str, metadata: dict[str, Any]) -> None:
     fake = FakeProvider(metadata=metadata, public=not secret)
     assert (await Bench(fake, attrs.evolve(CONFIG, client_secret=secret)).log_in()).username == "alice"
 
 
-@pytest.mark.parametrize("way", ["client_secret_basic", "client_secret_post"])
+@pytest.mark.parametrize("auth_method", ["client_secret_basic", "client_secret_post"])
 @pytest.mark.parametrize("metadata", [{}, {"token_endpoint_auth_methods_supported": ["client_secret_post"]}])
-async def test_a_client_may_be_registered_for_one_way_to_authenticate(way: str, metadata: dict[str, Any]) -> None:
-    assert (await Bench(FakeProvider(metadata=metadata, registered_for=way)).log_in()).username == "alice"
+async def test_a_client_may_be_registered_for_one_way_to_authenticate(
+    auth_method: str, metadata: dict[str, Any]
+) -> None:
+    assert (await Bench(FakeProvider(metadata=metadata, registered_for=auth_method)).log_in()).username == "alice"
 
 
 @pytest.mark.parametrize(
@@ -134,13 +140,14 @@ async def test_the_usual_signatures_are_read(alg: str, key: RSAKey | OKPKey) -> 
         assert (await Bench(FakeProvider(key=key, alg=alg)).log_in()).username == "alice"
 
 
-async def test_groups_that_the_id_token_lacks_are_asked_for(bench: Bench) -> None:
+async def test_missing_groups_are_fetched_from_userinfo(bench: Bench) -> None:
     bench.fake.claims = {"groups": None}
     assert (await bench.log_in()).groups == ("from-userinfo",)
 
 
-async def test_a_provider_that_tells_no_groups_at_all_is_no_failure(bench: Bench) -> None:
-    bench.fake.claims, bench.fake.metadata = {"groups": None}, {"userinfo_endpoint": None}
+async def test_login_succeeds_without_groups(bench: Bench) -> None:
+    bench.fake.claims = {"groups": None}
+    bench.fake.metadata = {"userinfo_endpoint": None}
     assert (await bench.log_in()).groups == ()
 
 
@@ -187,7 +194,7 @@ async def test_clocks_may_differ_by_a_minute(bench: Bench) -> None:
     assert (await bench.log_in()).username == "alice"
 
 
-async def test_a_header_with_more_in_it_than_we_know_is_read(bench: Bench) -> None:
+async def test_unknown_token_header_members_are_accepted(bench: Bench) -> None:
     bench.fake.header = {"x5c": ["A" * 4000], "nonce": "n", "typ": "JWT"}
     assert (await bench.log_in()).username == "alice"
 
@@ -203,10 +210,10 @@ async def test_logging_out_goes_to_the_provider_where_it_offers_that(bench: Benc
     assert await Bench(FakeProvider(metadata={"end_session_endpoint": None})).provider.build_logout_url("x") is None
 
 
-# --- what is kept ------------------------------------------------------------------------------------------------
+# --- caching ---
 
 
-async def test_what_the_provider_says_of_itself_is_read_once_an_hour(bench: Bench, mock_clock: MockClock) -> None:
+async def test_discovery_document_and_keys_are_cached_for_an_hour(bench: Bench, mock_clock: MockClock) -> None:
     await bench.log_in()
     await bench.log_in()
     assert len(bench.fake.asked("openid-configuration")) == len(bench.fake.asked("keys")) == 1
@@ -215,14 +222,14 @@ async def test_what_the_provider_says_of_itself_is_read_once_an_hour(bench: Benc
     assert len(bench.fake.asked("openid-configuration")) == len(bench.fake.asked("keys")) == 2
 
 
-async def test_what_it_said_counts_while_it_can_not_be_asked(bench: Bench, mock_clock: MockClock) -> None:
+async def test_cached_discovery_document_is_used_during_outage(bench: Bench, mock_clock: MockClock) -> None:
     await bench.link()
     mock_clock.jump(3601)
     bench.fake.answers["openid-configuration"] = httpx.Response(503)
     assert (await bench.log_in()).username == "alice"
 
 
-async def test_a_key_that_is_new_is_fetched_at_once(bench: Bench) -> None:
+async def test_unknown_key_id_refreshes_keys(bench: Bench) -> None:
     await bench.log_in()
     bench.fake.key = ECKey.generate_key("P-256", {"kid": "second"})
     assert (await bench.log_in()).username == "alice"
@@ -243,7 +250,7 @@ async def test_a_key_that_is_not_published_is_looked_for_once(bench: Bench) -> N
     assert len(bench.fake.asked("keys")) == 2
 
 
-async def test_another_configuration_means_another_provider() -> None:
+async def test_changed_configuration_creates_new_client() -> None:
     providers = OidcClientCache(FixedClock(), FakeProvider())
     first = providers.get_client(CONFIG, {})
     assert providers.get_client(attrs.evolve(CONFIG), {}) is first
@@ -255,7 +262,7 @@ async def test_another_configuration_means_another_provider() -> None:
 
 
 def _hs256() -> FakeProvider:
-    """The old trick: a MAC made with the public key, which everybody has."""
+    """Return a provider for the algorithm confusion attack: a MAC that uses the public key as its secret."""
     numbers = P256.as_dict(private=False)
     mac = OctKey.import_key({"kty": "oct", "k": numbers["x"], "kid": "first"})
     return FakeProvider(key=mac, alg="HS256", published=[P256])
@@ -307,7 +314,7 @@ def _hs256() -> FakeProvider:
     ],
     ids=lambda value: re.sub(r"\W+", "-", value)[:40] if isinstance(value, str) else "",
 )
-async def test_an_id_token_that_can_not_be_believed_is_refused(fake: FakeProvider, message: str) -> None:
+async def test_invalid_id_token_is_rejected(fake: FakeProvider, message: str) -> None:
     bench = Bench(attrs.evolve(fake))
     with pytest.raises(LoginFailed, match=message) as caught:
         await bench.log_in()
@@ -323,13 +330,13 @@ async def test_an_unsigned_token_is_refused(bench: Bench) -> None:
             await bench.log_in()
 
 
-async def test_an_encrypted_token_is_called_that(bench: Bench) -> None:
+async def test_encrypted_id_token_is_reported_as_unsupported(bench: Bench) -> None:
     bench.fake.answers["token"] = httpx.Response(200, json={"id_token": "e30.a2V5.aXY.dGV4dA.dGFn"})
     with pytest.raises(LoginFailed, match="is encrypted, which is not supported: configure"):
         await bench.log_in()
 
 
-async def test_a_key_that_is_too_short_or_not_for_signatures_counts_for_nothing() -> None:
+async def test_short_and_encryption_keys_are_ignored() -> None:
     with warnings.catch_warnings(action="ignore", category=SecurityWarning):
         short = RSAKey.generate_key(1024, {"kid": "first"})
     long = RSAKey.generate_key(2048, {"kid": "first"})
@@ -348,7 +355,7 @@ async def test_an_access_token_that_no_header_can_carry_is_not_used(bench: Bench
         await bench.log_in()
 
 
-async def test_an_address_that_nobody_has_verified_is_neither_a_name_nor_a_group() -> None:
+async def test_unverified_email_is_rejected_as_username_or_group() -> None:
     for claim in ("username_claim", "groups_claim"):
         config = attrs.evolve(CONFIG, **{claim: "email"})
         for no in (False, "false"):
@@ -358,10 +365,10 @@ async def test_an_address_that_nobody_has_verified_is_neither_a_name_nor_a_group
         assert "alice@example.com" in {identity.username, *identity.groups}
 
 
-# --- providers that refuse, and that are not there ---------------------------------------------------------------
+# --- provider errors and outages ---
 
 
-async def test_a_code_is_good_for_who_has_asked_for_it_only(bench: Bench) -> None:
+async def test_code_is_rejected_with_wrong_pkce_verifier(bench: Bench) -> None:
     with pytest.raises(
         LoginFailed, match=r"its page was loaded twice: log in again \(invalid_grant: no such"
     ) as caught:
@@ -370,22 +377,22 @@ async def test_a_code_is_good_for_who_has_asked_for_it_only(bench: Bench) -> Non
     assert "code-0" not in str(caught.value)
 
 
-async def test_a_wrong_secret_is_told_as_that() -> None:
+async def test_wrong_client_secret_error_names_the_settings() -> None:
     bench = Bench(config=attrs.evolve(CONFIG, client_secret="wrong"))
     with pytest.raises(LoginFailed, match=r"check ui\.oidc\.client_id and ui\.oidc\.client_secret"):
         await bench.log_in()
 
 
 @pytest.mark.parametrize(
-    ("answer", "message"),
+    ("response", "message"),
     [
         (httpx.Response(200, json={"access_token": "access-token"}), "sent no ID token"),
         (httpx.Response(403, text="<html>"), r"refused the login: .* \(status 403\)"),
         (httpx.Response(400, json={"error": {"a": 1}, "error_description": "x\n" * 900}), "refused the login"),
     ],
 )
-async def test_a_refusal_is_told_in_one_line(bench: Bench, answer: httpx.Response, message: str) -> None:
-    bench.fake.answers["token"] = answer
+async def test_token_endpoint_error_is_one_short_line(bench: Bench, response: httpx.Response, message: str) -> None:
+    bench.fake.answers["token"] = response
     with pytest.raises(LoginFailed, match=message) as caught:
         await bench.log_in()
     assert len(str(caught.value)) < 300
@@ -394,7 +401,7 @@ async def test_a_refusal_is_told_in_one_line(bench: Bench, answer: httpx.Respons
 
 @pytest.mark.parametrize("last", ["openid-configuration", "token", "keys", "userinfo"])
 @pytest.mark.parametrize(
-    ("answer", "message"),
+    ("response", "message"),
     [
         (httpx.ConnectError("Connection refused"), "can't be reached: Connection refused"),
         (httpx.ReadTimeout(""), "did not respond within 10 s"),
@@ -406,18 +413,18 @@ async def test_a_refusal_is_told_in_one_line(bench: Bench, answer: httpx.Respons
         (httpx.Response(200, text="x" * 300_000), "responded with more than 262144 bytes"),
     ],
 )
-async def test_a_provider_that_is_not_there_is_named(
-    bench: Bench, last: str, answer: httpx.Response | Exception, message: str
+async def test_unavailable_provider_error_names_the_url(
+    bench: Bench, last: str, response: httpx.Response | Exception, message: str
 ) -> None:
     bench.fake.claims = {"groups": None}
-    bench.fake.answers[last] = answer
+    bench.fake.answers[last] = response
     with pytest.raises(IdentityProviderUnavailable, match=message) as caught:
         await bench.log_in()
     assert "https://login.example/realm/" in str(caught.value)
     assert_no_secret(bench, str(caught.value))
 
 
-async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autojump_clock: MockClock) -> None:
+async def test_slow_provider_times_out(bench: Bench, autojump_clock: MockClock) -> None:
     bench.fake.delay = 3600
     with pytest.raises(IdentityProviderUnavailable, match="did not respond within 10 s"):
         await bench.link()
@@ -443,14 +450,12 @@ async def test_a_provider_that_is_too_slow_is_not_waited_for(bench: Bench, autoj
         ({"id_token_signing_alg_values_supported": ["HS256", "none"]}, "signs ID tokens with HS256, none only"),
     ],
 )
-async def test_a_provider_that_says_something_unusable_of_itself_is_not_used(
-    metadata: dict[str, Any], message: str
-) -> None:
+async def test_unusable_discovery_document_is_rejected(metadata: dict[str, Any], message: str) -> None:
     with pytest.raises(IdentityProviderUnavailable, match=re.escape(message)):
         await Bench(FakeProvider(metadata=metadata)).link()
 
 
-async def test_a_provider_of_another_address_is_told_that_way(bench: Bench) -> None:
+async def test_missing_discovery_document_error_names_issuer_url(bench: Bench) -> None:
     bench.fake.answers["openid-configuration"] = httpx.Response(404, text="not here")
     with pytest.raises(
         IdentityProviderUnavailable, match=r"returned status 404 for GET .*: check ui\.oidc\.issuer_url"
@@ -458,17 +463,18 @@ async def test_a_provider_of_another_address_is_told_that_way(bench: Bench) -> N
         await bench.link()
 
 
-async def test_a_proxy_that_refuses_the_way_to_a_provider_is_quoted(bench: Bench) -> None:
-    page, told = httpx.Response(403, html="<title>Blocked by IT</title>"), "status 403 and the web page 'Blocked by IT'"
+async def test_proxy_error_page_title_is_quoted(bench: Bench) -> None:
+    page = httpx.Response(403, html="<title>Blocked by IT</title>")
+    message = "status 403 and the web page 'Blocked by IT'"
     bench.fake.answers["token"] = page
-    with pytest.raises(LoginFailed, match=told):
+    with pytest.raises(LoginFailed, match=message):
         await bench.log_in()
     fresh = Bench(FakeProvider(answers={"openid-configuration": page}))
-    with pytest.raises(IdentityProviderUnavailable, match=told):
+    with pytest.raises(IdentityProviderUnavailable, match=message):
         await fresh.link()
 
 
-async def test_userinfo_that_is_a_token_is_called_that() -> None:
+async def test_signed_userinfo_is_reported_as_unsupported() -> None:
     signed = httpx.Response(200, text="eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhIn0.c2ln")
     bench = Bench(FakeProvider(claims={"groups": None}, answers={"userinfo": signed}))
     with pytest.raises(
@@ -492,14 +498,16 @@ async def test_a_file_of_roots_that_has_gone_is_named(tmp_path: Path) -> None:
 
 
 def assert_no_secret(bench: Bench, text: str) -> None:
-    one = bench.attempt
-    for secret in (one.state, one.nonce, one.verifier, CLIENT_SECRET, "access-token", "eyJ"):
+    attempt = bench.attempt
+    for secret in (attempt.state, attempt.nonce, attempt.verifier, CLIENT_SECRET, "access-token", "eyJ"):
         assert secret not in text
 
 
-async def test_a_provider_that_is_not_trusted_may_be_behind_a_proxy() -> None:
-    error, untrusted = httpx.ConnectError(""), ssl.SSLCertVerificationError(1, "certificate verify failed")
-    untrusted.verify_code, untrusted.verify_message = 20, "unable to get local issuer certificate"
+async def test_untrusted_certificate_error_names_ca_file() -> None:
+    error = httpx.ConnectError("")
+    untrusted = ssl.SSLCertVerificationError(1, "certificate verify failed")
+    untrusted.verify_code = 20
+    untrusted.verify_message = "unable to get local issuer certificate"
     error.__cause__ = untrusted
     bench = Bench(FakeProvider(answers={"openid-configuration": error}))
     with pytest.raises(

@@ -37,36 +37,36 @@ def test_the_newest_index_counts_in_whatever_order_responses_arrive(older: str, 
 
 
 @pytest.mark.parametrize("later", [openbao("1", "c2"), vault(1), "opaque", "{}", base64.b64encode(b"\xff").decode()])
-def test_of_indexes_that_can_not_be_compared_the_last_one_counts(later: str) -> None:
+def test_last_index_wins_if_indexes_are_incomparable(later: str) -> None:
     assert select_newer_index(openbao("50"), later) == later
 
 
-def test_a_server_without_an_index_is_asked_for_none() -> None:
-    seen = ConsistencyIndexTracker()
-    seen.note("POST", {})
-    assert seen.headers("GET") == {}
+def test_no_index_header_is_sent_if_server_sends_none() -> None:
+    tracker = ConsistencyIndexTracker()
+    tracker.note("POST", {})
+    assert tracker.headers("GET") == {}
 
 
-def test_a_state_that_no_server_reaches_is_replaced_by_that_of_the_next_write() -> None:
-    seen = ConsistencyIndexTracker()
-    seen.note("POST", {"X-Vault-Index": openbao("50")})
-    seen.mark_index_unreliable()
-    assert (seen.headers("GET")["X-Vault-Index"], seen.headers("POST")) == (openbao("50"), {})
-    seen.note("GET", {"X-Vault-Index": openbao("7")})
-    assert seen.index == openbao("50")
-    seen.note("POST", {"X-Vault-Index": openbao("8")})
-    assert seen.headers("POST")["X-Vault-Index"] == seen.index == openbao("8")
+def test_unreliable_index_is_replaced_by_next_write() -> None:
+    tracker = ConsistencyIndexTracker()
+    tracker.note("POST", {"X-Vault-Index": openbao("50")})
+    tracker.mark_index_unreliable()
+    assert (tracker.headers("GET")["X-Vault-Index"], tracker.headers("POST")) == (openbao("50"), {})
+    tracker.note("GET", {"X-Vault-Index": openbao("7")})
+    assert tracker.index == openbao("50")
+    tracker.note("POST", {"X-Vault-Index": openbao("8")})
+    assert tracker.headers("POST")["X-Vault-Index"] == tracker.index == openbao("8")
 
 
 def test_forwarding_is_asked_for_until_a_server_refuses_it() -> None:
-    seen = ConsistencyIndexTracker()
-    seen.note("POST", {"X-Vault-Index": vault(1)})
-    assert seen.headers("GET")["X-Vault-Inconsistent"] == "forward-active-node"
-    assert not seen.disable_forwarding_if_rejected(VaultResponseError(400, ["no"], {}))
+    tracker = ConsistencyIndexTracker()
+    tracker.note("POST", {"X-Vault-Index": vault(1)})
+    assert tracker.headers("GET")["X-Vault-Inconsistent"] == "forward-active-node"
+    assert not tracker.disable_forwarding_if_rejected(VaultResponseError(400, ["no"], {}))
     refusal = VaultResponseError(400, ["forwarding via header X-Vault-Inconsistent disabled"], {})
-    assert seen.disable_forwarding_if_rejected(refusal)
-    assert seen.headers("GET") == {"X-Vault-Index": vault(1)}
-    assert not seen.disable_forwarding_if_rejected(refusal)
+    assert tracker.disable_forwarding_if_rejected(refusal)
+    assert tracker.headers("GET") == {"X-Vault-Index": vault(1)}
+    assert not tracker.disable_forwarding_if_rejected(refusal)
 
 
 URL = "http://standby:8200"
@@ -74,7 +74,7 @@ URL = "http://standby:8200"
 
 @attrs.define
 class Server:
-    """A standby, and what it says about itself and its cluster."""
+    """A fake standby that responds to health and leader requests."""
 
     health: Mapping[str, Any] = attrs.field(factory=lambda: {"version": "2.6.2"})
     leader: str = "http://one:8200/"

@@ -28,50 +28,50 @@ def test_refused_credentials_are_tried_again_on_the_hour(refused: float, again: 
     assert compute_next_login_time(minute(refused)) == minute(again)
 
 
-def test_a_refusal_holds_until_then_and_for_these_credentials_only() -> None:
-    known = VaultCredentialCache()
-    refusal = known.record_rejection(CONFIG, INVALID, 1000.0, minute(10))
-    assert refusal.until == 1000.0 + 50 * 60
-    assert "invalid role or secret ID" in refusal.reason
-    assert refusal.reason.endswith("tried again at 13:00 UTC, or as soon as they change")
-    assert "gone" not in refusal.reason
-    assert known.get_active_rejection(CONFIG, refusal.until - 1) == refusal
-    assert known.get_active_rejection(attrs.evolve(CONFIG, retry_max=7), refusal.until - 1) == refusal
-    assert known.get_active_rejection(attrs.evolve(CONFIG, secret_id="new"), refusal.until - 1) is None
-    assert known.get_active_rejection(CONFIG, refusal.until) is None
+def test_rejection_applies_to_same_credentials_until_next_attempt() -> None:
+    cache = VaultCredentialCache()
+    rejection = cache.record_rejection(CONFIG, INVALID, 1000.0, minute(10))
+    assert rejection.until == 1000.0 + 50 * 60
+    assert "invalid role or secret ID" in rejection.reason
+    assert rejection.reason.endswith("tried again at 13:00 UTC, or as soon as they change")
+    assert "gone" not in rejection.reason
+    assert cache.get_active_rejection(CONFIG, rejection.until - 1) == rejection
+    assert cache.get_active_rejection(attrs.evolve(CONFIG, retry_max=7), rejection.until - 1) == rejection
+    assert cache.get_active_rejection(attrs.evolve(CONFIG, secret_id="new"), rejection.until - 1) is None
+    assert cache.get_active_rejection(CONFIG, rejection.until) is None
 
 
-def test_what_vault_does_not_count_is_tried_again_soon_unless_the_credentials_are_known_to_be_wrong() -> None:
-    known = VaultCredentialCache()
-    refusal = known.record_rejection(CONFIG, DENIED, 0.0, minute(0))
-    assert refusal.until == 60
-    assert "may have locked the role ID" in refusal.reason
-    assert known.record_rejection(CONFIG, INVALID, 60.0, minute(1)).until == 3600
-    assert known.record_rejection(CONFIG, DENIED, 3600.0, minute(60)).until == 7200
-    known.clear_rejection(CONFIG)
+def test_uncounted_rejection_is_retried_soon_unless_credentials_were_invalid() -> None:
+    cache = VaultCredentialCache()
+    rejection = cache.record_rejection(CONFIG, DENIED, 0.0, minute(0))
+    assert rejection.until == 60
+    assert "may have locked the role ID" in rejection.reason
+    assert cache.record_rejection(CONFIG, INVALID, 60.0, minute(1)).until == 3600
+    assert cache.record_rejection(CONFIG, DENIED, 3600.0, minute(60)).until == 7200
+    cache.clear_rejection(CONFIG)
     for error in (DENIED, VaultResponseError(400, ["source address unauthorized by CIDR restrictions"], {})):
-        assert known.record_rejection(CONFIG, error, 7200.0, minute(120)).until == 7260
+        assert cache.record_rejection(CONFIG, error, 7200.0, minute(120)).until == 7260
 
 
-def test_a_refusal_that_counts_is_known_to_the_next_process_and_says_nothing_about_the_secret(tmp_path: Path) -> None:
+def test_counted_rejection_is_persisted_without_the_secret(tmp_path: Path) -> None:
     file = tmp_path / "new folder" / "refused.json"
 
     def after_restart(config: VaultConfig, at: float) -> LoginRejection | None:
-        known = VaultCredentialCache(file)
-        known.load_saved_rejection(config, 0.0, minute(at))
-        return known.get_active_rejection(config, 0.0)
+        cache = VaultCredentialCache(file)
+        cache.load_saved_rejection(config, 0.0, minute(at))
+        return cache.get_active_rejection(config, 0.0)
 
     other = attrs.evolve(CONFIG, secret_id="right")
     first = VaultCredentialCache(file)
     first.record_rejection(CONFIG, DENIED, 500.0, minute(0))
     assert not file.exists()
-    refusal = first.record_rejection(CONFIG, INVALID, 500.0, minute(1))
-    assert "after a reload" in refusal.reason
+    rejection = first.record_rejection(CONFIG, INVALID, 500.0, minute(1))
+    assert "after a reload" in rejection.reason
     for secret in (CONFIG.secret_id, CONFIG.role_id):
         assert secret not in msgspec.json.decode(file.read_bytes()).values()
     assert "gone" not in file.read_text()
     assert file.stat().st_mode & 0o077 == 0
-    assert after_restart(CONFIG, 11) == LoginRejection(refusal.reason, 49 * 60, counted=True)
+    assert after_restart(CONFIG, 11) == LoginRejection(rejection.reason, 49 * 60, counted=True)
     assert after_restart(other, 11) is None
     assert after_restart(CONFIG, 60) is None
     assert after_restart(CONFIG, 0) is None, "the clock was ahead"
@@ -82,15 +82,15 @@ def test_a_refusal_that_counts_is_known_to_the_next_process_and_says_nothing_abo
 
 
 def test_three_nodes_with_wrong_credentials_never_lock_the_role_id_they_share() -> None:
-    """Vault locks it at the fifth refusal; 15 minutes without one start the count anew."""
-    dice = random.Random(7)
+    """Vault locks a role ID at the fifth failed login. The count resets after 15 minutes without a failure."""
+    rng = random.Random(7)
     for _ in range(300):
         times: list[datetime] = []
-        for start in (dice.uniform(0, 180) for _ in range(3)):
+        for start in (rng.uniform(0, 180) for _ in range(3)):
             attempt = minute(start)
             while attempt < minute(600):
                 times.append(attempt)
-                attempt = compute_next_login_time(attempt + timedelta(seconds=dice.uniform(0, 1)))
+                attempt = compute_next_login_time(attempt + timedelta(seconds=rng.uniform(0, 1)))
         count = 1
         for before, after in itertools.pairwise(sorted(times)):
             count = count + 1 if after - before <= timedelta(minutes=15) else 1

@@ -17,23 +17,23 @@ NEED = RequiredPermission("list", "secret/metadata/certificates")
 
 
 @pytest.mark.parametrize(
-    ("status", "passing"),
+    ("status", "transient"),
     [(400, False), (403, False), (404, False), (412, True), (429, True), (500, True), (501, False), (503, True)],
 )
-def test_some_refusals_pass_by_themselves(status: int, passing: bool) -> None:
-    assert is_transient_error(VaultResponseError(status, [], {})) is passing
+def test_transient_statuses_are_recognized(status: int, transient: bool) -> None:
+    assert is_transient_error(VaultResponseError(status, [], {})) is transient
 
 
-def test_an_engine_that_is_being_upgraded_is_usable_in_a_moment() -> None:
-    said = "Upgrading from non-versioned to versioned data. This backend will be unavailable for a brief period"
-    assert is_transient_error(VaultResponseError(400, [said], {}))
+def test_engine_upgrade_is_transient() -> None:
+    message = "Upgrading from non-versioned to versioned data. This backend will be unavailable for a brief period"
+    assert is_transient_error(VaultResponseError(400, [message], {}))
 
 
-def test_a_cluster_that_stands_by_for_another_one_may_take_over() -> None:
+def test_dr_secondary_error_is_transient() -> None:
     assert is_transient_error(VaultResponseError(400, ["path disabled in replication DR secondary mode"], {}))
 
 
-def test_a_server_that_is_away_may_come_back() -> None:
+def test_missing_response_is_transient() -> None:
     assert is_transient_error(VaultNoResponseError("gone"))
 
 
@@ -43,7 +43,7 @@ def test_only_the_log_names_the_server_that_does_not_answer() -> None:
     assert str(translate_vault_error(error, NEED)) == "Vault is unavailable: it can't be reached (Connection refused)"
 
 
-def test_vault_may_ask_for_a_longer_pause_within_bounds_but_not_for_a_shorter_one() -> None:
+def test_retry_after_only_lengthens_delay_up_to_limit() -> None:
     assert compute_retry_delay(VaultNoResponseError("gone"), 2.0) == 2.0
     assert compute_retry_delay(VaultResponseError(429, [], {}), 2.0) == 2.0
     assert compute_retry_delay(VaultResponseError(429, [], {}, retry_after=7), 2.0) == 7.0
@@ -79,10 +79,10 @@ def test_a_sealed_vault_is_called_sealed() -> None:
     assert "sealed" in str(error)
 
 
-@pytest.mark.parametrize("said", ["internal error", "1 error occurred:\n\t* internal error\n\n"])
-def test_whoever_reads_of_an_internal_error_learns_where_its_cause_is(said: str) -> None:
+@pytest.mark.parametrize("message", ["internal error", "1 error occurred:\n\t* internal error\n\n"])
+def test_internal_error_hints_at_audit_log(message: str) -> None:
     assert "often its audit log can't be written" in str(
-        translate_vault_error(VaultResponseError(500, [said], {}), NEED)
+        translate_vault_error(VaultResponseError(500, [message], {}), NEED)
     )
 
 
@@ -92,12 +92,12 @@ def test_a_missing_engine_names_the_setting() -> None:
     )
 
 
-def test_the_pause_that_vault_asks_for_is_passed_on() -> None:
+def test_retry_after_is_passed_on() -> None:
     assert translate_vault_error(VaultResponseError(429, ["quota"], {}, retry_after=12), NEED).retry_after == 12.0
 
 
 @pytest.mark.parametrize(
-    ("status", "said", "setting"),
+    ("status", "message", "setting"),
     [
         (400, "refused JSON input due to high complexity: exceeded maximum number of strings", "json_strings"),
         (400, "refused JSON input due to high complexity: exceeded maximum estimated memory limits", "json_memory"),
@@ -110,10 +110,8 @@ def test_the_pause_that_vault_asks_for_is_passed_on() -> None:
         (413, "the response is not JSON; is this Vault?", "proxy"),
     ],
 )
-def test_a_record_beyond_a_limit_is_refused_for_good_and_the_limit_is_named(
-    status: int, said: str, setting: str
-) -> None:
-    refusal = VaultResponseError(status, [said], {})
+def test_oversized_record_error_is_permanent_and_names_the_limit(status: int, message: str, setting: str) -> None:
+    refusal = VaultResponseError(status, [message], {})
     assert not is_transient_error(refusal)
     assert setting in str(build_record_too_large_error(refusal, NEED))
     assert "unavailable" not in str(build_record_too_large_error(refusal, NEED))

@@ -25,34 +25,38 @@ READS: list[Callable[[Storage], Awaitable[object]]] = [
 ]
 
 
-async def test_only_the_clusters_storage_is_read_and_written_and_changes_are_reported() -> None:
-    guard, changes = SingleStorage(), list[Callable[[], Awaitable[bool]]]()
+async def test_wrong_storage_is_blocked_and_writes_are_recorded() -> None:
+    guard = SingleStorage()
+    changes = list[Callable[[], Awaitable[bool]]]()
     guard.record_write = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
-    whole = MemoryStorage(FixedClock())
-    guarded = GuardedStorage(whole, guard)
+    backend = MemoryStorage(FixedClock())
+    guarded = GuardedStorage(backend, guard)
     for change in CHANGES:
         await change(guarded)
         assert await changes[-1]()
         for read in READS:
-            assert await read(guarded) == await read(whole)
+            assert await read(guarded) == await read(backend)
     assert len(changes) == len(CHANGES)
     guard.error = WrongStorage("another one")
     for operation in (*CHANGES, *READS):
         with pytest.raises(WrongStorage):
             await operation(guarded)
     assert len(changes) == len(CHANGES)
-    assert await whole.list("") == []
+    assert await backend.list("") == []
 
 
 @pytest.mark.parametrize("change", CHANGES)
-async def test_a_change_is_missing_in_what_storage_was_before(change: Callable[[Storage], Awaitable[object]]) -> None:
-    guard, changes = SingleStorage(), list[Callable[[], Awaitable[bool]]]()
+async def test_recorded_write_is_detected_as_missing_after_rollback(
+    change: Callable[[Storage], Awaitable[object]],
+) -> None:
+    guard = SingleStorage()
+    changes = list[Callable[[], Awaitable[bool]]]()
     guard.record_write = lambda _key, still: changes.append(still)  # type: ignore[method-assign]
-    whole = MemoryStorage(FixedClock())
+    backend = MemoryStorage(FixedClock())
     if change is not CHANGES[0]:
-        await whole.put("a", {"n": 1}, expected=0)
-    before = copy.deepcopy(whole._histories)
-    await change(GuardedStorage(whole, guard))
+        await backend.put("a", {"n": 1}, expected=0)
+    before = copy.deepcopy(backend._histories)
+    await change(GuardedStorage(backend, guard))
     assert await changes[0]()
-    whole._histories = before
+    backend._histories = before
     assert not await changes[0]()

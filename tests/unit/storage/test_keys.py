@@ -21,11 +21,11 @@ prefixes = st.lists(elements, min_size=1, max_size=3).map("/".join)
 
 
 def order_id_from_key(prefix: str, key: str) -> CertificateId | None:
-    """Which certificate the order at a path is for: below their own prefix, orders have the paths of certificates."""
+    """Return the ID of the certificate whose order is at `key`. Below their prefix, orders use certificate paths."""
     return keys.parse_certificate_path(keys.ORDER.build_path(prefix), key)
 
 
-def test_certificates_lie_where_the_go_original_puts_them() -> None:
+def test_certificate_paths_match_go_original() -> None:
     assert keys.build_certificate_path("certificates", UNNAMED) == "certificates/team/letsencrypt/*.example.com"
     assert keys.build_certificate_path("certificates", NAMED) == "certificates/team/shop"
     assert (
@@ -35,24 +35,26 @@ def test_certificates_lie_where_the_go_original_puts_them() -> None:
     assert keys.build_token_path("tokens", "team", "5f0e") == "tokens/team/5f0e"
 
 
-def test_orders_lie_below_the_certificates() -> None:
+def test_order_paths_are_below_certificate_prefix() -> None:
     assert keys.ORDER.build_path("certificates", NAMED) == "certificates/.acme-manager/orders/team/shop"
     assert keys.ORDER.build_path("certificates", UNNAMED).startswith(keys.ORDER.build_path("certificates") + "/")
 
 
-def test_backups_of_keys_lie_below_their_owner_and_are_taken_for_no_certificates() -> None:
-    places = [keys.build_private_key_backup_path("/certificates/", one) for one in (UNNAMED, NAMED)]
-    assert places == [
+def test_key_backup_paths_are_below_owner_and_not_parsed_as_certificates() -> None:
+    paths = [
+        keys.build_private_key_backup_path("/certificates/", certificate_id) for certificate_id in (UNNAMED, NAMED)
+    ]
+    assert paths == [
         "certificates/team/.acme-manager/keys/by-issuer/letsencrypt/*.example.com",
         "certificates/team/.acme-manager/keys/by-name/shop",
     ]
-    for key in places:
+    for key in paths:
         assert keys.parse_certificate_path("certificates", key) is None
         assert keys.parse_legacy_named_certificate_path("certificates", key) is None
         assert order_id_from_key("certificates", key) is None
 
 
-def test_accounts_lie_below_the_certificates_and_are_taken_for_none() -> None:
+def test_account_paths_are_not_parsed_as_certificates() -> None:
     key = keys.ACCOUNT.build_path("/certificates/", "letsencrypt")
     assert key == "certificates/.acme-manager/accounts/letsencrypt"
     assert keys.parse_certificate_path("certificates", key) is None
@@ -74,7 +76,7 @@ def test_an_ipv6_address_and_a_wildcard_keep_their_spelling() -> None:
 
 
 @given(prefixes, owners, elements, elements)
-def test_a_certificate_is_found_again_from_its_key(prefix: str, owner: str, issuer: str, domain: str) -> None:
+def test_certificate_path_round_trips(prefix: str, owner: str, issuer: str, domain: str) -> None:
     certificate_id = CertificateId(owner, issuer, domain)
     key = keys.build_certificate_path(prefix, certificate_id)
     assert keys.parse_certificate_path(prefix, key) == certificate_id
@@ -89,7 +91,7 @@ def test_a_certificate_is_found_again_from_its_key(prefix: str, owner: str, issu
 
 
 @given(prefixes, owners, elements)
-def test_named_certificates_and_tokens_are_found_again(prefix: str, owner: str, name: str) -> None:
+def test_named_certificate_and_token_paths_round_trip(prefix: str, owner: str, name: str) -> None:
     named = CertificateId(owner, name=name)
     assert keys.parse_certificate_path(prefix, keys.build_certificate_path(prefix, named)) == named
     assert order_id_from_key(prefix, keys.ORDER.build_path(prefix, named)) == named
@@ -108,7 +110,7 @@ def test_the_old_layout_of_named_certificates_is_recognized(
 
 
 @pytest.mark.parametrize("key", ["", "c", "c/", "c/o", "c/o/", "c//o/d", "cc/o/i/d", "x/o/i/d", "c/o/i/d/n/x"])
-def test_other_keys_are_nobodys(key: str) -> None:
+def test_other_paths_are_not_parsed(key: str) -> None:
     for read in (keys.parse_certificate_path, keys.parse_legacy_named_certificate_path, order_id_from_key):
         assert read("c", key) is None
     assert keys.parse_token_path("c", key) is None
@@ -136,6 +138,6 @@ def test_an_unsafe_name_is_refused(name: str) -> None:
         keys.build_certificate_path("c", CertificateId("o", name=name))
 
 
-def test_the_owner_that_would_hide_among_our_orders_is_refused() -> None:
+def test_reserved_owner_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="reserved"):
         keys.build_certificate_path("c", CertificateId(".acme-manager", "orders", "d"))

@@ -51,8 +51,9 @@ class Vault(VaultTransport):
         return {"auth": {"client_token": f"token for {secret}", "lease_duration": 3600}}
 
 
-async def test_refused_credentials_are_left_alone_until_they_change(autojump_clock: MockClock) -> None:
-    vault, registry = Vault(), CollectorRegistry()
+async def test_rejected_credentials_are_retried_rarely_until_they_change(autojump_clock: MockClock) -> None:
+    vault = Vault()
+    registry = CollectorRegistry()
     login = VaultLoginManager(WRONG, vault, StorageMetrics(registry), VaultCredentialCache())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(login.keep_logged_in)
@@ -79,8 +80,9 @@ async def test_refused_credentials_are_left_alone_until_they_change(autojump_clo
         nursery.cancel_scope.cancel()
 
 
-async def test_others_can_log_in_while_new_credentials_wait_to_be_used(autojump_clock: MockClock) -> None:
-    vault, registry = Vault(), CollectorRegistry()
+async def test_old_credentials_work_while_reconfiguration_is_pending(autojump_clock: MockClock) -> None:
+    vault = Vault()
+    registry = CollectorRegistry()
     old, new = (attrs.evolve(WRONG, secret_id=secret) for secret in ("right, old", "right, new"))
     login = VaultLoginManager(old, vault, StorageMetrics(registry), VaultCredentialCache())
     with trio.fail_after(60):
@@ -88,7 +90,7 @@ async def test_others_can_log_in_while_new_credentials_wait_to_be_used(autojump_
             assert await login.get_token() == "token for right, old"
             vault.takes = 5.0
             nursery.start_soon(login.replace_rejected_token, "token for right, old")
-            await trio.sleep(1)  # the old credentials are on their way again
+            await trio.sleep(1)  # a login with the old credentials is in progress
             step()
     assert await login.get_token() == "token for right, new"
     assert vault.revoked == ["token for right, old"] * 2

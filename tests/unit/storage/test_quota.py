@@ -26,7 +26,8 @@ class LimitedVault(VaultTransport):
 
     def __init__(self, rate: int, retry_after: float | None = None) -> None:
         super().__init__(CONFIG, io_timeout=5, max_connections=4)
-        self.rate, self.retry_after = rate, retry_after
+        self.rate = rate
+        self.retry_after = retry_after
         self.answered: list[float] = []
         self.refused = 0
         self.silent = False
@@ -52,7 +53,7 @@ def storage_on(vault: LimitedVault) -> VaultStorage:
     return VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
 
 
-async def test_requests_share_a_quota_without_wasting_it_and_those_of_the_ring_go_first(
+async def test_quota_is_fully_used_and_fence_requests_have_priority(
     autojump_clock: MockClock,
 ) -> None:
     vault = LimitedVault(3, retry_after=0)
@@ -68,17 +69,15 @@ async def test_requests_share_a_quota_without_wasting_it_and_those_of_the_ring_g
                 assert trio.current_time() - began < 1.1
     assert elapsed() < 25
     assert vault.refused < 60 + 3 * 25  # all at first, then a few in each second
-    assert [one["event"] for one in events if one["log_level"] == "warning"] == [
+    assert [event["event"] for event in events if event["log_level"] == "warning"] == [
         "requests to storage are delayed, because a Vault rate limit quota is exceeded. "
         "If this recurs, raise the quota in Vault"
     ]
 
 
-@pytest.mark.parametrize(("asked", "waited"), [(None, 1), (0, 1), (3, 3), (86400, 30)])
-async def test_vault_says_how_long_to_wait_but_not_without_bound(
-    asked: float | None, waited: float, autojump_clock: MockClock
-) -> None:
-    vault = LimitedVault(0, retry_after=asked)
+@pytest.mark.parametrize(("retry_after", "waited"), [(None, 1), (0, 1), (3, 3), (86400, 30)])
+async def test_retry_after_is_clamped(retry_after: float | None, waited: float, autojump_clock: MockClock) -> None:
+    vault = LimitedVault(0, retry_after=retry_after)
     storage = storage_on(vault)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(storage.get, "c/one")
@@ -97,7 +96,7 @@ async def test_a_quota_for_a_longer_interval_is_used_as_soon_as_that_has_passed(
     assert vault.answered[-1] < 61
 
 
-async def test_nobody_waits_for_a_turn_that_comes_too_late(autojump_clock: MockClock) -> None:
+async def test_request_fails_immediately_if_its_turn_is_after_its_deadline(autojump_clock: MockClock) -> None:
     vault = LimitedVault(0, retry_after=20)
     storage = storage_on(vault)
     async with trio.open_nursery() as nursery:
@@ -108,15 +107,16 @@ async def test_nobody_waits_for_a_turn_that_comes_too_late(autojump_clock: MockC
                 await storage.get(key)
         assert elapsed() == 1
         with trio.move_on_after(25):
-            await storage.get("c/three")  # and who has left the line keeps nobody up
+            await storage.get("c/three")  # a cancelled request does not block the queue
         vault.rate = 100
     assert elapsed() < 45
     assert (await storage.get("c/four")).version == 4
 
 
 async def test_each_caller_gets_an_error_of_its_own(autojump_clock: MockClock) -> None:
-    """One that is raised again while it is handled would be among its own causes."""
-    storage, reasons = storage_on(LimitedVault(0, retry_after=20)), []
+    """An exception that is raised again while it is handled would become its own cause."""
+    storage = storage_on(LimitedVault(0, retry_after=20))
+    reasons = []
     for _ in range(2):
         with trio.fail_after(5), pytest.raises(StorageUnavailable, match="quota exceeded") as caught:
             await storage.get("c/one")
@@ -124,7 +124,7 @@ async def test_each_caller_gets_an_error_of_its_own(autojump_clock: MockClock) -
     assert reasons[0] is not reasons[1]
 
 
-async def test_a_quota_that_lets_nothing_through_is_told_after_three_minutes(autojump_clock: MockClock) -> None:
+async def test_exhausted_quota_fails_after_three_minutes(autojump_clock: MockClock) -> None:
     storage = storage_on(LimitedVault(0))
     ended: list[float] = []
 
@@ -140,7 +140,7 @@ async def test_a_quota_that_lets_nothing_through_is_told_after_three_minutes(aut
     assert 150 < min(ended) <= max(ended) < 190
 
 
-async def test_a_server_that_falls_silent_holds_up_neither_the_ring_nor_the_news_of_it(
+async def test_unresponsive_server_does_not_delay_fence_requests_or_errors(
     autojump_clock: MockClock,
 ) -> None:
     vault = LimitedVault(1)
@@ -156,15 +156,16 @@ async def test_a_server_that_falls_silent_holds_up_neither_the_ring_nor_the_news
             nursery.start_soon(read, f"c/{number}")
         await trio.sleep(0.5)
         vault.silent = True
-        await trio.sleep(2)  # one of them is trying
-        vault.silent, vault.rate = False, 100
+        await trio.sleep(2)  # one request is in progress
+        vault.silent = False
+        vault.rate = 100
         with trio.fail_after(0.1):
             await storage.get("c/.acme-manager/fence")
         vault.silent = True
     assert elapsed() < 40
 
 
-async def test_monitoring_leaves_a_quota_to_those_with_work_to_do(autojump_clock: MockClock) -> None:
+async def test_health_checks_use_little_of_the_quota(autojump_clock: MockClock) -> None:
     vault = LimitedVault(3)
     storage = storage_on(vault)
     for _ in range(300):

@@ -24,7 +24,7 @@ def numbers(storage: MemoryStorage) -> RecordStore[int]:
     return RecordStore(storage, "/certificates/", keys.BULK_OPERATION, read, lambda number: {"n": number})
 
 
-async def test_what_can_not_be_read_is_left_out_and_logged() -> None:
+async def test_unreadable_record_is_skipped_and_logged() -> None:
     storage = MemoryStorage(FixedClock())
     records = numbers(storage)
     await records.put(7, "a")
@@ -35,7 +35,7 @@ async def test_what_can_not_be_read_is_left_out_and_logged() -> None:
     assert [line["key"] for line in lines] == [f"{FOLDER}/b"] * 2
 
 
-async def test_a_record_takes_the_place_of_the_expected_one_or_of_any() -> None:
+async def test_put_checks_expected_version_only_if_given() -> None:
     records = numbers(MemoryStorage(FixedClock()))
     assert [await records.put(number, "a") for number in (1, 2)] == [0, 1]
     with pytest.raises(StaleVersion):

@@ -22,7 +22,7 @@ FENCE = FENCE.build_path("c")
 
 
 class FakeVault(VaultTransport):
-    """Shows version 4 of everything, and refuses writes that replace that because of another one."""
+    """Returns version 4 for every secret, and rejects writes that expect this version with a conflict."""
 
     writes = touches = lists = 0
 
@@ -50,7 +50,7 @@ class FakeVault(VaultTransport):
 
 
 class SealedVault(FakeVault):
-    """Refuses the fence record while it is `sealed`; notes when it was asked for that."""
+    """Rejects requests for the fence record while `sealed` is set, and records their times."""
 
     sealed = True
 
@@ -62,7 +62,7 @@ class SealedVault(FakeVault):
         return await super().send_request(build_request, abandon_on_cancel=abandon_on_cancel)
 
 
-async def test_the_fence_record_is_asked_for_again_as_soon_as_vault_answers_anything(autojump_clock: MockClock) -> None:
+async def test_fence_request_is_retried_as_soon_as_vault_responds(autojump_clock: MockClock) -> None:
     vault = SealedVault(CONFIG, io_timeout=5, max_connections=1)
     metrics = StorageMetrics(CollectorRegistry())
     storage = VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
@@ -86,7 +86,7 @@ def storage(vault: FakeVault) -> VaultStorage:
     return VaultStorage(CONFIG, vault, VaultLoginManager(CONFIG, vault, metrics, VaultCredentialCache()), metrics)
 
 
-async def test_a_write_shows_that_storage_can_be_written(
+async def test_recent_write_replaces_write_probe(
     vault: FakeVault, storage: VaultStorage, autojump_clock: MockClock
 ) -> None:
     for _ in range(10):
@@ -99,25 +99,25 @@ async def test_a_write_shows_that_storage_can_be_written(
     assert vault.touches == 1
 
 
-async def test_a_full_disk_is_named_even_when_storage_says_no_more_than_that_it_is_away(
+async def test_full_disk_is_mentioned_in_later_outage_errors(
     vault: FakeVault, storage: VaultStorage, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
 ) -> None:
     await storage.get("c/one")
-    said: list[VaultNoResponseError | VaultResponseError] = []
+    errors: list[VaultNoResponseError | VaultResponseError] = []
 
     async def refuse(_draft: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
         await trio.lowlevel.checkpoint()
-        raise said[-1]
+        raise errors[-1]
 
     with monkeypatch.context() as full:
         full.setattr(vault, "send_request", refuse)
-        said.append(
+        errors.append(
             VaultResponseError(500, ['unable to store logs: "write /data/raft.db: no space left on device"'], {})
         )
         with pytest.raises(StorageUnavailable, match="the disk of the storage is full: nothing can be written"):
             await storage.put("c/one", {}, expected=5)
         assert "/data" not in str(await storage.check_health())
-        said.append(VaultNoResponseError("has no active node"))
+        errors.append(VaultNoResponseError("has no active node"))
         assert (
             await storage.check_health()
             == "Vault is unavailable: it has no active node. The storage disk was full earlier: check its free space"
@@ -127,7 +127,7 @@ async def test_a_full_disk_is_named_even_when_storage_says_no_more_than_that_it_
     assert await storage.check_health() == "Vault is unavailable: it has no active node"
 
 
-async def test_monitoring_seldom_has_vault_go_through_all_secrets(
+async def test_health_check_rarely_lists_secrets(
     vault: FakeVault, storage: VaultStorage, autojump_clock: MockClock
 ) -> None:
     for _ in range(60):
@@ -136,16 +136,14 @@ async def test_monitoring_seldom_has_vault_go_through_all_secrets(
     assert vault.lists == 2
 
 
-async def test_a_write_that_is_refused_whatever_reads_say_is_repeated_only_once(
-    vault: FakeVault, storage: VaultStorage
-) -> None:
+async def test_version_conflict_contradicted_by_reads_is_retried_once(vault: FakeVault, storage: VaultStorage) -> None:
     vault.consistency.index = "seen"
     with pytest.raises(StaleVersion):
         await storage.put("c/one", {}, expected=4)
     assert vault.writes == 2
 
 
-def test_pauses_double_up_to_the_longest_one() -> None:
+def test_backoff_doubles_up_to_maximum() -> None:
     config = VaultConfig(
         url="http://127.0.0.1:8200",
         role_id="r",
@@ -168,7 +166,7 @@ def test_the_metrics_have_the_guides_names() -> None:
             assert f"acme_manager_vault_{operation}_secret_{outcome}_total 0.0" in lines
 
 
-def test_an_operation_counts_under_the_name_of_its_kind_and_of_its_secrets_type() -> None:
+def test_operations_are_counted_by_kind_and_secret_type() -> None:
     registry = CollectorRegistry()
     metrics = StorageMetrics(registry)
     with metrics.count_secret_operation("get", "token"):

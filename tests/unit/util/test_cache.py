@@ -9,33 +9,33 @@ from trio.testing import MockClock
 from acme_manager.util.cache import ExpiringCache
 
 
-async def test_entries_end_with_their_time(autojump_clock: MockClock) -> None:
-    memo = ExpiringCache[str](10, 5)
-    memo.put("a", "1")
+async def test_entries_expire(autojump_clock: MockClock) -> None:
+    cache = ExpiringCache[str](10, 5)
+    cache.put("a", "1")
     await trio.sleep(9.9)
-    assert memo.get("a") == "1"
+    assert cache.get("a") == "1"
     await trio.sleep(0.2)
-    assert memo.get("a") is None
+    assert cache.get("a") is None
 
 
-async def test_the_oldest_go_when_it_is_full_and_a_renewed_entry_is_not_old(
+async def test_full_cache_evicts_least_recently_written_entry(
     autojump_clock: MockClock,
 ) -> None:
-    memo = ExpiringCache[str](10, 2)
-    memo.put("a", "1")
-    memo.put("b", "2")
+    cache = ExpiringCache[str](10, 2)
+    cache.put("a", "1")
+    cache.put("b", "2")
     await trio.sleep(9)
-    memo.put("a", "3")
-    memo.put("c", "4")
+    cache.put("a", "3")
+    cache.put("c", "4")
     await trio.sleep(9)
-    assert (memo.get("a"), memo.get("b"), memo.get("c")) == ("3", None, "4")
+    assert (cache.get("a"), cache.get("b"), cache.get("c")) == ("3", None, "4")
 
 
-async def test_an_entry_that_was_wrong_can_be_forgotten(autojump_clock: MockClock) -> None:
-    memo = ExpiringCache[str](10, 5)
-    memo.put("a", "1")
-    memo.put("b", "2")
+async def test_entry_can_be_invalidated(autojump_clock: MockClock) -> None:
+    cache = ExpiringCache[str](10, 5)
+    cache.put("a", "1")
+    cache.put("b", "2")
     await trio.sleep(1)
-    memo.invalidate("a")
-    memo.invalidate("never known")
-    assert (memo.get("a"), memo.get("b")) == (None, "2")
+    cache.invalidate("a")
+    cache.invalidate("never known")
+    assert (cache.get("a"), cache.get("b")) == (None, "2")

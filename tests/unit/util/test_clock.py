@@ -1,4 +1,4 @@
-"""What has certainly passed: whatever a clock says, if it was right at any moment of the last day."""
+"""Tests `certainly_passed_time`, which is in the past if the clock was right at any moment of the last day."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from hypothesis import strategies as st
 
 from acme_manager.util.clock import OBSERVATION_WINDOW_SECONDS, SystemClock
 
-NOW, YEAR = datetime(2026, 12, 22, 12, tzinfo=UTC), timedelta(days=365)
+NOW = datetime(2026, 12, 22, 12, tzinfo=UTC)
+YEAR = timedelta(days=365)
 NOTHING = datetime(1970, 1, 1, tzinfo=UTC)
 MINUTE = 60.0
 
 
 def after(*spans: tuple[float, timedelta]) -> datetime:
-    """What has passed after these hours, during each of which the clock was so far ahead. It is read every minute."""
-    readings, now = SystemClock(), 0.0
+    """Return the certainly passed time after spans of (hours, clock offset). The clock is read every minute."""
+    readings = SystemClock()
+    now = 0.0
     for hours, ahead in spans:
         for _ in range(round(hours * 60)):
             now += MINUTE
@@ -30,16 +32,16 @@ def test_nothing_has_passed_until_the_process_has_run_for_a_day() -> None:
     assert SystemClock().certainly_passed_time() == NOTHING
 
 
-def test_what_has_passed_is_a_day_old() -> None:
+def test_certainly_passed_time_lags_by_a_day() -> None:
     assert timedelta(hours=23) <= NOW + timedelta(hours=100) - after((100, timedelta())) <= timedelta(hours=23.5)
 
 
-def test_a_clock_that_is_ahead_for_hours_proves_nothing() -> None:
+def test_clock_that_is_ahead_for_hours_is_ignored() -> None:
     assert after((48, timedelta()), (20, YEAR)) < NOW + timedelta(hours=48)
     assert after((48, timedelta()), (20, YEAR), (20, timedelta())) < NOW + timedelta(hours=88)
 
 
-def test_it_is_believed_once_it_has_said_so_for_a_day() -> None:
+def test_clock_jump_is_trusted_after_a_day() -> None:
     assert after((48, timedelta()), (24, YEAR)) > NOW + YEAR
 
 
@@ -47,15 +49,16 @@ def test_a_clock_that_was_ahead_since_the_start_is_not_believed_after_its_correc
     assert after((48, YEAR), (0.1, timedelta())) < NOW + timedelta(hours=49)
 
 
-def test_another_clock_that_disagrees_counts_as_well() -> None:
-    clock, before = SystemClock(), SystemClock().now() - YEAR
+def test_slower_peer_clock_limits_passed_time() -> None:
+    clock = SystemClock()
+    before = SystemClock().now() - YEAR
     for now in (0.0, OBSERVATION_WINDOW_SECONDS, 2 * OBSERVATION_WINDOW_SECONDS):
         clock.sample_clocks(now, [before])
     assert clock.certainly_passed_time() == before
 
 
 @given(st.lists(st.tuples(st.floats(1, 30), st.integers(-400, 400)), max_size=8), st.floats(1, 22))
-def test_it_has_really_passed_if_the_clock_was_right_at_any_moment_of_the_last_day(
+def test_passed_time_is_never_in_future_if_clock_was_right_in_last_day(
     before: list[tuple[float, int]], wrong_for: float
 ) -> None:
     spans = [(hours, timedelta(days=days)) for hours, days in before]

@@ -76,23 +76,24 @@ async def test_a_loop_that_crashes_ends_the_block() -> None:
             await trio.sleep_forever()
 
 
-async def test_results_of_many_come_in_the_order_of_the_items(autojump_clock: trio.testing.MockClock) -> None:
-    running, most = 0, 0
+async def test_map_concurrently_preserves_order_and_limits_concurrency(autojump_clock: trio.testing.MockClock) -> None:
+    running = 0
+    max_running = 0
 
     async def late(number: int) -> int:
-        nonlocal running, most
+        nonlocal running, max_running
         running += 1
-        most = max(most, running)
+        max_running = max(max_running, running)
         await trio.sleep(10 - number)
         running -= 1
         return number * 2
 
     assert await map_concurrently(late, range(10), max_concurrency=3) == [0, 2, 4, 6, 8, 10, 12, 14, 16, 18]
-    assert most == 3
+    assert max_running == 3
     assert await map_concurrently(late, []) == []
 
 
-async def test_the_first_of_many_that_fails_ends_the_others() -> None:
+async def test_map_concurrently_cancels_other_items_on_failure() -> None:
     async def work(number: int) -> None:
         if number == 1:
             raise LookupError("one")
@@ -102,8 +103,11 @@ async def test_the_first_of_many_that_fails_ends_the_others() -> None:
         await map_concurrently(work, range(3))
 
 
-async def test_a_free_turn_begins_at_once_and_others_wait_for_its_end(autojump_clock: trio.testing.MockClock) -> None:
-    lock, order = trio.Lock(), list[str]()
+async def test_fast_acquire_waits_for_held_lock_and_honours_cancellation(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    lock = trio.Lock()
+    order = list[str]()
 
     async def work(name: str) -> None:
         async with FastAcquire(lock):
@@ -124,13 +128,13 @@ async def test_a_free_turn_begins_at_once_and_others_wait_for_its_end(autojump_c
     assert not lock.locked()
 
 
-async def test_a_folder_that_hangs_is_an_error_after_a_while_and_keeps_no_other_waiting() -> None:
-    """As those of a host that is off do."""
-    over = threading.Event()
+async def test_hanging_folder_times_out_without_blocking_other_folders() -> None:
+    """Network folders hang like this when their host is down."""
+    finished = threading.Event()
     try:
         for _ in range(5):  # more than it has threads
             with pytest.raises(OSError, match="does not respond"):
-                await run_folder_io_in_thread(Path("hung"), over.wait, timeout=0.01)
+                await run_folder_io_in_thread(Path("hung"), finished.wait, timeout=0.01)
         assert await run_folder_io_in_thread(Path("fine"), str.upper, "done", timeout=PATIENCE) == "DONE"
     finally:
-        over.set()
+        finished.set()

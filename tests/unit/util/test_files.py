@@ -28,7 +28,8 @@ from acme_manager.util.files import (
 
 
 def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    file, synced = tmp_path / "file", []
+    file = tmp_path / "file"
+    synced = []
     file.write_text("old")
     monkeypatch.setattr(os, "fsync", lambda number: synced.append((os.fstat(number).st_size, file.read_text())))
     write_text_atomically(file, "whole")
@@ -36,16 +37,16 @@ def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monk
     assert (file.read_text(), file.stat().st_mode & 0o777) == ("whole", 0o600)
 
 
-def test_what_fails_leaves_the_old_content_and_nothing_else(tmp_path: Path) -> None:
+def test_failed_write_keeps_old_content_and_leaves_no_temporary_file(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("old")
     with suppress(OSError), open_for_atomic_replace(file) as new:
         new.write(b"half")
         raise OSError("the disk is full")
-    assert [one.read_text() for one in tmp_path.iterdir()] == ["old"]
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["old"]
 
 
-def test_a_lack_of_space_is_said_with_its_place(tmp_path: Path) -> None:
+def test_disk_full_error_names_the_path(tmp_path: Path) -> None:
     for path, place in ((tmp_path / "file", tmp_path / "file"), (Path("/dev/null"), gettempdir())):
         with pytest.raises(OSError, match=f"'{place}'$"), open_for_atomic_replace(path):
             raise OSError(errno.ENOSPC, "No space left on device")
@@ -53,25 +54,27 @@ def test_a_lack_of_space_is_said_with_its_place(tmp_path: Path) -> None:
         write_text_atomically(Path("/dev/full"), "whole")
 
 
-def test_a_folder_that_is_missing_is_said_with_the_name_that_was_given(tmp_path: Path) -> None:
+def test_missing_folder_error_names_the_requested_path(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError) as refused, open_for_atomic_replace(file := tmp_path / "gone" / "file"):
         pass
     assert refused.value.filename == str(file)
 
 
 def test_a_link_stays_and_the_file_that_it_leads_to_is_replaced(tmp_path: Path) -> None:
-    disk, link, new = tmp_path / "disk", tmp_path / "link", tmp_path / "new"
+    disk = tmp_path / "disk"
+    link = tmp_path / "link"
+    new = tmp_path / "new"
     disk.mkdir()
     (disk / "file").write_text("old")
     link.symlink_to(disk / "file")
     new.symlink_to(Path("disk") / "another")  # which is not there yet
-    for one in (link, new):
-        write_text_atomically(one, "whole")
-        assert one.is_symlink()
-    assert {one.name: one.read_text() for one in disk.iterdir()} == {"file": "whole", "another": "whole"}
+    for path in (link, new):
+        write_text_atomically(path, "whole")
+        assert path.is_symlink()
+    assert {path.name: path.read_text() for path in disk.iterdir()} == {"file": "whole", "another": "whole"}
 
 
-def test_a_pipe_stays_and_gets_the_content_if_that_is_whole(tmp_path: Path) -> None:
+def test_pipe_is_kept_and_receives_only_complete_content(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     with pytest.raises(OSError, match="no process is reading from this pipe"):
@@ -86,7 +89,7 @@ def test_a_pipe_stays_and_gets_the_content_if_that_is_whole(tmp_path: Path) -> N
     assert pipe.is_fifo()
 
 
-def test_a_file_that_is_open_already_is_written_to_where_it_is(tmp_path: Path) -> None:
+def test_open_file_descriptor_is_written_in_place(tmp_path: Path) -> None:
     with (tmp_path / "output").open("w") as output:
         output.write("before, ")
         output.flush()
@@ -127,7 +130,7 @@ def test_files_are_read_as_windows_saves_them(tmp_path: Path, kind: str, encodin
     assert read(tmp_path / "file") == clean
 
 
-def test_who_may_not_read_a_file_is_told_how_to_change_that(tmp_path: Path) -> None:
+def test_permission_error_has_working_fix_command(tmp_path: Path) -> None:
     (file := tmp_path / "a file").touch(0o200)
     refused = PermissionError(errno.EACCES, "Permission denied", str(file))
     command = describe_read_error(refused).partition(" need its group: ")[2]
@@ -137,7 +140,7 @@ def test_who_may_not_read_a_file_is_told_how_to_change_that(tmp_path: Path) -> N
     assert describe_read_error(refused) == f"can't be read by {get_user_name(os.geteuid())}: Permission denied"
 
 
-def test_why_a_value_can_not_be_read_is_said_without_it(tmp_path: Path) -> None:
+def test_read_errors_do_not_quote_the_value(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(b"s3cret\xe4")
     with pytest.raises(ValueError, match=r"^it is not a text file in UTF-8$"):
         read_single_value_file(tmp_path / "secret")

@@ -1,4 +1,4 @@
-"""What systemd is told, on a socket of our own in its place."""
+"""Tests notifications to systemd, using a socket that stands in for it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Manager:
         self._socket.setblocking(False)
 
     def told(self) -> list[dict[str, str]]:
-        """The messages since the last call."""
+        """Return the messages received since the last call."""
         messages = []
         while True:
             try:
@@ -43,7 +43,7 @@ def manager(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Manager]
     opened.close()
 
 
-def test_a_start_takes_its_time_and_ends_once(manager: Manager) -> None:
+def test_startup_extends_timeout_and_reports_ready_once(manager: Manager) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_starting("Vault is sealed\nREADY=1")
     systemd.notify_running("works")
@@ -64,17 +64,17 @@ def test_a_reload_is_announced_with_its_time_and_ends(manager: Manager) -> None:
     before = time.monotonic_ns() // 1000
     systemd.notify_reloading()
     systemd.notify_reloaded()
-    systemd.notify_reloaded()  # after a look that nobody asked for
+    systemd.notify_reloaded()  # a reload that systemd did not request
     _, begun, done = manager.told()
     assert before <= int(begun.pop("MONOTONIC_USEC")) <= time.monotonic_ns() // 1000
     assert (begun, done) == ({"RELOADING": "1"}, {"READY": "1"})
 
 
-def test_a_long_status_does_not_cost_the_message(manager: Manager) -> None:
+def test_long_status_is_truncated(manager: Manager) -> None:
     SystemdNotifier(manager.environ).notify_running("\N{LOCK}" * 5000)
-    (told,) = manager.told()
-    assert told["READY"] == "1"
-    assert 800 < len(told["STATUS"]) < len("".join(told.values()).encode()) < 4000
+    (message,) = manager.told()
+    assert message["READY"] == "1"
+    assert 800 < len(message["STATUS"]) < len("".join(message.values()).encode()) < 4000
 
 
 def test_nothing_follows_the_stop(manager: Manager) -> None:
@@ -84,13 +84,13 @@ def test_nothing_follows_the_stop(manager: Manager) -> None:
     assert manager.told() == [{"STOPPING": "1", "STATUS": "stopping"}]
 
 
-def test_a_service_goes_on_without_systemd_or_if_that_does_not_listen(tmp_path: Path) -> None:
+def test_missing_or_dead_notify_socket_is_ignored(tmp_path: Path) -> None:
     for environ in ({}, {"NOTIFY_SOCKET": str(tmp_path / "nobody")}):
         SystemdNotifier(environ).notify_running("works")
     assert not SystemdNotifier({})
 
 
-def test_who_has_to_set_a_flag_is_told_where_the_package_has_those_of_its_service(tmp_path: Path) -> None:
+def test_flag_change_hint_names_defaults_file_if_present(tmp_path: Path) -> None:
     service = tmp_path / "acme-manager-client"  # an absolute path is not below /etc/default
     assert format_flag_change_hint(str(service)) == ", and restart this program"
     service.write_text('FLAGS=""\n')

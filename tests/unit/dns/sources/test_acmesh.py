@@ -1,4 +1,4 @@
-"""The plugin for acme.sh, on an installation that a test has written: it has acme.sh's shape, and nothing of it."""
+"""Tests the acme.sh plugin on a fake installation that has only the structure of acme.sh."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ def environ(tmp_path: Path) -> dict[str, str]:
 def provider(environ: dict[str, str]) -> PluginDnsProvider:
     source = AcmeShProviderSource(PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock()))
     lookup = DnsLookup(DnsConfig(resolvers=(("127.0.0.1", 9),), timeout=0.1))
-    found = source.create_provider("acmesh", environ, lookup)
-    assert isinstance(found, PluginDnsProvider)
-    return found
+    created = source.create_provider("acmesh", environ, lookup)
+    assert isinstance(created, PluginDnsProvider)
+    return created
 
 
-async def test_a_script_writes_and_removes_and_the_installation_stays_as_it_was(
+async def test_script_writes_and_removes_records_without_changing_installation(
     environ: dict[str, str], tmp_path: Path
 ) -> None:
     before = sorted((tmp_path / "installed").rglob("*"))
@@ -72,15 +72,15 @@ async def test_a_script_writes_and_removes_and_the_installation_stays_as_it_was(
     assert "not for you" not in (tmp_path / "zone.env").read_text()
 
 
-async def test_a_failure_repeats_what_the_script_said_without_the_secret(environ: dict[str, str]) -> None:
+async def test_error_quotes_script_output_with_secret_masked(environ: dict[str, str]) -> None:
     with pytest.raises(DnsFailed, match=r"dns_pretend failed with exit code 1: no access with '\*\*\*\*'"):
         await provider({**environ, "PRETEND_TOKEN": "a wrong one"}).put_txt(NAME, "one")
 
 
-def test_what_is_missing_is_named_before_anything_runs(environ: dict[str, str]) -> None:
+def test_missing_variables_are_reported_before_running(environ: dict[str, str]) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         provider({"ACMESH_PROVIDER": "dns_pretend", "ACMESH_VARIABLES": "PRETEND_TOKEN"})
-    assert [one.where for one in caught.value.validation_errors] == ["ACMESH_HOME", "PRETEND_TOKEN"]
+    assert [error.where for error in caught.value.validation_errors] == ["ACMESH_HOME", "PRETEND_TOKEN"]
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,9 @@ def test_what_is_missing_is_named_before_anything_runs(environ: dict[str, str]) 
         ({"PATH": "/nonexistent"}, "acme.sh needs a shell"),
     ],
 )
-def test_by_hand_it_says_what_is_wrong(environ: dict[str, str], change: dict[str, str], error: str) -> None:
+def test_plugin_run_manually_reports_invalid_settings(
+    environ: dict[str, str], change: dict[str, str], error: str
+) -> None:
     command = [sys.executable, "-I", str(locate_shipped_plugin("acmesh")), "present", f"{NAME}.", "one"]
     env = {"PATH": os.defpath, **environ, **change}
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""From lego's variables to lexicon's options."""
+"""Tests the mapping of lego's variables to lexicon's options."""
 
 from __future__ import annotations
 
@@ -15,20 +15,26 @@ from acme_manager.errors import ConfigInvalid
 SPEC = find_spec("lexicon")
 assert SPEC
 PROVIDERS = Path(SPEC.origin or "").parent / "_private" / "providers"
-MAIN = [one for name, one in load_lexicon_providers().items() if name == one.name]
+MAIN = [spec for name, spec in load_lexicon_providers().items() if name == spec.name]
 
 
-@pytest.mark.parametrize("one", MAIN, ids=lambda one: one.name)
-def test_lexicon_has_the_provider_and_all_of_its_options_and_lego_the_variables(one: LexiconProviderSpec) -> None:
-    text = (PROVIDERS / f"{one.lexicon}.py").read_text()
-    wanted = {*(option.name for option in one.options), *(option.more for option in one.options), *one.fixed} - {""}
-    wanted |= {name.removeprefix(f"LEXICON_{one.lexicon.upper()}_").lower() for name in one.own}
-    assert {name for name in wanted if f"--{name}" not in text and f"--{name.replace('_', '-')}" not in text} == set()
-    lego = load_lego_providers().get(one.name)
+@pytest.mark.parametrize("spec", MAIN, ids=lambda spec: spec.name)
+def test_mapped_provider_options_and_variables_exist(spec: LexiconProviderSpec) -> None:
+    text = (PROVIDERS / f"{spec.lexicon}.py").read_text()
+    option_names = {
+        *(option.name for option in spec.options),
+        *(option.more for option in spec.options),
+        *spec.fixed,
+    } - {""}
+    option_names |= {name.removeprefix(f"LEXICON_{spec.lexicon.upper()}_").lower() for name in spec.own}
+    assert {
+        name for name in option_names if f"--{name}" not in text and f"--{name.replace('_', '-')}" not in text
+    } == set()
+    lego = load_lego_providers().get(spec.name)
     if lego is None:
-        assert one.name == "dnspod" or not one.options
+        assert spec.name == "dnspod" or not spec.options
     else:
-        assert all(lego.reads_variable(option.variable) for option in one.options)
+        assert all(lego.reads_variable(option.variable) for option in spec.options)
 
 
 @pytest.mark.parametrize(
@@ -52,21 +58,24 @@ def test_lexicon_has_the_provider_and_all_of_its_options_and_lego_the_variables(
     ],
 )  # fmt: skip
 def test_variables_become_options(name: str, environ: dict[str, str], expected: dict[str, str]) -> None:
-    one = load_lexicon_providers()[name]
-    found = one.build_environment({**environ, "HOME": "/root", "VAULT_TOKEN": "secret"})
-    assert found == {"LEXICON_PROVIDER": one.lexicon, **{f"LEXICON_{key}": value for key, value in expected.items()}}
+    spec = load_lexicon_providers()[name]
+    environment = spec.build_environment({**environ, "HOME": "/root", "VAULT_TOKEN": "secret"})
+    assert environment == {
+        "LEXICON_PROVIDER": spec.lexicon,
+        **{f"LEXICON_{key}": value for key, value in expected.items()},
+    }
 
 
 def test_the_content_of_a_file_is_handed_over_where_lexicon_wants_content(tmp_path: Path) -> None:
     (tmp_path / "key.json").write_text('{"type": "service_account"}')
-    found = load_lexicon_providers()["gcloud"].build_environment(
+    environment = load_lexicon_providers()["gcloud"].build_environment(
         {"GCE_SERVICE_ACCOUNT_FILE": str(tmp_path / "key.json")}
     )
     content = b64encode(b'{"type": "service_account"}').decode()
-    assert found["LEXICON_GOOGLECLOUDDNS_AUTH_SERVICE_ACCOUNT_INFO"] == f"base64::{content}"
+    assert environment["LEXICON_GOOGLECLOUDDNS_AUTH_SERVICE_ACCOUNT_INFO"] == f"base64::{content}"
 
 
-def test_what_is_missing_and_what_lexicon_can_not_use_are_named() -> None:
+def test_missing_and_unsupported_variables_are_reported() -> None:
     ovh = {"OVH_ENDPOINT": "ovh-eu", "OVH_APPLICATION_KEY": "a", "OVH_APPLICATION_SECRET": "b"}
     with pytest.raises(ConfigInvalid, match="OVH_CONSUMER_KEY: is not set"):
         load_lexicon_providers()["ovh"].build_environment(ovh)

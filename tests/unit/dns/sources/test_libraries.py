@@ -1,4 +1,4 @@
-"""Which source a name leads to, with and without the extras; and the lists that people see."""
+"""Tests which source provides a DNS provider, with and without the extras, and the provider listings."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_lego_is_asked_first_and_lexicon_where_lego_is_not_installed() -> None:
     }
 
 
-def test_what_comes_with_us_is_preferred_to_the_libraries() -> None:
+def test_shipped_plugins_take_precedence_over_libraries() -> None:
     provider = registry(lego=True, lexicon=True).create_provider(
         "pdns", {"PDNS_API_URL": "http://127.0.0.1", "PDNS_API_KEY": "k"}, LOOKUP
     )
@@ -74,21 +74,21 @@ def test_what_comes_with_us_is_preferred_to_the_libraries() -> None:
         ("digitalocaen", "did you mean 'digitalocean'"),
     ],
 )
-def test_an_unknown_name_is_answered_with_the_extra_that_has_it_or_the_nearest(name: str, error: str) -> None:
+def test_unknown_provider_error_suggests_extra_or_closest_name(name: str, error: str) -> None:
     with pytest.raises(InvalidRequest, match=error):
         registry(lego=False, lexicon=False).create_provider(name, {}, LOOKUP)
 
 
-def test_quotes_that_a_container_engine_has_kept_are_named() -> None:
-    """Also in the place of an error that follows from them."""
+def test_quoted_variable_values_are_reported() -> None:
+    """The quotes are also reported instead of a parse error that they cause."""
     sources = registry(lego=True, lexicon=False)
-    doubts = sources.find_suspicious_variables("digitalocean", {"DO_AUTH_TOKEN": '"t"', "OTHER": '"x"'})
-    assert [one.where for one in doubts] == ["DO_AUTH_TOKEN"]
+    warnings = sources.find_suspicious_variables("digitalocean", {"DO_AUTH_TOKEN": '"t"', "OTHER": '"x"'})
+    assert [entry.where for entry in warnings] == ["DO_AUTH_TOKEN"]
     with pytest.raises(ConfigInvalid, match="DO_POLLING_INTERVAL: is in quotes"):
         sources.create_provider("digitalocean", {**DO, "DO_POLLING_INTERVAL": "'5'"}, LOOKUP)
 
 
-def test_a_provider_whose_records_go_with_their_process_is_held() -> None:
+def test_session_and_removal_flags_follow_provider_table() -> None:
     sources = registry(lego=True, lexicon=False)
     held = sources.create_provider("digitalocean", DO, LOOKUP)
     plain = sources.create_provider("netcup", {}, LOOKUP)
@@ -102,60 +102,62 @@ def test_a_provider_whose_records_go_with_their_process_is_held() -> None:
     assert vultr.removes_all_values
     small = sources.create_provider("duckdns", {"DUCKDNS_TOKEN": "t"}, LOOKUP)
     assert isinstance(small, PluginDnsProvider)
-    assert [(one.max_values_per_name, one.removes_all_values) for one in (vultr, small)] == [(0, True), (1, True)]
+    assert [(entry.max_values_per_name, entry.removes_all_values) for entry in (vultr, small)] == [(0, True), (1, True)]
 
 
-async def test_lego_asks_for_zones_whom_we_ask() -> None:
-    world = DnsConfig(resolvers=(("127.0.0.1", 53),))
+async def test_lego_uses_the_servers_resolvers_for_zone_detection() -> None:
+    public_config = DnsConfig(resolvers=(("127.0.0.1", 53),))
     own = {"example.test": DnsZone(name="example.test", resolvers=(("192.0.2.53", 53),))}
-    challenge, target = "_acme-challenge.www.example.test", "www.example.test"
-    for config, name, asked in (
-        (world, challenge, "127.0.0.1:53"),  # the address of the zone's server, as in tests/fakes/zones.py
-        (attrs.evolve(world, authoritative_port=5353), challenge, "127.0.0.1:5353"),
-        (attrs.evolve(world, zones=own, ask_authoritative=False), challenge, "192.0.2.53:53"),
-        (attrs.evolve(world, zones=own), target, "192.0.2.53:53"),
+    challenge = "_acme-challenge.www.example.test"
+    target = "www.example.test"
+    for config, name, resolver in (
+        (public_config, challenge, "127.0.0.1:53"),  # the address of the zone's server, as in tests/fakes/zones.py
+        (attrs.evolve(public_config, authoritative_port=5353), challenge, "127.0.0.1:5353"),
+        (attrs.evolve(public_config, zones=own, ask_authoritative=False), challenge, "192.0.2.53:53"),
+        (attrs.evolve(public_config, zones=own), target, "192.0.2.53:53"),
     ):
         provider = registry(lego=True, lexicon=False).create_provider(
             "netcup", {}, ServedLookup({"example.test": ""}, config)
         )
         assert isinstance(provider, PluginDnsProvider)
         assert provider.get_extra_variables is not None
-        assert await provider.get_extra_variables(name) == {"ACME_MANAGER_DNS_RESOLVERS": asked}
+        assert await provider.get_extra_variables(name) == {"ACME_MANAGER_DNS_RESOLVERS": resolver}
 
 
 def test_the_numbers_in_the_documentation_are_those_of_the_tables() -> None:
     lego = set(load_lego_providers().values())
-    lexicon = {one.name for one in load_lexicon_providers().values()}
-    shared = lexicon & {one.name for one in lego}
+    lexicon = {entry.name for entry in load_lexicon_providers().values()}
+    shared = lexicon & {entry.name for entry in lego}
     text = (DOCS / "reference/dns-providers.md").read_text()
     assert f"{len(lego)} providers" in text
     assert (
-        f"{len(shared)} of lego's names, and {sum(not one.options for one in load_lexicon_providers().values())} more"
-        in text
+        f"{len(shared)} of lego's names, and {sum(not entry.options for entry in load_lexicon_providers().values())} "
+        "more" in text
     )
-    assert f"- {sum(one.needs_session for one in lego)} of lego's providers can remove" in text
+    assert f"- {sum(entry.needs_session for entry in lego)} of lego's providers can remove" in text
 
 
-def test_a_provider_that_needs_an_extra_says_so_and_counts_once() -> None:
+def test_provider_listing_shows_required_extra_without_duplicates() -> None:
     listed = list(registry(lego=False, lexicon=True).list_providers())
-    by_name = {one.name: one for one in listed}
+    by_name = {entry.name: entry for entry in listed}
     assert (by_name["digitalocean"].source, by_name["digitalocean"].extra) == ("lexicon", "")
     assert (by_name["abion"].source, by_name["abion"].extra) == ("lego", "lego")
     lines = list(dns_commands.format_provider_table(listed))
     assert any(line.startswith("abion ") and line.endswith("requires lego") for line in lines)
     assert lines[-1] == f"To add lego: {format_install_command('lego')}"
-    mapped = sum(one.tier is ProviderSupportTier.MAPPED and not one.same_as for one in listed)
+    mapped = sum(entry.tier is ProviderSupportTier.MAPPED and not entry.same_as for entry in listed)
     assert any(f"{mapped} mapped" in line for line in lines)
 
 
 def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch) -> None:
-    sources, plain = registry(lego=True, lexicon=False), {"DNSUPDATE_NAMESERVER": "192.0.2.1"}
+    sources = registry(lego=True, lexicon=False)
+    plain = {"DNSUPDATE_NAMESERVER": "192.0.2.1"}
     gss = {**plain, "DNSUPDATE_TSIG_GSS_REALM": "CORP.EXAMPLE", "DNSUPDATE_TSIG_GSS_USERNAME": "acme"}
     assert isinstance(sources.create_provider("dnsupdate", plain, LOOKUP), Rfc2136DnsProvider)
     assert isinstance(sources.create_provider("dnsupdate", gss, LOOKUP), PluginDnsProvider)
     assert list(sources.find_suspicious_variables("dnsupdate", gss)) == []
     monkeypatch.setattr(dns_registry, "find_spec", lambda _: None)
     monkeypatch.setattr("acme_manager.dns.sources.builtin.find_spec", lambda _: None)
-    (doubt,) = sources.find_suspicious_variables("dnsupdate", gss)
-    assert "updates are not signed" in doubt.message
+    (warning,) = sources.find_suspicious_variables("dnsupdate", gss)
+    assert "updates are not signed" in warning.message
     assert isinstance(sources.create_provider("dnsupdate", gss, LOOKUP), Rfc2136DnsProvider)

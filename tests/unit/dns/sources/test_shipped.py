@@ -1,4 +1,4 @@
-"""The plugins that come with us: where they are, what they get to see, and what they say about themselves."""
+"""Tests the shipped DNS plugins: their location, their environment and their self-description."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from acme_manager.shipped_plugin import SHIPPED, Shipped
 from tests.integration.dns.shipped import shipped_source
 
 PDNS = {"PDNS_API_URL": "http://127.0.0.1:8081", "PDNS_API_KEY": "the key"}
-BY_NAME = {one.name: one for one in SHIPPED}
+BY_NAME = {entry.name: entry for entry in SHIPPED}
 
 
-@pytest.mark.parametrize("shipped", SHIPPED, ids=lambda one: one.name)
-def test_a_plugin_says_of_itself_what_we_know_of_it(shipped: Shipped) -> None:
+@pytest.mark.parametrize("shipped", SHIPPED, ids=lambda entry: entry.name)
+def test_plugin_description_matches_server_table(shipped: Shipped) -> None:
     command = [sys.executable, "-I", str(locate_shipped_plugin(shipped.name)), "describe"]
     described = json.loads(subprocess.run(command, env={}, capture_output=True, check=True).stdout)
     assert (described["version"], described["name"], described["summary"]) == (1, shipped.name, shipped.summary)
@@ -34,8 +34,8 @@ def test_a_plugin_says_of_itself_what_we_know_of_it(shipped: Shipped) -> None:
     assert set(shipped.one_of) <= set(shipped.optional)
 
 
-def test_a_plugin_finds_what_it_shares_with_others_wherever_that_is_installed() -> None:
-    """As with `pip install --user`, or where the server's path is set by whoever starts it."""
+def test_plugin_finds_shared_modules_outside_the_virtualenv() -> None:
+    """This happens with `pip install --user`, or if the server's module path is set at startup."""
     bare = Path(sys.base_prefix) / "bin/python3"
     command = [bare, *SHIPPED_PLUGIN_INTERPRETER[1:], locate_shipped_plugin("pdns"), "describe"]
     assert b'"name": "pdns"' in subprocess.run(command, env={}, capture_output=True, check=True).stdout
@@ -51,7 +51,7 @@ def test_a_plugin_gets_its_own_variables_and_no_others(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("set_", "told"),
+    ("set_", "expected"),
     [
         ({"ALL_PROXY": "a"}, {"http_proxy": "a", "https_proxy": "a"}),
         ({"all_proxy": "a", "ALL_PROXY": "b", "HTTPS_PROXY": "c"}, {"http_proxy": "a", "HTTPS_PROXY": "c"}),
@@ -61,24 +61,22 @@ def test_a_plugin_gets_its_own_variables_and_no_others(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_proxy_for_everything_is_also_that_of_programs_that_do_not_know_its_variable(
-    set_: dict[str, str], told: dict[str, str]
-) -> None:
-    assert get_http_plugin_variables(set_) == told
+def test_all_proxy_is_expanded_to_http_and_https_proxy(set_: dict[str, str], expected: dict[str, str]) -> None:
+    assert get_http_plugin_variables(set_) == expected
 
 
-def test_the_waits_of_the_server_are_those_of_legos_variables() -> None:
+def test_propagation_timing_is_read_from_lego_variables() -> None:
     _, timing = read_shipped_plugin_variables(
         BY_NAME["pdns"], {**PDNS, "PDNS_PROPAGATION_TIMEOUT": "300", "PDNS_POLLING_INTERVAL": "5"}
     )
     assert (timing.timeout, timing.interval) == (300, 5)
 
 
-def test_everything_that_is_wrong_with_the_variables_is_said_at_once() -> None:
+def test_all_invalid_variables_are_reported_together() -> None:
     environ = {"PDNS_API_KEY_FILE": "/nowhere", "PDNS_SERVER": "x", "PDNS_POLLING_INTERVAL": "often"}
     with pytest.raises(ConfigInvalid) as caught:
         read_shipped_plugin_variables(BY_NAME["pdns"], environ)
-    assert [one.where for one in caught.value.validation_errors] == [
+    assert [entry.where for entry in caught.value.validation_errors] == [
         "PDNS_API_URL",
         "PDNS_API_KEY_FILE",
         "PDNS_SERVER",
@@ -86,7 +84,7 @@ def test_everything_that_is_wrong_with_the_variables_is_said_at_once() -> None:
     ]
 
 
-def test_a_variable_without_effect_is_let_pass() -> None:
+def test_variable_without_effect_is_accepted() -> None:
     read_shipped_plugin_variables(BY_NAME["exec"], {"EXEC_PATH": "/bin/true", "EXEC_SEQUENCE_INTERVAL": "60"})
 
 
@@ -102,8 +100,9 @@ def test_cloudflare_wants_a_token_or_a_key() -> None:
         read_shipped_plugin_variables(BY_NAME["cloudflare"], {name: "x"})
 
 
-def test_a_provider_is_set_up_with_the_checksum_of_the_file_as_it_was_at_the_start() -> None:
-    source, lookup = shipped_source(), DnsLookup(DnsConfig())
+def test_created_provider_has_own_variables_checksum_and_interpreter() -> None:
+    source = shipped_source()
+    lookup = DnsLookup(DnsConfig())
     assert source.create_provider("no-such-provider", PDNS, lookup) is None
     provider = source.create_provider("pdns", {**PDNS, "OTHER": "x"}, lookup)
     assert isinstance(provider, PluginDnsProvider)
@@ -113,7 +112,7 @@ def test_a_provider_is_set_up_with_the_checksum_of_the_file_as_it_was_at_the_sta
 
 
 def test_both_of_legos_names_for_acme_dns_are_known() -> None:
-    assert {one.name for one in shipped_source().list_providers()} == {*BY_NAME, "acme-dns"}
+    assert {entry.name for entry in shipped_source().list_providers()} == {*BY_NAME, "acme-dns"}
 
 
 def test_a_plugin_that_an_installation_lacks_is_named() -> None:

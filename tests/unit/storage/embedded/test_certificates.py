@@ -1,4 +1,4 @@
-"""The certificates with which the nodes of embedded storage know each other."""
+"""Tests the certificates with which embedded storage nodes authenticate each other."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ NODES = {"old": (OLD, b""), "both": (NEW, OLD), "new": (NEW, b""), "strange": (S
 
 
 def side(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
-    """What a node uses on one side of a connection."""
+    """Return the TLS context that a node uses as server or client."""
     authority, previous = NODES[name]
     issued = issue_node_certificate(authority, "10.0.0.1", FACTS, previous_ca_key=previous)
     (folder / "certificate").write_bytes(issued.certificate)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cadata=issued.authority.decode())
     context.load_cert_chain(folder / "certificate")
     return context
@@ -30,7 +31,8 @@ def side(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
 
 def connect(folder: Path, client: str, server: str) -> ssl.SSLObject:
     """Let two nodes shake hands in memory, and return the client's side. Raises ssl.SSLError."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     ends = [
         side(folder, client, server=False).wrap_bio(down, up),
         side(folder, server, server=True).wrap_bio(up, down, server_side=True),
@@ -46,15 +48,15 @@ def connect(folder: Path, client: str, server: str) -> ssl.SSLObject:
 
 @pytest.mark.parametrize("client", ["old", "both", "new"])
 @pytest.mark.parametrize("server", ["old", "both", "new"])
-def test_nodes_know_each_other_while_the_secret_is_changed(tmp_path: Path, client: str, server: str) -> None:
+def test_nodes_authenticate_each_other_during_secret_rotation(tmp_path: Path, client: str, server: str) -> None:
     if {client, server} == {"old", "new"}:
         with pytest.raises(ssl.SSLCertVerificationError):
             connect(tmp_path, client, server)
         return
-    shown = connect(tmp_path, client, server).getpeercert()
-    assert shown is not None
-    facts, authority = parse_node_claims(shown)
-    assert facts == FACTS
+    peer_certificate = connect(tmp_path, client, server).getpeercert()
+    assert peer_certificate is not None
+    claims, authority = parse_node_claims(peer_certificate)
+    assert claims == FACTS
     assert authority.startswith("ACME Manager embedded storage ")
 
 
@@ -64,8 +66,8 @@ def test_a_node_with_another_secret_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("previous", [b"", OLD])
-def test_no_clock_is_so_wrong_that_a_certificate_is_not_valid(previous: bytes) -> None:
+def test_node_certificates_are_valid_at_any_time(previous: bytes) -> None:
     issued = issue_node_certificate(NEW, "10.0.0.1", FACTS, previous_ca_key=previous)
     everything = x509.load_pem_x509_certificates(issued.authority + issued.certificate)
-    assert {one.not_valid_before_utc for one in everything} == {datetime(1970, 1, 1, tzinfo=UTC)}
-    assert {one.not_valid_after_utc.year for one in everything} == {9999}
+    assert {certificate.not_valid_before_utc for certificate in everything} == {datetime(1970, 1, 1, tzinfo=UTC)}
+    assert {certificate.not_valid_after_utc.year for certificate in everything} == {9999}

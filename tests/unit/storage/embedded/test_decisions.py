@@ -1,4 +1,4 @@
-"""Who creates embedded storage, who votes in it, and who is no longer a member."""
+"""Tests the decisions about creating embedded storage, Raft voters and membership."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ from acme_manager.storage.embedded.decisions import (
     plan_voter_changes,
 )
 
-A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+A = "10.0.0.1"
+B = "10.0.0.2"
+C = "10.0.0.3"
 ALL = frozenset({A, B, C})
 EMPTY = StoragePeer(data_state=PeerDataState.NOTHING, members=ALL)
 DATA = StoragePeer(data_state=PeerDataState.DATA, members=ALL, cluster="one")
@@ -32,7 +34,7 @@ HIDDEN = StoragePeer(data_state=PeerDataState.HIDDEN, port=8200)
 
 
 @pytest.mark.parametrize(
-    ("own", "peers", "without", "said"),
+    ("own", "peers", "without", "message"),
     [
         (A, {B: EMPTY, C: EMPTY}, (), ""),
         (B, {A: EMPTY, C: EMPTY}, (), f"waiting for {A}, which creates"),
@@ -64,20 +66,24 @@ HIDDEN = StoragePeer(data_state=PeerDataState.HIDDEN, port=8200)
     ],
 )
 def test_only_the_first_member_creates_storage_once_all_others_are_empty(
-    own: str, peers: dict[str, StoragePeer], without: tuple[str, ...], said: str
+    own: str, peers: dict[str, StoragePeer], without: tuple[str, ...], message: str
 ) -> None:
     reason = find_reason_to_delay_creation(own, ALL, peers, without)
-    assert bool(reason) == bool(said)
-    assert said in reason
+    assert bool(reason) == bool(message)
+    assert message in reason
 
 
 def test_two_members_never_create_storage_at_the_same_time() -> None:
     lists = [frozenset(some) for count in (1, 2, 3) for some in itertools.combinations((A, B, C), count)]
     for of_a, of_b, of_c in itertools.product(lists, lists, lists):
         listed = {A: of_a | {A}, B: of_b | {B}, C: of_c | {C}}
-        seen = {one: StoragePeer(data_state=PeerDataState.NOTHING, members=members) for one, members in listed.items()}
-        creators = [one for one in listed if not find_reason_to_delay_creation(one, listed[one], seen)]
-        reachable = [(one, other) for one in creators for other in creators if one != other and other in listed[one]]
+        peers = {
+            member: StoragePeer(data_state=PeerDataState.NOTHING, members=members) for member, members in listed.items()
+        }
+        creators = [member for member in listed if not find_reason_to_delay_creation(member, listed[member], peers)]
+        reachable = [
+            (member, other) for member in creators for other in creators if member != other and other in listed[member]
+        ]
         assert not reachable, listed
 
 
@@ -115,7 +121,7 @@ def test_the_number_of_voters_stays_odd(present: tuple[str, ...], expected: list
 
 
 @pytest.mark.parametrize(
-    ("present", "roomy", "expected"),
+    ("present", "hosts_with_free_disk", "expected"),
     [
         (("leader", "voter", "voter"), "c", True),
         (("leader", "voter", "voter"), "", False),  # all disks are full
@@ -124,10 +130,10 @@ def test_the_number_of_voters_stays_odd(present: tuple[str, ...], expected: list
         (("leader", "voter", "voter"), "x", False),
     ],
 )
-def test_a_node_makes_way_only_for_one_that_can_lead_and_has_room(
-    present: tuple[str, ...], roomy: str, expected: bool
+def test_leadership_handover_needs_healthy_voter_with_free_disk(
+    present: tuple[str, ...], hosts_with_free_disk: str, expected: bool
 ) -> None:
-    assert has_voter_with_free_disk(servers(*present), {*roomy}) is expected
+    assert has_voter_with_free_disk(servers(*present), {*hosts_with_free_disk}) is expected
 
 
 @pytest.mark.parametrize(
@@ -139,7 +145,7 @@ def test_a_node_makes_way_only_for_one_that_can_lead_and_has_room(
         ("a", "z:1", ("leader",), RaftMembership.MOVED_ALONE),
     ],
 )
-def test_a_node_learns_what_it_is_to_the_others(
+def test_membership_is_determined_from_raft_servers(
     own: str, address: str, present: tuple[str, ...], expected: RaftMembership
 ) -> None:
     assert determine_membership(own, address, servers(*present)) is expected
@@ -153,21 +159,21 @@ def test_data_from_before_a_forced_start_is_outdated_but_only_in_the_same_cluste
 
 
 def test_members_with_another_storage_are_named_with_the_remedy() -> None:
-    said = describe_foreign_storage_members(A, "another", 0, {B: DATA, C: EMPTY})
-    assert f"{A} belongs to a different storage cluster than {B}" in said
-    assert "storage reset" in said
+    message = describe_foreign_storage_members(A, "another", 0, {B: DATA, C: EMPTY})
+    assert f"{A} belongs to a different storage cluster than {B}" in message
+    assert "storage reset" in message
     assert describe_foreign_storage_members(A, "one", 1, {B: DATA, C: EMPTY})
     assert not describe_foreign_storage_members(A, "one", 0, {B: DATA, C: UNREACHABLE})
 
 
-def test_a_minority_says_who_is_missing_since_when_and_the_next_command() -> None:
-    said = describe_missing_leader(A, "one", 0, {B: UNREACHABLE, C: UNREACHABLE}, "14:03 UTC")
-    assert f"since 14:03 UTC without {B} and {C} of" in said
-    assert "-ring.force-new-cluster" in said
+def test_missing_leader_message_names_members_time_and_command() -> None:
+    message = describe_missing_leader(A, "one", 0, {B: UNREACHABLE, C: UNREACHABLE}, "14:03 UTC")
+    assert f"since 14:03 UTC without {B} and {C} of" in message
+    assert "-ring.force-new-cluster" in message
 
 
 @pytest.mark.parametrize(
-    ("other", "said"),
+    ("other", "message"),
     [
         (HIDDEN, f"{C} runs, but"),
         (replace(DATA, ahead=120.0), f"the clock of {C} is 2 min ahead of"),
@@ -182,12 +188,12 @@ def test_a_minority_says_who_is_missing_since_when_and_the_next_command() -> Non
         (DATA, "start one of them once with -ring.force-new-cluster"),
     ],
 )
-def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, said: str) -> None:
-    assert said in describe_missing_leader(A, "one", 0, {B: DATA, C: other})
+def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, message: str) -> None:
+    assert message in describe_missing_leader(A, "one", 0, {B: DATA, C: other})
 
 
 @pytest.mark.parametrize(
-    ("present", "tolerance", "said"),
+    ("present", "tolerance", "message"),
     [
         (("leader", "voter", "voter"), 1, ""),
         (("leader", "voter", "voter-"), 0, "c is down: 1 more failure stops writes"),
@@ -195,5 +201,5 @@ def test_without_a_leader_each_cause_has_its_remedy(other: StoragePeer, said: st
         (("leader", "voter", "other-"), 0, ""),
     ],
 )
-def test_a_dead_voter_is_named_with_what_may_still_fail(present: tuple[str, ...], tolerance: int, said: str) -> None:
-    assert describe_down_voters(servers(*present), tolerance) == said
+def test_down_voter_message_states_remaining_tolerance(present: tuple[str, ...], tolerance: int, message: str) -> None:
+    assert describe_down_voters(servers(*present), tolerance) == message

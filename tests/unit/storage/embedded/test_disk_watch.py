@@ -24,19 +24,20 @@ IMPATIENT = (
 )
 
 
-def test_a_program_ends_if_nobody_vouches_for_it_any_more() -> None:
-    watched, ours = os.pipe()
+def test_watchdog_stops_program_without_heartbeats() -> None:
+    read_fd, write_fd = os.pipe()
     folder = Path(parent_watchdog.__file__).parent
-    argv = [sys.executable, "-c", IMPATIENT, str(watched)]
-    with subprocess.Popen(argv, pass_fds=[watched], cwd=folder) as program:
-        os.write(ours, b"1")
+    argv = [sys.executable, "-c", IMPATIENT, str(read_fd)]
+    with subprocess.Popen(argv, pass_fds=[read_fd], cwd=folder) as program:
+        os.write(write_fd, b"1")
         assert program.wait(timeout=60) < 0
-    os.close(watched)
-    os.close(ours)
+    os.close(read_fd)
+    os.close(write_fd)
 
 
-async def test_a_leader_whose_disk_hangs_is_not_vouched_for(autojump_clock: MockClock) -> None:
-    said, disk_goes_on = list[bool](), Event()
+async def test_leader_with_hanging_disk_sends_no_heartbeat(autojump_clock: MockClock) -> None:
+    heartbeats = list[bool]()
+    disk_goes_on = Event()
     standby = iter([True, False])
 
     async def health() -> Any:
@@ -44,10 +45,10 @@ async def test_a_leader_whose_disk_hangs_is_not_vouched_for(autojump_clock: Mock
 
     folder = SimpleNamespace(path="storage", write_disk_probe=disk_goes_on.wait)
     node: Any = SimpleNamespace(address=SimpleNamespace(other_members=["10.0.0.2"]), folder=folder, problems={})
-    program = SimpleNamespace(send_watchdog_heartbeat=lambda *, is_leader: said.append(is_leader))
+    program = SimpleNamespace(send_watchdog_heartbeat=lambda *, is_leader: heartbeats.append(is_leader))
     bao: Any = SimpleNamespace(admin_client=SimpleNamespace(fetch_health=health), program=program)
     with trio.move_on_after(60):
         await OpenBaoSupervisor(node, EmbeddedMetrics(CollectorRegistry()))._send_heartbeats(bao)
     disk_goes_on.set()
-    assert said == [False]
+    assert heartbeats == [False]
     assert "writes to the disk of storage hang" in node.problems[PROGRAM_COMPONENT]

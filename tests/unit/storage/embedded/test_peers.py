@@ -1,4 +1,4 @@
-"""What a node finds out about another member whose storage does not answer."""
+"""Tests how a node diagnoses another member whose storage does not respond."""
 
 from __future__ import annotations
 
@@ -17,27 +17,29 @@ from acme_manager.storage.embedded.decisions import PeerDataState
 from acme_manager.storage.embedded.node import AppRole, StorageNodeAddress, StoragePeerClient
 from tests.parts.program import free_ports
 
-OWN, OTHER = "127.0.0.1", "127.0.0.2"
-SECRET, STRANGE = bytes(range(32)), bytes(range(1, 33))
+OWN = "127.0.0.1"
+OTHER = "127.0.0.2"
+SECRET = bytes(range(32))
+STRANGE = bytes(range(1, 33))
 
 
 async def held(*listening: trio.abc.Listener, port: int, ring: int) -> PeerDataState:
-    """What the other member holds, while these listeners accept its connections."""
+    """Return the other member's data state while these listeners accept its connections."""
 
     async def hang_up(stream: trio.abc.Stream) -> None:
         with trio.move_on_after(1), suppress(trio.BrokenResourceError):
             await stream.receive_some()
         await trio.aclose_forcefully(stream)
 
-    place = StorageNodeAddress(host=OWN, port=port, ring_port=ring, members=(OWN, OTHER))
+    address = StorageNodeAddress(host=OWN, port=port, ring_port=ring, members=(OWN, OTHER))
     async with trio.open_nursery() as nursery:
-        for one in listening:
-            nursery.start_soon(partial(trio.serve_listeners, hang_up, [one]))
-        found = await StoragePeerClient(place, AppRole("keeper", "x"), issue_node_certificate(SECRET, OWN)).query_peers(
-            timeout=1
-        )
+        for listener in listening:
+            nursery.start_soon(partial(trio.serve_listeners, hang_up, [listener]))
+        peers = await StoragePeerClient(
+            address, AppRole("keeper", "x"), issue_node_certificate(SECRET, OWN)
+        ).query_peers(timeout=1)
         nursery.cancel_scope.cancel()
-    return found[OTHER].data_state
+    return peers[OTHER].data_state
 
 
 def tls(folder: Path, authority: bytes) -> ssl.SSLContext:
@@ -52,11 +54,11 @@ async def secured(port: int, context: ssl.SSLContext) -> trio.abc.Listener:
     return trio.SSLListener(listener, context)
 
 
-async def test_a_member_that_is_not_there_differs_from_one_whose_port_is_closed() -> None:
+async def test_unreachable_member_is_distinguished_from_blocked_storage_port() -> None:
     port, ring = free_ports(2, OTHER)
     assert await held(port=port, ring=ring) is PeerDataState.UNKNOWN
-    for open_one in (ring, port + 1, port):
-        [listener] = await trio.open_tcp_listeners(open_one, host=OTHER)
+    for open_port in (ring, port + 1, port):
+        [listener] = await trio.open_tcp_listeners(open_port, host=OTHER)
         assert await held(listener, port=port, ring=ring) is PeerDataState.HIDDEN
 
 

@@ -1,4 +1,4 @@
-"""The policies in embedded storage reach clusters that exist."""
+"""Tests that policy changes get a new revision, so that existing clusters receive them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The certificate of Raft's connections takes the place of the one that OpenBao has made."""
+"""Tests replacing the Raft TLS certificate that OpenBao generates."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DAY = 86_400
 
 
 class FakeKeeper:
-    """An active OpenBao that has made a certificate itself."""
+    """The admin client of an active OpenBao that has generated its own certificate."""
 
     def __init__(self, active: int = NOW) -> None:
         self.active = datetime.fromtimestamp(active, UTC)
@@ -29,7 +29,7 @@ class FakeKeeper:
         self.writes: list[Any] = []
 
     async def send_request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
-        """What it answers at the paths that are used."""
+        """Respond to `sys/leader`, and read or write the keyring."""
         if path == "sys/leader":
             return {"raft_applied_index": 40 + len(self.writes), "active_time": self.active.isoformat()}
         if method == "POST" and body is not None:
@@ -38,30 +38,32 @@ class FakeKeeper:
         return {"data": {"value": json.dumps(self.keyring)}}
 
     async def fetch_health(self) -> BaoHealth:
-        """What it tells of itself."""
+        """Return the health of an active node."""
         return BaoHealth(initialized=True, sealed=False, standby=False, version="2.7.2", server_time_utc=NOW)
 
 
-async def test_the_others_learn_it_before_it_is_used() -> None:
+async def test_new_certificate_is_replicated_before_activation() -> None:
     bao = FakeKeeper()
     for _ in range(3):
         await replace_raft_certificate(cast("BaoAdminClient", bao), KEY)
     first, second = bao.writes
-    assert [len(one["keys"]) for one in bao.writes] == [2, 2]
+    assert [len(keyring["keys"]) for keyring in bao.writes] == [2, 2]
     assert (first["active_key_id"], first["term"]) == ("raft-own", 1)
-    assert second["applied_index"] == second["keys"][1]["applied_index"] == 41  # by when the others have it
+    assert (
+        second["applied_index"] == second["keys"][1]["applied_index"] == 41
+    )  # the index at which the other nodes have the key
 
 
-async def test_it_is_the_same_in_every_cluster_and_valid_at_any_time() -> None:
-    found = set()
+async def test_raft_certificate_is_deterministic_and_always_valid() -> None:
+    certificates = set()
     for _ in range(2):
         bao = FakeKeeper()
         await replace_raft_certificate(cast("BaoAdminClient", bao), KEY, alone=True)
-        [ours] = bao.keyring["keys"]
-        assert bao.keyring["active_key_id"] == ours["id"]
-        found.add(ours["cluster_cert"])
-    certificate = x509.load_der_x509_certificate(base64.b64decode(found.pop()))
-    assert not found
+        [key] = bao.keyring["keys"]
+        assert bao.keyring["active_key_id"] == key["id"]
+        certificates.add(key["cluster_cert"])
+    certificate = x509.load_der_x509_certificate(base64.b64decode(certificates.pop()))
+    assert not certificates
     assert (certificate.not_valid_before_utc.year, certificate.not_valid_after_utc.year) == (1970, 9999)
 
 
