@@ -5,7 +5,7 @@ root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 venv=$root/.venv
 unpacked=$venv/programs
 PATH=$PATH:/usr/local/sbin:/usr/sbin:/sbin:$unpacked/bin
-# Images of containers often set this. Each of our many processes would compile all modules again.
+# Container images often set this variable, which makes each of our many processes recompile all modules.
 unset PYTHONDONTWRITEBYTECODE
 
 fail() {
@@ -39,7 +39,7 @@ apt_install() { # package...
     )
 }
 
-# Debian's packages of those programs that are missing, or of all that tests run.
+# Print the Debian packages of the missing programs, among those given or all that the tests run.
 missing_packages() { # [program...]
     local program packages
     while read -r program packages; do
@@ -49,7 +49,7 @@ missing_packages() { # [program...]
     done <"$root/tests/parts/programs.txt"
 }
 
-# Have programs without installing them: the packages of those that are missing are unpacked into .venv.
+# Provide missing programs without installing them, by unpacking their packages into .venv.
 unpack_programs() { # program...
     local packages
     mapfile -t packages < <(missing_packages "$@")
@@ -58,7 +58,7 @@ unpack_programs() { # program...
     fi
 }
 
-# Unpack packages, with the libraries that are missing, too. Neither apt nor dpkg learns of it, and nobody has to be root.
+# Unpack packages and their missing libraries. This needs no root and leaves the apt and dpkg databases unchanged.
 unpack() { # package...
     local apt file libraries
     printf 'unpacking %s into %s\n' "$*" "$unpacked" >&2
@@ -67,7 +67,7 @@ unpack() { # package...
     "${apt[@]}" update >&2
     "${apt[@]}" install --download-only --reinstall --yes --no-install-recommends "$@" >&2
     for file in "$unpacked"/apt/archives/*.deb; do
-        # What some have in /bin goes where the others have theirs, as our /bin is for the scripts below.
+        # Move a package's /bin to the other programs, because our /bin holds the wrapper scripts below.
         dpkg-deb --fsys-tarfile "$file" | tar --extract --directory="$unpacked" --transform='s,^\./\(s\?bin/.\),./usr/\1,'
     done
     rm -r "$unpacked/apt"
@@ -112,10 +112,10 @@ prepare_venv() {
         fi
     fi
     printf 'installing into %s\n' "$venv" >&2
-    # The file has all libraries. Otherwise, pip wants hashes for `urllib3[zstd]` beside those for `urllib3`.
+    # The lock file lists all dependencies. Otherwise, pip requires hashes for `urllib3[zstd]` as well as `urllib3`.
     # Python compiles each module when it is first used. Most never are.
     install_by_uv "$lock" || install_locked --no-compile --require-hashes --requirement "$lock"
-    # A folder has no hash. What builds it is in the lock file.
+    # A local folder has no hash. Its build dependencies are in the lock file.
     install_locked --no-build-isolation --editable "$root"
     printf '%s\n' "$wanted" >"$stamp"
 }
@@ -124,7 +124,7 @@ install_locked() { # argument of pip...
     "$venv/bin/python" -m pip install --quiet --quiet --disable-pip-version-check --no-deps "$@" >&2
 }
 
-# It takes a sixth of pip's processor time, but knows nothing of pip's settings, such as a mirror.
+# uv needs a sixth of pip's CPU time, but ignores pip's settings, such as a mirror.
 install_by_uv() { # lock
     local uv
     uv=$(awk '/^[^ ]/ { found = /^uv==/ } found' "$root/config/release.lock")

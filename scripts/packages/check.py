@@ -93,7 +93,7 @@ else:
     wait("host-add?certificate=" + certificate, "installed \u00b7 serving on :443 \u2713")
 """
 
-# As a container runs: any user, and nothing but two volumes and /tmp to write to. $0 is the image's root, $1 a script.
+# Runs like a container: any user, and only two volumes and /tmp are writable. $0 is the image's root, $1 a script.
 _CONTAINER = """
 mount --bind "$0" "$0"
 mount -o remount,ro,bind "$0"
@@ -240,7 +240,7 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     (site,) = (block.text for block in blocks(_PAGE) if block.language == "nginx")
     (system.root / "etc/nginx/conf.d/www.example.com.conf").write_text(site)
     system.run("systemctl reload nginx")
-    probe_command = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still go by its old files
+    probe_command = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still use its old config
     system.run(f"timeout 60 sh -c 'until {probe_command} | grep 502; do sleep 0.2; done'")
     output = system.type(init, *ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", output)
@@ -249,7 +249,7 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     system.expect("acme-manager-server -health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} line").strip()
     system.run(f"systemd-run --quiet python3 -c {shlex.quote(_BUSY)}")
-    system.type(line.replace("sudo ", ""), "")  # it asks whether it may change nginx's files
+    system.type(line.replace("sudo ", ""), "")  # confirms the prompt to change nginx's files
     system.expect(_VISIT.format(ca=15000), "Welcome to nginx")
     system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} wait")
     for command in real:
@@ -279,7 +279,7 @@ def upgraded(system: System) -> None:
     system.run("systemctl enable acme-manager-client; systemctl stop acme-manager-client")
     system.run("apt-get install -y --reinstall acme-manager-client")
     system.expect("systemctl is-active acme-manager-client || true", "inactive")
-    # Programs write these files: dpkg would ask what to do with them when a release brings others.
+    # Programs write these files, so dpkg would prompt about them if a release shipped new versions.
     system.run("test -z \"$(dpkg-query --show --showformat='${Conffiles}' 'acme-manager-*')\"")
 
 

@@ -56,7 +56,7 @@ cat /root/.ssh/id_ed25519.pub >>/root/.ssh/authorized_keys
 ssh -o StrictHostKeyChecking=accept-new root@nas.example.com true
 """
 
-# lego, whose providers are a library, has the program of `exec` write a record.
+# Writes a record through the `exec` provider of the lego library.
 _LEGO = r"""
 cd /srv/release
 python=$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')

@@ -109,7 +109,7 @@ def opened_network(folder: Path, base: Path) -> Iterator[Network]:
     switch = subprocess.Popen(["unshare", "--net", "sh", "-ec", _SWITCH], stdout=subprocess.PIPE)
     try:
         assert switch.stdout is not None
-        switch.stdout.readline()  # once it is there
+        switch.stdout.readline()  # wait until the network exists
         (base / "srv/pebble.json").write_text(json.dumps({"pebble": _PEBBLE}))
         environ = {"PATH": "/usr/sbin:/usr/bin", "PEBBLE_VA_ALWAYS_VALID": "1", "PEBBLE_VA_NOSLEEP": "1"}
         inside = ["nsenter", f"--target={switch.pid}", "--net", "chroot", str(base)]

@@ -121,7 +121,7 @@ def _furnish(root: Path) -> None:
         "lego": "build an image with it: config/containers/Containerfile, --build-arg LOCK=lego.lock",
     }
     (root / "usr/share/acme-manager-server/parts.json").write_text(json.dumps(parts))
-    # Bytecode that doesn't depend on times: it is valid in any copy of the image, and nobody could write another.
+    # Timestamp-independent bytecode is valid in any copy of the image, where it could not be rewritten.
     compiler = [f"/{_HOME}/bin/python3", "-IS", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"]
     subprocess.run(["chroot", root, *compiler, f"/{_HOME}/lib/python3", f"/usr/lib/{python}"], check=True)
 

@@ -1,4 +1,4 @@
-"""Builds web applications that share their routes, because registering routes takes a third of a typical test's time."""
+"""Builds web applications that share their routes, since registering routes takes a third of a typical test's time."""
 
 from __future__ import annotations
 
