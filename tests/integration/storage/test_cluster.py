@@ -27,8 +27,8 @@ from tests.parts.openbao import CERTIFICATES, OpenBao, call, product
 from tests.parts.openbao_cluster import OpenBaoCluster, openbao_cluster
 
 __all__ = ["folder"]
-del test_paths_that_would_mean_something_else_are_refused  # noqa: F821 no server is asked
-del test_200_writers_at_once_all_succeed  # noqa: F821 that is about volume
+del test_ambiguous_paths_are_rejected  # noqa: F821 no server is asked
+del test_200_concurrent_writers_all_succeed  # noqa: F821 that is about volume
 
 
 @attrs.frozen
