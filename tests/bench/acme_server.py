@@ -110,24 +110,24 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
     others: list[float] = []
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         async with (
-            open_house(Path(folder)) as house,
-            house.client(here=True) as here,
-            house.client(here=False) as there,
+            open_house(Path(folder)) as environment,
+            environment.client(here=True) as here,
+            environment.client(here=False) as there,
         ):
             for number in range(rounds):
-                cpu["API"].append(await _cpu(house, None, names(f"api{number}x", count), others))
-                cpu["ACME client"].append(await _cpu(house, here, names(f"acme{number}x", count), others))
+                cpu["API"].append(await _cpu(environment, None, names(f"api{number}x", count), others))
+                cpu["ACME client"].append(await _cpu(environment, here, names(f"acme{number}x", count), others))
                 for name in names(f"one{number}x", alone):
-                    took["by the API"].append(await _time(house, None, f"a{name}"))
-                    took["at our server"].append(await _time(house, here, f"b{name}"))
-                    took["at Pebble"].append(await _time(house, there, f"c{name}"))
+                    took["by the API"].append(await _time(environment, None, f"a{name}"))
+                    took["at our server"].append(await _time(environment, here, f"b{name}"))
+                    took["at Pebble"].append(await _time(environment, there, f"c{name}"))
                 say(f"  round {number + 1}: {cpu['API'][-1]:.1f} and {cpu['ACME client'][-1]:.1f} ms of CPU each")
-            crowd = await _crowd(house)
-            root = house.folder / "root.pem"
-            eab = house.eab
+            crowd = await _crowd(environment)
+            root = environment.folder / "root.pem"
+            eab = environment.eab
             accounts = await cost_of_accounts(
-                house.server,
-                house.bao,
+                environment.server,
+                environment.bao,
                 eab["kid"],
                 new=lambda: AcmeClient(str(root)),
                 register=lambda client: client.register(eab["directory"], eab),

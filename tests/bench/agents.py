@@ -190,7 +190,7 @@ async def _renew_one(node: Node, host: TendedHost, kept: _Kept) -> Took:
 
 
 async def _renew_all(node: Node) -> None:
-    trouble = "no answer"
+    last_error = "no answer"
     with trio.move_on_after(_LED):
         async with node.anonymous(**AS_ADMINISTRATOR) as client:
             while True:
@@ -198,9 +198,9 @@ async def _renew_all(node: Node) -> None:
                     response = await client.post("/api/v1/operations/renew", json={"all": True})
                     if response.status_code == httpx.codes.ACCEPTED:
                         return
-                    trouble = response.text
+                    last_error = response.text
                 await trio.sleep(_LOOK)
-    raise BenchFailed(f"the operation did not begin: {trouble}")
+    raise BenchFailed(f"the operation did not begin: {last_error}")
 
 
 def _took(host: TendedHost, kept: _Kept) -> Took:

@@ -88,8 +88,8 @@ async def _ours(folder: Path) -> AsyncIterator[dict[str, Target]]:
 async def _prepare(server: Node) -> int:
     """Issue the certificate and return the size of the response that contains it."""
     async with server.client() as client:
-        wish = {"issuer": "pebble", "domain": _NAME, "csr": csr_text(_NAME)}
-        made = (await client.post("/api/v1/certificate", json=wish)).raise_for_status()
+        request_body = {"issuer": "pebble", "domain": _NAME, "csr": csr_text(_NAME)}
+        made = (await client.post("/api/v1/certificate", json=request_body)).raise_for_status()
         read = (await client.get(_PATH)).raise_for_status()
         assert read.json() == made.json()
     return await _size(server.url + _PATH, server.token)

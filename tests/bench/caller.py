@@ -19,15 +19,15 @@ async def run(order: dict[str, Any]) -> dict[str, Any]:
 
     One certificate is requested before: it makes the server's account, as the peers' accounts are made before.
     """
-    wishes = [{"issuer": order["issuer"], "domain": name, "csr": csr_text(name)} for name in order["names"]]
+    bodies = [{"issuer": order["issuer"], "domain": name, "csr": csr_text(name)} for name in order["names"]]
     (warm,) = names("warm", 1)
     answers: dict[str, str] = {}
 
-    async def ask(wish: dict[str, str]) -> None:
-        response = await client.post("/api/v1/certificate", json=wish)
+    async def ask(body: dict[str, str]) -> None:
+        response = await client.post("/api/v1/certificate", json=body)
         if response.status_code != httpx.codes.CREATED:
-            raise RuntimeError(f"{wish['domain']}: {response.status_code} {response.text}")
-        answers[wish["domain"]] = response.json()["cert"]
+            raise RuntimeError(f"{body['domain']}: {response.status_code} {response.text}")
+        answers[body["domain"]] = response.json()["cert"]
 
     async with httpx.AsyncClient(
         base_url=order["url"],
@@ -39,8 +39,8 @@ async def run(order: dict[str, Any]) -> dict[str, Any]:
         await ask({"issuer": order["issuer"], "domain": warm, "csr": csr_text(warm)})
         with measured(order["pids"]) as cost:
             async with trio.open_nursery() as nursery:
-                for wish in wishes:
-                    nursery.start_soon(ask, wish)
+                for body in bodies:
+                    nursery.start_soon(ask, body)
     return {"cost": attrs.asdict(cost), "certificates": answers}
 
 

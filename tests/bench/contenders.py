@@ -105,7 +105,7 @@ async def lego(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
         "RFC2136_PROPAGATION_TIMEOUT": "10",
     }
 
-    async def one(state: Path, name: str) -> str:
+    async def obtain_certificate(state: Path, name: str) -> str:
         command = ["lego", "--path", str(state), "--server", parts.ca.directory, "--accept-tos"]
         command += ["--email", "bench@example.test", "--key-type", "ec256", "--dns", "rfc2136", "--dns.disable-cp"]
         command += ["--dns.resolvers", f"{parts.dns.address}:{parts.dns.port}", "--domains", name, "run"]
@@ -113,9 +113,9 @@ async def lego(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
         return (state / "certificates" / f"{name}.crt").read_text()
 
     async def account(state: Path, warm: str) -> None:
-        await one(state, warm)  # lego has no command that makes an account only
+        await obtain_certificate(state, warm)  # lego has no command that makes an account only
 
-    return await _in_parallel(LEGO, folder, parts, names("c", count), in_flight, account, one)
+    return await _in_parallel(LEGO, folder, parts, names("c", count), in_flight, account, obtain_certificate)
 
 
 async def certbot(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
@@ -137,13 +137,13 @@ async def certbot(folder: Path, parts: Parts, count: int, in_flight: int) -> Run
     async def account(state: Path, _warm: str) -> None:
         await run_program([*command("register", state), "--email", "bench@example.test"], env, folder)
 
-    async def one(state: Path, name: str) -> str:
+    async def obtain_certificate(state: Path, name: str) -> str:
         options = ["--dns-rfc2136", "--dns-rfc2136-credentials", str(credentials)]
         options += ["--dns-rfc2136-propagation-seconds", "0", "--key-type", "ecdsa", "--domain", name]
         await run_program([*command("certonly", state), *options], env, folder)
         return (state / "config" / "live" / name / "cert.pem").read_text()
 
-    return await _in_parallel(CERTBOT, folder, parts, names("d", count), in_flight, account, one)
+    return await _in_parallel(CERTBOT, folder, parts, names("d", count), in_flight, account, obtain_certificate)
 
 
 async def _in_parallel(

@@ -144,13 +144,13 @@ async def _replace_all(server: Node, ca: Pebble, certificates: int) -> Run:
     memory = memory_of(server.program.pid)[0]
     spent: list[tuple[float, float]] = []  # Unix time, and CPU seconds of our server until then
 
-    async def look() -> None:
+    async def sample_cpu() -> None:
         while True:
             spent.append((SystemClock().now().timestamp(), machine.cpu_of(pid)))
             await trio.sleep(_LOOK)
 
     async with server.anonymous(**AS_ADMINISTRATOR) as client, trio.open_nursery() as nursery:
-        nursery.start_soon(look)
+        nursery.start_soon(sample_cpu)
         began = SystemClock().now().timestamp()
         begun = await client.post(f"{_OPERATIONS}/replace", json={"ari": True})
         where = begun.raise_for_status().headers["Location"]

@@ -50,13 +50,13 @@ async def main(order: Mapping[str, Any]) -> None:
 async def _host(number: str, access: ServerConnectionSettings, task_status: trio.TaskStatus[None]) -> None:
     """Follow changes for one host. It counts as started after its first list, so that startups are staggered."""
     last = ServerListTracker()
-    bell = WakeupEvent()
+    wakeup = WakeupEvent()
     reporter = HostReportSender()
     updates = dict[str, int]()
     failures = 0
     started = False
     async with open_server_client(access, CommonSection()) as manager, trio.open_nursery() as nursery:
-        nursery.start_soon(watch_server_for_changes, manager.wait_for_certificate_change, last, bell.notify)
+        nursery.start_soon(watch_server_for_changes, manager.wait_for_certificate_change, last, wakeup.notify)
         while True:
             try:
                 listed = await manager.list_certificates()
@@ -76,7 +76,7 @@ async def _host(number: str, access: ServerConnectionSettings, task_status: trio
             if not started:
                 task_status.started()
                 started = True
-            await bell.wait()
+            await wakeup.wait()
 
 
 async def _report(

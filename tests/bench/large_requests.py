@@ -85,8 +85,8 @@ def large(api: Api) -> Iterator[Asked]:
     umlauts = [f"hü{number}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
     path = "/api/v1/certificate"
 
-    def certificate(what: str, san: list[str], headers: dict[str, str] = caller, **more: Any) -> Asked:
-        return Asked(what, "POST", path, headers, _WISH | {"san": ",".join(san)} | more)
+    def certificate(label: str, san: list[str], headers: dict[str, str] = caller, **more: Any) -> Asked:
+        return Asked(label, "POST", path, headers, _WISH | {"san": ",".join(san)} | more)
 
     own = csr_for("example.com", *names)
     yield certificate("a certificate for the most names", names)

@@ -60,13 +60,13 @@ async def _measure(clock: MockClock, certificates: int, rounds: int) -> None:
 async def _round(renewals: RenewalScheduler, state: ClusterState) -> tuple[int, float]:
     """Return the number of certificates that became due, and the CPU milliseconds excluding garbage collection."""
     before = time.process_time()
-    heard = set[str]()
+    changed_keys = set[str]()
     gc.disable()
-    with state.renewals.watch_changes(heard.add):
+    with state.renewals.watch_changes(changed_keys.add):
         await renewals.run_once()
     spent = (time.process_time() - before) * 1000
     gc.enable()
-    return len(heard), spent
+    return len(changed_keys), spent
 
 
 def _add(state: ClusterState, number: int, count: int) -> None:
