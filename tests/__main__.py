@@ -1,10 +1,10 @@
-"""Tests as several runs of pytest at once: real parts make a test wait, and the others compute meanwhile.
+"""Runs the tests as several parallel pytest processes, so that some compute while others wait for real servers.
 
-One run of everything leaves half of a machine with two cores idle. pytest-xdist would split finer, but tests here end
-processes by the group, its workers among them. The first run is shown as it goes, the others once all have ended. Their
-closing lines stand together at the end, those of failed runs last. The first argument may be the name of a selection;
-others are options for all runs. `all` is `python` and `programs`, where some tests run a second time on HashiCorp Vault
-if that is installed.
+A single run leaves half of a two-core machine idle. pytest-xdist would split more finely, but tests here kill process
+groups, which would include its workers. The first run's output is shown live, the others' once all have exited. The
+summary lines are repeated at the end, those of failed runs last. The first argument may name a selection; other
+arguments are options for all runs. `all` is `python` plus `programs`, where some tests run a second time on HashiCorp
+Vault if that is installed.
 """
 
 from __future__ import annotations
@@ -29,25 +29,25 @@ def _without(*folders: str) -> tuple[str, ...]:
     return tuple(f"--ignore={folder}" for folder in folders)
 
 
-# Five that mostly wait, and three that never do. Two of these need nothing but Python: CI runs them while it installs
-# programs for the others. So they have a lead, and take what the others leave of the processor: all end together.
+# Five runs mostly wait, and three only compute. Two of those three need only Python, so CI starts them while it
+# installs the programs for the others. They run at low priority, so that all runs finish at about the same time.
 _CLUSTERS = ("tests/integration/cluster",)
-_HOSTS = tuple(f"tests/integration/{one}" for one in ("agent", "client"))
-_SERVERS = tuple(f"tests/integration/{one}" for one in ("api", "dev", "dns", "issuance", "storage"))
-_NODE = tuple(f"tests/unit/{one}" for one in ("acme_server", "api", "issuance", "ring", "services"))
+_HOSTS = tuple(f"tests/integration/{folder}" for folder in ("agent", "client"))
+_SERVERS = tuple(f"tests/integration/{folder}" for folder in ("api", "dev", "dns", "issuance", "storage"))
+_NODE = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api", "issuance", "ring", "services"))
 _VIRTUAL = ("tests/laws", "tests/simulation")
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))
-_SERVICES = tuple(f"tests/unit/{one}" for one in ("domain", "issuance", "ring", "services"))
+_SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
-    *_without(*(f"tests/unit/{one}" for one in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
-    *_without(*(f"tests/unit/agent/{one}" for one in ("destinations", "files", "test_accidents.py", "test_run.py"))),
-    *_without(*(f"tests/unit/services/{one}" for one in ("leader", "bulk_operations", "renewal"))),
+    *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
+    *_without(*(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_accidents.py", "test_run.py"))),
+    *_without(*(f"tests/unit/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
     *_without("tests/unit/domain/test_fields.py", "tests/unit/workers/test_event_loop.py"),
     "--ignore-glob=tests/unit/ring/test_*.py",
 )
 SELECTIONS = {
     "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
-    "usual": (tuple(f"tests/integration/{one}" for one in ("api", "dns", "issuance")), _NODE, _VIRTUAL, _OTHERS),
+    "usual": (tuple(f"tests/integration/{folder}" for folder in ("api", "dns", "issuance")), _NODE, _VIRTUAL, _OTHERS),
     "python": (_NODE, _VIRTUAL),
     "programs": (
         ("tests/integration", *_without(*_CLUSTERS, *_HOSTS, *_SERVERS)),
@@ -61,9 +61,9 @@ SELECTIONS = {
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
 _COMPUTING = (_NODE, _VIRTUAL)
 _WITH_VAULT = ("all", "programs")
-# The contract of storage, through a standby; log-ins; the manual. All that nodes want of it goes through that contract:
-# a cluster with agents is for long runs.
-_ON_VAULT = tuple(f"tests/integration/storage/test_{one}.py" for one in ("cluster", "docs", "login"))
+# The storage contract through a standby, logins, and the manual. Nodes use Vault only through that contract, so
+# clusters with agents run on Vault only in long runs.
+_ON_VAULT = tuple(f"tests/integration/storage/test_{name}.py" for name in ("cluster", "docs", "login"))
 _ON_VAULT_TOO = (
     "tests/integration/agent/test_fleet.py",
     "tests/integration/agent/test_new_key_after_revocation.py",
@@ -77,33 +77,33 @@ _ON_VAULT_TOO = (
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
 _LACKS = re.compile(r"(\S+) is not installed: ([^;]+)")
-_GRACE = 20.0  # seconds that runs may take to end what they have started once we were interrupted
+_GRACE = 20.0  # for runs to stop their child processes after an interrupt
 
 
 @attrs.define(eq=False)
 class Run:
-    """One pytest, and the file that it writes to."""
+    """A pytest process and the file that receives its output."""
 
     process: subprocess.Popen[bytes]
     said: IO[bytes]
     vault: str = ""  # the program that it uses instead of OpenBao
-    _shown: int = 0  # bytes
+    _shown: int = 0
 
     def follow(self) -> None:
-        """Show what it says until it ends."""
+        """Print the output as it appears, until the process exits."""
         while self.process.poll() is None:
             self.show()
             time.sleep(0.2)
 
     def show(self) -> None:
-        """Print what it has said since the last time."""
-        while text := os.pread(self.said.fileno(), 1 << 16, self._shown):  # it writes where a seek would lead
+        """Print the output that is new since the last call."""
+        while text := os.pread(self.said.fileno(), 1 << 16, self._shown):  # a seek would move the writer's position
             self._shown += len(text)
             sys.stdout.buffer.write(text)
         sys.stdout.flush()
 
     def lacks(self) -> Iterator[tuple[int, str, str]]:
-        """How many tests were skipped for want of which program, and how to get that."""
+        """Yield the number of skipped tests, the missing program, and how to install the program."""
         self.said.seek(0)
         for line in self.said.read().decode().splitlines():
             if skipped := _SKIPPED.match(line):
@@ -111,7 +111,7 @@ class Run:
                     yield int(skipped[1]), program, how
 
     def closing(self) -> str:
-        """The line in which pytest sums up."""
+        """Return pytest's final summary line."""
         self.said.seek(0)
         return next((line.decode() for line in reversed(self.said.readlines()) if b"===" in line), "")
 
@@ -149,37 +149,37 @@ def main() -> int:
 
 
 def report_missing(runs: list[Run]) -> bool:
-    """Say what was left out for want of programs, if anything."""
-    wanted: Counter[tuple[str, str]] = Counter()
+    """Print the programs whose absence caused skips. Return True if there are any."""
+    skip_counts: Counter[tuple[str, str]] = Counter()
     for run in runs:
         for count, program, how in run.lacks():
-            wanted[program, how] += count
-    if wanted:
+            skip_counts[program, how] += count
+    if skip_counts:
         print("Tests were skipped for want of programs:")
-    for (program, how), count in sorted(wanted.items()):
+    for (program, how), count in sorted(skip_counts.items()):
         print(f"  {count:3} for {program}: {how}")
-    return bool(wanted)
+    return bool(skip_counts)
 
 
 def start(arguments: list[str], *, nice: bool = False, vault: str = "") -> Run:
-    """Start pytest on a part, with another Vault than OpenBao if you name one."""
-    said = tempfile.TemporaryFile()  # noqa: SIM115 it lives as long as the run
+    """Start pytest with these arguments. `vault` is the path of a program to use instead of OpenBao."""
+    output = tempfile.TemporaryFile()  # noqa: SIM115 it lives as long as the run
     color = f"--color={'yes' if sys.stdout.isatty() else 'no'}"
-    tied = "setpriv", "--pdeathsig", "TERM", "--"  # it ends with us, even if we are killed
+    tied = "setpriv", "--pdeathsig", "TERM", "--"  # the run exits with this process, even after SIGKILL
     command = [*tied, *(("nice", "-n", "10") if nice else ()), sys.executable, "-m", "pytest", color, *arguments]
     environ = os.environ | ({"ACME_MANAGER_TEST_VAULT": vault} if vault else {})
-    return Run(subprocess.Popen(command, stdout=said, stderr=said, process_group=0, env=environ), said, vault)
+    return Run(subprocess.Popen(command, stdout=output, stderr=output, process_group=0, env=environ), output, vault)
 
 
 def interrupt(number: int, frame: FrameType | None) -> NoReturn:
-    """Stop what is being done, once: `timeout` sends its signal to us and then to all of us."""
-    for one in SIGNALS:
-        signal.signal(one, signal.SIG_IGN)
+    """Raise KeyboardInterrupt only once: `timeout` signals this process, and then its whole group."""
+    for ignored_signal in SIGNALS:
+        signal.signal(ignored_signal, signal.SIG_IGN)
     raise KeyboardInterrupt
 
 
 def end(runs: list[Run]) -> None:
-    """Interrupt each run once: in groups of their own, they don't get what a terminal or `timeout` sends to ours."""
+    """Interrupt each run once: runs have their own process groups, so a terminal's signals don't reach them."""
     for run in runs:
         run.process.send_signal(signal.SIGINT)
     until = time.monotonic() + _GRACE

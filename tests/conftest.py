@@ -1,4 +1,4 @@
-"""What holds for every test: an environment that says nothing, and no process left at the end."""
+"""Shared pytest setup: an isolated environment, deterministic randomness, and a check for leaked processes."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from tests.parts.private_network import enter_private_network
 from tests.parts.program import PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import forked_servers
 
-_LONGEST_FOLDER = 32  # of 107 bytes for the path of a socket
+_LONGEST_FOLDER = 32  # a socket path can have at most 107 bytes
 
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
 os.environ["PATH"] = PATH
-# Tests name their folders in commands as they are, and have sockets in them, whose paths can't be long.
+# Tests use their folders unquoted in commands, and create sockets there, whose paths must be short.
 if " " in tempfile.gettempdir() or len(tempfile.gettempdir()) > _LONGEST_FOLDER:
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
-# What our program, its libraries or the programs beside it would read from whoever runs the tests.
+# Variables that the product, its libraries or the test servers would inherit from the caller.
 _FOREIGN = (
     "ACME_MANAGER_",
     "VAULT_",
@@ -50,32 +50,32 @@ _FOREIGN = (
 )
 _PROXIES = {"HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "CURL_CA_BUNDLE"}
 
-# A shared machine may be slow at any moment, which says nothing about an example. Usual runs all have the same ones, so
-# they fail only for what has changed; each long run has others, so that many see what one does not.
+# A shared machine can be slow at any time, so examples have no deadline. Default runs use the same examples, so they
+# fail only after a change. Each long run draws new examples.
 _usual = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=30, derandomize=True)
 settings.register_profile("usual", _usual)
 settings.register_profile("long", _usual, max_examples=300, derandomize=False)
 settings.load_profile("usual")
 
-# Unless told otherwise, it draws each traceback with all variables, which takes seconds.
+# By default, structlog renders each traceback with all variables, which takes seconds.
 _plain = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
 structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _plain])
 
-# Tests make and drop whole applications; with Python's 700 new objects between two looks for garbage, those looks take
-# a seventh of the processor time or more.
+# Tests create and drop whole applications. With Python's default threshold of 700 objects, garbage collection takes a
+# seventh of the CPU time or more.
 gc.set_threshold(20_000, 10, 10)
 
-# Either ends the run with a report, so that one that hangs says where. A shell's background job is told to ignore the
-# first, and so would be all that the tests start; a handler is not passed on.
+# Both signals end the run with a report, which shows where it hangs. A shell's background job ignores SIGINT, and child
+# processes would inherit that; a handler is not inherited.
 for _number in (signal.SIGINT, signal.SIGTERM):
     signal.signal(_number, signal.default_int_handler)
-if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # nohup; the programs that tests start are to have their own way
+if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup; child processes must get the default action
     signal.signal(signal.SIGHUP, lambda _number, _frame: None)
 
 
 @pytest.fixture(scope="session", autouse=True)
 def silent_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Remove variables that would change what is tested, and most of the system's CAs: each TLS context loads them."""
+    """Remove variables that affect the product, and replace the system's CAs, which each TLS context loads."""
     one_ca = tmp_path_factory.mktemp("system") / "ca.pem"
     trustme.CA().cert_pem.write_to_path(one_ca)
     with pytest.MonkeyPatch.context() as environment:
@@ -97,33 +97,33 @@ def no_services_of_the_machine() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def same_chances(request: pytest.FixtureRequest) -> None:
-    """Let chance be the same in each usual run: what our code draws, and the order in which Trio runs tasks."""
+    """Seed `random` and Trio's scheduler from the test name, except in long runs."""
     if not request.config.getoption("--long"):
-        for chance in (random, scheduler._r):
-            chance.seed(request.node.name)
+        for generator in (random, scheduler._r):
+            generator.seed(request.node.name)
 
 
 @pytest.fixture
 def autojump_clock() -> MockClock:
-    """One that jumps to the next thing to happen as soon as all tasks wait."""
+    """A virtual clock that jumps to the next deadline as soon as all tasks wait."""
     return virtual_clock()
 
 
 @pytest.fixture
 def mock_clock() -> MockClock:
-    """One that stands still until a test lets it `jump`."""
+    """A virtual clock that stands still until the test calls `jump`."""
     return virtual_clock(jumps=False)
 
 
 @pytest.fixture
 def forward_clock() -> MockClock:
-    """The real time, until a test lets it `jump` because what it has waited for has happened."""
+    """A clock that runs in real time, and that the test can advance with `jump`."""
     return virtual_clock(rate=1.0)
 
 
 @pytest.fixture(autouse=True)
 def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Undo what a program that ran within the test did to logging. Loggers never learn its settings for good."""
+    """Restore the logging configuration after each test, and keep loggers from caching it."""
     configure, before = structlog.configure, structlog.get_config()
     root = logging.getLogger()
     handlers, levels = root.handlers, {log: log.level for log in (root, *map(logging.getLogger, logs._VERBOSE_LOGGERS))}
@@ -134,12 +134,12 @@ def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     recent_warnings.clear()
     root.handlers = handlers
     for log, level in levels.items():
-        if log.level != level:  # as this makes all loggers forget what they know
+        if log.level != level:  # setLevel clears the cache of every logger
             log.setLevel(level)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """`--long` adds what takes minutes and rarely finds more than the rest."""
+    """Add the option `--long`, for tests that take minutes and rarely find more than the others."""
     parser.addoption("--long", action="store_true", help="simulate whole years, and clusters a thousand times")
 
 
@@ -150,7 +150,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is marked as long, unless it is wanted."""
+    """Deselect the tests marked `long` unless `--long` is given."""
     if not config.getoption("--long"):
         left_out = [item for item in items if item.get_closest_marker("long")]
         config.hook.pytest_deselected(items=left_out)
@@ -164,13 +164,13 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def quick_starts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Fork our programs from a process that has imported them, and use others again."""
+    """Fork the product's programs from a preloaded process, and reuse test servers between tests."""
     with forked_servers(), kept_servers(tmp_path_factory.mktemp("kept")):
         yield
 
 
 def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest.CallInfo[object]) -> None:
-    """End the run where somebody has interrupted it: out of Trio that comes in a group, as the failure of one test."""
+    """Stop the run on KeyboardInterrupt, which Trio wraps in a group that would fail only one test."""
     error = call.excinfo.value if call.excinfo else None
     if isinstance(error, BaseExceptionGroup) and error.subgroup(KeyboardInterrupt):
         node.session.shouldstop = "interrupted"
@@ -178,36 +178,36 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Generator[None, object, object]:
-    """Skip a test whose fixtures want a program that is not installed."""
+    """Skip a test whose fixtures need a program that is not installed."""
     return (yield from _skipping())
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, object, object]:
-    """Skip a test that wants a program which is not installed."""
+    """Skip a test that needs a program which is not installed."""
     return (yield from _skipping())
 
 
 def _skipping() -> Generator[None, object, object]:
-    """Say why any test is skipped: out of Trio that comes in a group, and pytest-trio skips it without the reason."""
+    """Turn a missing program into a skip, and keep the reason of skips that pytest-trio would drop from a group."""
     try:
         return (yield)
     except (Exception, pytest.skip.Exception) as error:
-        for found in _inner(error):
-            if isinstance(found, FileNotFoundError) and found.filename in PACKAGES:
-                pytest.skip(str(NotInstalled(found.filename)))
-            if isinstance(found, NotInstalled):
-                pytest.skip(str(found))
-            if isinstance(found, pytest.skip.Exception) and found.msg:
-                raise found from None
+        for cause in _inner(error):
+            if isinstance(cause, FileNotFoundError) and cause.filename in PACKAGES:
+                pytest.skip(str(NotInstalled(cause.filename)))
+            if isinstance(cause, NotInstalled):
+                pytest.skip(str(cause))
+            if isinstance(cause, pytest.skip.Exception) and cause.msg:
+                raise cause from None
         raise
 
 
 def _inner(error: BaseException | None) -> Iterator[BaseException]:
-    """All errors in a group, or in that which pytest-trio has made a skipped test of; the innermost come first."""
+    """Yield all errors in a group, or in the context of a pytest-trio skip, innermost first."""
     if isinstance(error, BaseExceptionGroup):
-        for one in error.exceptions:
-            yield from _inner(one)
+        for member in error.exceptions:
+            yield from _inner(member)
     elif error is not None:
         if isinstance(error, pytest.skip.Exception):
             yield from _inner(error.__context__)
@@ -215,24 +215,23 @@ def _inner(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int) -> None:
-    """Say how the machine does once a test has failed: a full disk rarely shows in what a program then says."""
+    """Print free disk space and load after a failure: a program's error rarely reveals a full disk."""
     if exitstatus == pytest.ExitCode.TESTS_FAILED:
         folder = tempfile.gettempdir()
-        left, load = shutil.disk_usage(folder).free / 1e6, os.getloadavg()[0]
+        free_megabytes, load = shutil.disk_usage(folder).free / 1e6, os.getloadavg()[0]
         terminalreporter.write_line(
-            f"{left:.1f} MB are left in {folder}; load {load:.1f} on {os.cpu_count()} processors"
+            f"{free_megabytes:.1f} MB are left in {folder}; load {load:.1f} on {os.cpu_count()} processors"
         )
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Fail the run when a test has left a process behind."""
-    # Orphans of programs that were killed come to us once a plugin has been run here (confined/); the ended ones among
-    # them wait for nobody.
-    left = {pid: command for pid in _children() if (command := _command(pid))}
-    if left:
+    # Once a plugin has run here, this process adopts the orphans of killed programs. Zombies among them don't count.
+    leaked = {pid: command for pid in _children() if (command := _command(pid))}
+    if leaked:
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
-        print(f"\nERROR: processes were left behind: {left}")  # noqa: T201 pytest shows it
+        print(f"\nERROR: processes were left behind: {leaked}")  # noqa: T201 pytest shows it
 
 
 def _children() -> list[int]:
@@ -241,5 +240,5 @@ def _children() -> list[int]:
 
 
 def _command(pid: int) -> str:
-    """Empty for one that has ended."""
+    """Return the command line of a process, or an empty string if the process has exited."""
     return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()

@@ -21,7 +21,7 @@ from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import API_KEY, Node
 from tests.parts.program import PartFailed
 
-_EVERY = 0.5  # seconds between two looks
+_EVERY = 0.5
 _MOST = 9
 
 _WELCOME = """\
@@ -46,7 +46,7 @@ _RESTART = "A node that has ended stays so until you type its number and Enter.\
 
 
 def main(arguments: list[str]) -> int:
-    """Returns the exit code."""
+    """Run the development cluster, and return the exit code."""
     parser = argparse.ArgumentParser(prog="scripts/dev-cluster", description="A cluster on loopback to try things on.")
     parser.add_argument("count", nargs="?", type=int, default=3, metavar="N", help=f"nodes, 1 to {_MOST}; default 3")
     count = parser.parse_args(arguments).count
@@ -85,15 +85,15 @@ async def _run(count: int, all_of_it: trio.CancelScope) -> None:
 
 def _welcome(cluster: Cluster, leader: Node, folder: str) -> str:
     others = cluster.others(leader) or [leader]
-    one, other = others[0], others[-1] if len(others) > 1 else leader
+    first, other = others[0], others[-1] if len(others) > 1 else leader
     return _WELCOME.format(
         leader=leader.name,
         folder=folder,
         token=leader.token,
         key=API_KEY,
-        one=one.name,
-        which="" if one is leader else ", which does not lead",
-        one_url=one.url,
+        one=first.name,
+        which="" if first is leader else ", which does not lead",
+        one_url=first.url,
         other=other.name,
         other_url=other.url,
         bao=cluster.bao.url,
@@ -104,12 +104,12 @@ def _welcome(cluster: Cluster, leader: Node, folder: str) -> str:
 
 
 async def _tell_changes(nodes: Sequence[Node]) -> None:
-    shown, began = "", trio.current_time()
+    previous, began = "", trio.current_time()
     while True:
-        found = describe(await look_at_all(nodes))
-        if found != shown:
-            say(f"after {trio.current_time() - began:.1f} s\n{found}\n")
-            shown = found
+        status_table = describe(await look_at_all(nodes))
+        if status_table != previous:
+            say(f"after {trio.current_time() - began:.1f} s\n{status_table}\n")
+            previous = status_table
         await trio.sleep(_EVERY)
 
 
@@ -126,7 +126,7 @@ async def _typed() -> str:
 
 
 async def _restart(nodes: Sequence[Node], word: str) -> None:
-    node = next((one for number, one in enumerate(nodes, 1) if word in {str(number), one.name}), None)
+    node = next((candidate for number, candidate in enumerate(nodes, 1) if word in {str(number), candidate.name}), None)
     if node is None:
         say(f"there is no node {word!r}, only 1 to {len(nodes)}")
     elif node.program.alive:

@@ -1,4 +1,4 @@
-"""What the nodes of a cluster say about themselves, and a table of it."""
+"""Collects the status of each node in a cluster, and formats it as a table."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import trio
 from tests.bench.figures import table
 from tests.parts.node import Node
 
-_ANSWER = 2.0  # seconds that a node may take
+_ANSWER = 2.0
 _HEAD = ("name", "url", "pid", "state", "leader", "voter", "health", "term", "certificates")
 _NOTHING = "-"
 
@@ -21,11 +21,11 @@ Answer = Mapping[str, Any]
 
 @attrs.frozen(kw_only=True)
 class Look:
-    """One node at one moment; `answer` is its `/memberlist`, None when there was none."""
+    """A snapshot of one node. `answer` is its `/memberlist` response, or None if the node did not respond."""
 
     name: str
     url: str
-    pid: int | None  # None: it has ended
+    pid: int | None  # None: the process has exited
     answer: Answer | None
 
 
@@ -42,33 +42,33 @@ async def look_at(node: Node) -> Look:
 
 
 async def look_at_all(nodes: Sequence[Node]) -> list[Look]:
-    """Ask all of them at once; the answers are in the nodes' order."""
-    looks: dict[str, Look] = {}
+    """Query all nodes concurrently, and return their statuses in the order of `nodes`."""
+    statuses: dict[str, Look] = {}
 
-    async def look(node: Node) -> None:
-        looks[node.name] = await look_at(node)
+    async def fetch(node: Node) -> None:
+        statuses[node.name] = await look_at(node)
 
     async with trio.open_nursery() as nursery:
         for node in nodes:
-            nursery.start_soon(look, node)
-    return [looks[node.name] for node in nodes]
+            nursery.start_soon(fetch, node)
+    return [statuses[node.name] for node in nodes]
 
 
 def leader_of(looks: Sequence[Look]) -> Look | None:
-    """Who has a term. Two of them never do; a process that has just died has none."""
-    return next((one for one in looks if one.answer and one.answer["statistics"]["term"] is not None), None)
+    """Return the status of the node that holds a term. At most one does; a process that has just died holds none."""
+    return next((status for status in looks if status.answer and status.answer["statistics"]["term"] is not None), None)
 
 
 def describe(looks: Sequence[Look]) -> str:
-    """A table with a row for each node.
+    """Return a table with a row for each node.
 
-    How a member is and who votes is told by the leader, or if nobody leads, by the first node that answers; health,
-    term and the number of certificates by each node itself.
+    Member states and voters come from the leader or, without a leader, from the first node that responds. Health, term
+    and the number of certificates come from each node itself.
     """
-    teller = leader_of(looks) or next((one for one in looks if one.answer), None)
-    members = {one["name"]: one for one in teller.answer["members"]} if teller and teller.answer else {}
-    voters = teller.answer["statistics"]["voters"] if teller and teller.answer else []
-    return table([_HEAD, *(_row(look, members.get(look.name), look.name in voters) for look in looks)])
+    reporter = leader_of(looks) or next((status for status in looks if status.answer), None)
+    members = {member["name"]: member for member in reporter.answer["members"]} if reporter and reporter.answer else {}
+    voters = reporter.answer["statistics"]["voters"] if reporter and reporter.answer else []
+    return table([_HEAD, *(_row(status, members.get(status.name), status.name in voters) for status in looks)])
 
 
 def _row(look: Look, member: Answer | None, voter: bool) -> tuple[str, ...]:

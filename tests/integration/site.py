@@ -1,4 +1,4 @@
-"""Everything that one node needs, as real parts, and the node itself as a real process."""
+"""A test site: one node as a real process, with a real CA, storage and DNS server."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ RECORDS = {
 
 @attrs.frozen(kw_only=True)
 class Site:
-    """The parts. The node reaches CA and store through proxies that pass everything unless told otherwise."""
+    """The running servers. The node reaches CA and storage through proxies that can inject faults."""
 
     bao: OpenBao
     ca: Pebble
@@ -65,7 +65,7 @@ async def open_site(
         common = {
             "ca_dir_url": f"{to_ca.url}/dir",
             "ca_bundle": str(ca.ca_pem),
-            "overall_request_limit": 1000,  # no brake
+            "overall_request_limit": 1000,  # effectively unlimited
             "max_orders": 8,  # with more, Pebble can hang
             **(issuer or {}),
         }
@@ -73,7 +73,7 @@ async def open_site(
             "pebble": {**common, "dns_challenge": "rfc2136"},
             "web": {**common, "http_challenge": "kvring"},
         }
-        # http-01 is asked for at our own listener: Pebble is told its port.
+        # Pebble validates http-01 at the node's own listener.
         through = attrs.evolve(bao, url=to_bao.url)
         running = await enter(node(folder, bao=through, issuers=issuers, dns=dns, port=http_port, **options))
         yield Site(bao=bao, ca=ca, dns=dns, node=running, to_ca=to_ca, to_bao=to_bao)
@@ -81,7 +81,7 @@ async def open_site(
 
 @contextmanager
 def case(*what: object) -> Iterator[None]:
-    """One of several cases on one set-up, which takes longer than they do: an error says in which of them it came."""
+    """Label one of several cases that share an expensive setup, so that an error names its case."""
     try:
         yield
     except Exception as error:
@@ -90,24 +90,24 @@ def case(*what: object) -> Iterator[None]:
 
 
 def leaf(certificate: dict[str, Any]) -> x509.Certificate:
-    """The certificate in an answer of the API."""
+    """Parse the leaf certificate of an API response."""
     return x509.load_pem_x509_certificate(certificate["cert"].encode())
 
 
 def names(certificate: dict[str, Any]) -> set[str]:
-    """What it vouches for."""
-    found = leaf(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return {str(one.value) for one in found}
+    """Return the subject alternative names of the certificate in an API response."""
+    alternative_names = leaf(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    return {str(name.value) for name in alternative_names}
 
 
 def csr_for(*wanted: str, key_type: KeyType = KeyType.EC256) -> str:
-    """A signing request as the API takes it."""
+    """Return a CSR with a new key, encoded as the API expects."""
     der = create_csr(generate_private_key(key_type), [parse_identifier(name) for name in wanted])
     return base64.b64encode(x509.load_der_x509_csr(der).public_bytes(Encoding.PEM)).decode()
 
 
 async def nothing_left(site: Site, *hosts: str) -> None:
-    """No TXT record of these names, and no record of an order."""
+    """Assert that no challenge TXT record of these hosts and no order record remain."""
     for host in hosts:
         assert await site.dns.txt(f"_acme-challenge.{host}") == set()
     assert await site.bao.keys("certificates/.acme-manager/orders") == []
@@ -119,4 +119,4 @@ async def eventually(holds: Callable[[], Awaitable[object]], within: float = PAT
     with trio.fail_after(within):
         while not await holds():
             await trio.sleep(pause)
-            pause = min(1.3 * pause, 0.4)  # each look takes CPU time that the other process needs
+            pause = min(1.3 * pause, 0.4)  # each poll takes CPU time that the other process needs

@@ -1,4 +1,4 @@
-"""The ACME account of a node that runs: brought along, kept in storage, and re-keyed under its feet."""
+"""The ACME account of a running node: its files, its record in storage, and key rollover."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.integration.site import Site, open_site
 ACCOUNT = "certificates/.acme-manager/accounts/pebble"
 
 
-async def test_the_command_gives_the_account_of_running_nodes_a_new_key(tmp_path: Path) -> None:
+async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: Path) -> None:
     folder = tmp_path / "accounts"
     async with open_site(tmp_path, common={"rootpath_account": str(folder)}) as site:
         await issue(site, "a.example.test")
@@ -29,14 +29,14 @@ async def test_the_command_gives_the_account_of_running_nodes_a_new_key(tmp_path
             done = await trio.run_process(
                 command, cwd=program.folder, env=environ, capture_stdout=True, stderr=STDOUT, check=False
             )
-        said = done.stdout.decode()
-        assert done.returncode == 0, said
+        output = done.stdout.decode()
+        assert done.returncode == 0, output
         after = await kept(site)
         assert after["account"] == before["account"]
         assert set(after) == {"owner", "private_key", "account", "directory", "kid", "created_at"}
         assert after["private_key"] != before["private_key"]
         load_pem_private_key(after["private_key"].encode(), None)
-        assert "PRIVATE KEY" not in said
+        assert "PRIVATE KEY" not in output
 
         await issue(site, "b.example.test")  # the node knew the old key only
         assert await kept(site) == after
@@ -51,6 +51,6 @@ async def issue(site: Site, domain: str) -> None:
 
 
 async def kept(site: Site) -> dict[str, Any]:
-    found = await site.bao.read(ACCOUNT)
-    assert found is not None
-    return found
+    account = await site.bao.read(ACCOUNT)
+    assert account is not None
+    return account

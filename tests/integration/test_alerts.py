@@ -1,4 +1,4 @@
-"""The alerting rules, by Prometheus' own tool: each fires when it should, and only then."""
+"""Checks with promtool that each alerting rule fires when it should, and only then."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run_promtool(tmp_path, tests, page_url):
     assert checked.returncode == 0, checked.stdout + checked.stderr
 
 
-def test_every_rule_does_what_its_cases_say(tmp_path):
+def test_alert_rules_pass_their_promtool_cases(tmp_path):
     tests = read_cases()["tests"]
     run_promtool(tmp_path, tests, "file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html")
 
@@ -75,7 +75,7 @@ def test_every_rule_has_a_case_in_which_it_fires_and_one_in_which_it_does_not() 
     assert {case["alertname"] for case in cases if not case.get("exp_alerts")} == rules
 
 
-def test_every_alert_says_what_it_is_about_and_how_bad_it_is() -> None:
+def test_every_alert_has_severity_annotations_and_duration() -> None:
     groups = yaml.safe_load((ROOT / "config/alerts.yml").read_text())["groups"]
     for rule in (rule for group in groups for rule in group["rules"]):
         assert rule["labels"]["severity"] in {"warning", "critical"}, rule["alert"]

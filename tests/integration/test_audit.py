@@ -1,4 +1,4 @@
-"""The audit log of a real node in a real store: it outlives the node, killed or not, and changes in the store show."""
+"""The audit log of a real node in real storage: it survives stops and kills, and verification detects tampering."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SEGMENTS = "certificates/.acme-manager/audit/000000"
 DONE = ["certificate.delete", "token.create", "certificate.request", "token.create"]
 
 
-async def test_the_log_outlives_restarts_and_shows_what_was_changed_in_the_store(tmp_path: Path) -> None:
+async def test_audit_log_survives_restarts_and_detects_tampering(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         async with site.node.client() as client:
             assert (await client.post("/api/v1/certificate", json=WISH)).status_code == 201
@@ -26,10 +26,10 @@ async def test_the_log_outlives_restarts_and_shows_what_was_changed_in_the_store
         assert (requested["source"], requested["status"]) == ("127.0.0.1", 201)
 
         await site.node.program.stop()
-        kept = [await site.bao.read(f"{SEGMENTS}/{key}") for key in await site.bao.keys(SEGMENTS)]
-        assert [one["action"] for record in kept for one in (record or {})["entries"]] == DONE[::-1]
+        segments = [await site.bao.read(f"{SEGMENTS}/{key}") for key in await site.bao.keys(SEGMENTS)]
+        assert [entry["action"] for record in segments for entry in (record or {})["entries"]] == DONE[::-1]
         for secret in (API_KEY, bearer, "PRIVATE KEY"):
-            assert secret not in f"{kept} {site.node.program.log()}"
+            assert secret not in f"{segments} {site.node.program.log()}"
 
         await site.node.start()
         assert await actions(site) == DONE
@@ -54,14 +54,14 @@ async def test_the_log_outlives_restarts_and_shows_what_was_changed_in_the_store
         first["entries"][0]["actor"] = "token of-somebody-else"
         await site.bao.write(f"{SEGMENTS}/000000001", first)
         verdict = await ask(site, "/verify")
-        assert (verdict["ok"], [one["segment"] for one in verdict["breaks"]]) == (False, [2])
+        assert (verdict["ok"], [chain_break["segment"] for chain_break in verdict["breaks"]]) == (False, [2])
 
 
 async def ask(site: Site, path: str = "") -> dict[str, Any]:
     async with site.node.anonymous(**AS_ADMINISTRATOR) as client:
-        found: dict[str, Any] = (await client.get(f"/api/v1/audit{path}")).raise_for_status().json()
-    return found
+        body: dict[str, Any] = (await client.get(f"/api/v1/audit{path}")).raise_for_status().json()
+    return body
 
 
 async def actions(site: Site) -> list[str]:
-    return [one["action"] for one in (await ask(site))["entries"]]
+    return [entry["action"] for entry in (await ask(site))["entries"]]

@@ -1,6 +1,6 @@
-"""The runbooks of the manual that need a backup: their own commands, one after the other, on real parts.
+"""Runs the commands of the manual's backup runbooks in sequence, against real servers.
 
-`test_storage_changed.py` has the one for a Vault that was restored from a snapshot.
+`test_storage_changed.py` covers the runbook for a Vault that was restored from a snapshot.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ ACCOUNT = "certificates/.acme-manager/accounts/pebble"
 LAST_BACKUP = "certificates/.acme-manager/last-backup"
 
 
-async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
+async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, openbao(tmp_path) as second, openbao(tmp_path) as third:
         node, program, account = site.node, site.node.program, await site.bao.read(ACCOUNT)
         key = node.folder / "backup-key.txt"
-        known = {"age1…": call("age-keygen", "-o", str(key)).split()[-1], "FILE": ""}
+        placeholders = {"age1…": call("age-keygen", "-o", str(key)).split()[-1], "FILE": ""}
 
         with case("regular backups of a running node"):
             first = await issue(site, "first")
@@ -41,23 +41,23 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
             renewed = await issue(site, "first", "/renew")
             (backups := tmp_path / "backups").mkdir()
             assert "-backup.recipient" in await run(node, of_the_service(backups, "age1typo"), fails=True)
-            assert (await site.bao.read(LAST_BACKUP))["at"] == "1970-01-01T00:00:00Z"  # so people are told
-            said = await run(node, of_the_service(backups, known["age1…"]))
-            assert "verified; certificates: 1, tokens: 1" in said
-            assert "does not include config.yml, .env" in said
+            assert (await site.bao.read(LAST_BACKUP))["at"] == "1970-01-01T00:00:00Z"  # this triggers the backup alert
+            output = await run(node, of_the_service(backups, placeholders["age1…"]))
+            assert "verified; certificates: 1, tokens: 1" in output
+            assert "does not include config.yml, .env" in output
             (file,) = backups.iterdir()
             assert file.stat().st_mode & 0o777 == 0o600
-            known["FILE"] = str(file)
+            placeholders["FILE"] = str(file)
             await eventually(lambda: are_noted(node, "storage.backup"))
 
         with case("the age program reads it"):
             call("age", "-d", "-i", str(key), "-o", str(tmp_path / "plain"), str(file))
             versions = versions_in(tmp_path / "plain", "alice/pebble/first.example.test")
-            assert [one["cert"] for one in versions] == [first["cert"], renewed["cert"]] != [first["cert"]] * 2
+            assert [version["cert"] for version in versions] == [first["cert"], renewed["cert"]] != [first["cert"]] * 2
 
         with case("moving to another Vault"):
             await program.stop()
-            backup, restore = documented("operations/backup", "Migrate to other storage", known)
+            backup, restore = documented("operations/backup", "Migrate to other storage", placeholders)
             await run(node, backup)
             node.use(second)
             await run(node, restore)
@@ -73,7 +73,7 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
             await program.stop(signal.SIGKILL)
             await second.stop(signal.SIGKILL)
             node.use(third)
-            (restore,) = documented("operations/disaster-recovery", "Restore a lost cluster", known)
+            (restore,) = documented("operations/disaster-recovery", "Restore a lost cluster", placeholders)
             await run(node, restore)
             program.argv += ("-ring.instance-id=another",)
             await node.start()
@@ -82,13 +82,13 @@ async def test_each_runbook_brings_everything_back(tmp_path: Path) -> None:
             assert await third.read(ACCOUNT) == account
 
         with case("the way back to what was there before an upgrade"):
-            await go_back(node, restore, known)
+            await go_back(node, restore, placeholders)
             assert (await read(node, "first"), await read(node, "later")) == (renewed, None)
 
 
-async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_orders_nothing(tmp_path: Path) -> None:
-    brisk = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
-    async with open_site(tmp_path, common=brisk) as site, openbao(tmp_path) as second:
+async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path: Path) -> None:
+    fast_retries = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
+    async with open_site(tmp_path, common=fast_retries) as site, openbao(tmp_path) as second:
         node, key, file = site.node, tmp_path / "backup-key.txt", tmp_path / "backup.age"
         issued = await issue(site, "first")
         recipient = call("age-keygen", "-o", str(key)).split()[-1]
@@ -100,7 +100,9 @@ async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_ord
         copy.use(second)
         copy.token = node.token
         (block,) = (
-            one for one in blocks("docs/operations/backup.md") if (one.heading, one.run) == ("Test a restore", "tested")
+            candidate
+            for candidate in blocks("docs/operations/backup.md")
+            if (candidate.heading, candidate.run) == ("Test a restore", "tested")
         )
         call("sh", "-ec", f"cd {folder}; {block.text}")
         await run(copy, ["restore", str(file), f"-backup.identity-file={key}"])
@@ -108,8 +110,8 @@ async def test_a_restore_can_be_tried_while_the_cluster_goes_on_and_the_copy_ord
             await copy.start()
             assert await read(copy, "first") == issued
             async with copy.client() as client:
-                wish = {"issuer": "pebble", "domain": "first.example.test"}
-                refused = await client.post("/api/v1/certificate/renew", json=wish)
+                request = {"issuer": "pebble", "domain": "first.example.test"}
+                refused = await client.post("/api/v1/certificate/renew", json=request)
             assert (refused.status_code, refused.json()["type"]) == (503, "/problems/issuer-unavailable")
         finally:
             copy.program.kill()
@@ -124,8 +126,12 @@ async def go_back(node: Node, refused: list[str], known: dict[str, str]) -> None
 
 
 def documented(page: str, heading: str, known: dict[str, str]) -> list[list[str]]:
-    """The commands in a section of the manual, with the values that readers have to fill in."""
-    (block,) = (one for one in blocks(f"docs/{page}.md") if (one.heading, one.run) == (heading, "tested"))
+    """Return the commands in a section of the manual, with the placeholders filled in."""
+    (block,) = (
+        candidate
+        for candidate in blocks(f"docs/{page}.md")
+        if (candidate.heading, candidate.run) == (heading, "tested")
+    )
     return [
         [re.sub("FILE|age1…", lambda word: known[word[0]], word) for word in line.split()[1:]]
         for line in block.text.splitlines()
@@ -134,7 +140,7 @@ def documented(page: str, heading: str, known: dict[str, str]) -> list[list[str]
 
 
 def of_the_service(folder: Path, recipient: str) -> list[str]:
-    """What the service that we ship runs, without a systemd that fills in its values."""
+    """Return the arguments of the shipped backup unit, with systemd's variables filled in."""
     unit = (ROOT / "config/systemd/acme-manager-backup.service").read_text().replace("\\\n", "")
     (line,) = re.findall(r"(?m)^ExecStart=\S+ (.*)$", unit)
     for variable, value in {
@@ -150,13 +156,13 @@ def of_the_service(folder: Path, recipient: str) -> list[str]:
 async def run(node: Node, words: list[str], *, fails: bool = False) -> str:
     """Run a command of the server on a node's host."""
     done = await completed(words, folder=node.folder, env={"HOME": str(node.folder)})
-    said = (done.stdout + done.stderr).decode()
-    assert bool(done.returncode) is fails, said
-    return said
+    output = (done.stdout + done.stderr).decode()
+    assert bool(done.returncode) is fails, output
+    return output
 
 
 def call(*words: str) -> str:
-    """Run another program; what it says."""
+    """Run another program, and return its output."""
     return subprocess.run(
         words, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=30
     ).stdout
@@ -164,14 +170,14 @@ def call(*words: str) -> str:
 
 def versions_in(file: Path, key: str) -> list[dict[str, Any]]:
     lines = [json.loads(line) for line in gzip.decompress(file.read_bytes()).splitlines()]
-    (found,) = [line for line in lines if line.get("key") == key]
-    return list(found["versions"])
+    (record,) = [line for line in lines if line.get("key") == key]
+    return list(record["versions"])
 
 
 async def issue(site: Site, name: str, how: str = "") -> dict[str, Any]:
     async with site.node.client() as client:
-        wish = {"issuer": "pebble", "domain": f"{name}.example.test"}
-        created = await client.post(f"/api/v1/certificate{how}", json=wish)
+        request = {"issuer": "pebble", "domain": f"{name}.example.test"}
+        created = await client.post(f"/api/v1/certificate{how}", json=request)
     assert created.is_success, created.text
     return dict(created.json())
 
@@ -182,14 +188,14 @@ async def delete(node: Node, name: str) -> None:
 
 
 async def metric(node: Node, name: str) -> float:
-    """What it says of backups."""
+    """Return the value of a backup metric."""
     async with node.anonymous() as client:
-        found = re.findall(rf"(?m)^acme_manager_backup_{name} (\S+)$", (await client.get("/metrics")).text)
-    return float(found[0])
+        values = re.findall(rf"(?m)^acme_manager_backup_{name} (\S+)$", (await client.get("/metrics")).text)
+    return float(values[0])
 
 
 async def read(node: Node, name: str) -> dict[str, Any] | None:
-    """A certificate, with the token that the node had at first; None if there is none."""
+    """Read a certificate with the node's original token. Return None if the certificate does not exist."""
     async with node.client() as client:
         answer = await client.get(PATH.format(name))
     assert answer.status_code in {200, 404}, answer.text
@@ -197,11 +203,11 @@ async def read(node: Node, name: str) -> dict[str, Any] | None:
 
 
 async def are_noted(node: Node, action: str) -> bool:
-    """Whether the log says that the command was run, and by whom."""
+    """Return True if the audit log records the command, and who ran it."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
-        found = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
+        entries = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
     by = f"on {socket.gethostname()}, acme-manager-server {action.partition('.')[2]}"
-    return bool(found) and all(by in one["actor"] and "error" not in one for one in found)
+    return bool(entries) and all(by in entry["actor"] and "error" not in entry for entry in entries)
 
 
 async def audit_is_whole(node: Node) -> bool:

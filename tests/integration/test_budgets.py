@@ -1,4 +1,4 @@
-"""A real CA is not asked for what its limits leave no room for, and is left alone for as long as it says."""
+"""Orders stay within a real CA's rate limits, and pause after the CA reports a limit."""
 
 from __future__ import annotations
 
@@ -50,23 +50,23 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         assert proxy.count("POST /order-plz") == 1
 
         proxy.plan(Answer(429, (), TOO_MANY), on="POST /order-plz", times=100)
-        limited = await order("b.example.test", "three")  # the CA does not say for how long, so we do
+        limited = await order("b.example.test", "three")  # without Retry-After, the default applies
         assert (limited.status_code, limited.headers["Retry-After"]) == (503, "900")
         until = limited.json()["detail"].partition(": ")[0]
         assert re.fullmatch(r"rate limited until [\d-]{10} \d\d:\d\d UTC", until)
-        asked = proxy.count("POST /order-plz")
+        order_count = proxy.count("POST /order-plz")
         proxy.heal()
         paused = await order("c.example.test", "four")
         assert paused.json()["detail"].startswith(until)
         assert "the CA asked this server to wait before ordering again (example.test)" in paused.json()["detail"]
-        assert proxy.count("POST /order-plz") == asked
+        assert proxy.count("POST /order-plz") == order_count
         assert (await order("www.example.org", "five")).status_code == 201
 
-        (told,) = (await client.get("/api/v1/issuers")).json()
-        assert "paused" not in told or not told["paused"]
-        assert not any("about" in one for one in told["budget"])  # they may be another owner's
-        (shown,) = (await client.get("/api/v1/issuers", headers=AS_ADMINISTRATOR)).json()
-        assert [one["about"] for one in shown["paused"]] == ["example.test"]
-        assert {None, "www.example.org", "www.example.test"} <= {one.get("about") for one in shown["budget"]}
+        (owner_view,) = (await client.get("/api/v1/issuers")).json()
+        assert "paused" not in owner_view or not owner_view["paused"]
+        assert not any("about" in budget for budget in owner_view["budget"])  # they may be another owner's
+        (admin_view,) = (await client.get("/api/v1/issuers", headers=AS_ADMINISTRATOR)).json()
+        assert [pause["about"] for pause in admin_view["paused"]] == ["example.test"]
+        assert {None, "www.example.org", "www.example.test"} <= {budget.get("about") for budget in admin_view["budget"]}
         metrics = (await client.get("/metrics")).text
         assert 'acme_manager_issuer_budget_remaining{issuer="ca",limit="certificates_per_set"} 0.0' in metrics

@@ -1,4 +1,4 @@
-"""A look ahead through the API: what a real name server says, and what its remedies lead to."""
+"""Preflight checks through the API against a real name server, including the remedies that they suggest."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FORBIDDEN = {
 ADD = re.compile(r"add the record: (?P<name>\S+)\. CAA (?P<value>.+)")
 
 
-async def test_what_a_check_forbids_is_allowed_once_its_remedies_are_applied(tmp_path: Path) -> None:
+async def test_preflight_passes_after_its_caa_remedies_are_applied(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         dns = await enter(bind(tmp_path, {ZONE: "zonesub ANY", "auth.test": "zonesub ANY"}, records=RECORDS))
@@ -46,51 +46,51 @@ async def test_what_a_check_forbids_is_allowed_once_its_remedies_are_applied(tmp
         client = await enter(running.client())
         allowed = {"issuer": "ca", "domain": f"www.{ZONE}", "san": f"aliased.{ZONE}"}
 
-        ok, found = await check(client, allowed)
-        assert ok is True, found
-        assert f'CAA 0 issue "ca.test" at {ZONE} allows this CA' in found["caa"][0]["detail"]
-        by_name = {one["detail"].partition(":")[0]: one for one in found["dns-01"]}
+        ok, findings = await check(client, allowed)
+        assert ok is True, findings
+        assert f'CAA 0 issue "ca.test" at {ZONE} allows this CA' in findings["caa"][0]["detail"]
+        by_name = {finding["detail"].partition(":")[0]: finding for finding in findings["dns-01"]}
         assert (
             f"belongs in zone {ZONE}, which the DNS provider hosts (write access was not tested)"
             in by_name[f"www.{ZONE}"]["detail"]
         )
         assert "belongs at aliased.auth.test (CNAME), in zone auth.test" in by_name[f"aliased.{ZONE}"]["detail"]
 
-        ok, found = await check(client, {"issuer": "ca", "domain": "www.elsewhere.test"})
+        ok, findings = await check(client, {"issuer": "ca", "domain": "www.elsewhere.test"})
         assert ok is False
-        assert found["dns-01"][0]["ok"] is False
-        assert "elsewhere.test does not exist in DNS" in found["dns-01"][0]["detail"]
+        assert findings["dns-01"][0]["ok"] is False
+        assert "elsewhere.test does not exist in DNS" in findings["dns-01"][0]["detail"]
 
-        wanted = {"issuer": "ca", "domain": f"other.{ZONE}", "san": ",".join(f"{one}.{ZONE}" for one in FORBIDDEN)}
-        ok, found = await check(client, wanted)
+        request = {"issuer": "ca", "domain": f"other.{ZONE}", "san": ",".join(f"{label}.{ZONE}" for label in FORBIDDEN)}
+        ok, findings = await check(client, request)
         assert ok is False
-        assert len(found["caa"]) == len(FORBIDDEN)
-        for one in found["caa"]:
-            host = one["detail"].partition(".")[0]
-            assert one["ok"] is False
-            assert FORBIDDEN[host] in one["detail"]
-            await follow(one["remedy"], dns)
-        ok, found = await check(client, wanted)
-        assert ok is True, found
-        assert dns.key.secret not in str(found)
+        assert len(findings["caa"]) == len(FORBIDDEN)
+        for finding in findings["caa"]:
+            host = finding["detail"].partition(".")[0]
+            assert finding["ok"] is False
+            assert FORBIDDEN[host] in finding["detail"]
+            await follow(finding["remedy"], dns)
+        ok, findings = await check(client, request)
+        assert ok is True, findings
+        assert dns.key.secret not in str(findings)
         assert await dns.txt(f"_acme-challenge.other.{ZONE}") == set()
 
-        created = await client.post("/api/v1/certificate", json=wanted)
+        created = await client.post("/api/v1/certificate", json=request)
         assert created.status_code == 201, created.text
 
 
 async def check(client: httpx.AsyncClient, body: dict[str, str]) -> tuple[bool, dict[str, list[dict[str, Any]]]]:
-    """Whether all is well, and the findings by kind."""
+    """Run a preflight check. Return the overall result, and the findings by kind."""
     answer = await client.post("/api/v1/certificate/check", json=body)
     assert answer.status_code == 200, answer.text
     findings: dict[str, list[dict[str, Any]]] = {}
-    for one in answer.json()["findings"]:
-        findings.setdefault(one["check"], []).append(one)
+    for finding in answer.json()["findings"]:
+        findings.setdefault(finding["check"], []).append(finding)
     return answer.json()["ok"], findings
 
 
 async def follow(remedy: str, dns: DnsServer) -> None:
-    """Do what a remedy says, to the letter."""
+    """Add exactly the record that a remedy names."""
     record = ADD.fullmatch(remedy)
     assert record is not None, remedy
     await dns.add(ZONE, record["name"], "CAA", record["value"])

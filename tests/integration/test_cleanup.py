@@ -1,4 +1,4 @@
-"""Clean-up on a real store, under the policy that we ship and under a lesser one, with two real CAs."""
+"""Cleanup of real storage, under the shipped policy and under an insufficient one, with two real CAs."""
 
 from __future__ import annotations
 
@@ -23,14 +23,16 @@ NOTES, BACKUP = "certificates/alice/notes", "certificates/alice/long/backup.exam
 
 
 async def history(bao: OpenBao, key: str) -> list[str]:
-    """What has become of each version."""
+    """Return the state of each version of a secret."""
     versions = (await bao.api("GET", f"secret/metadata/{key}"))["data"]["versions"]
-    states = sorted((int(number), one["destroyed"], bool(one["deletion_time"])) for number, one in versions.items())
+    states = sorted(
+        (int(number), metadata["destroyed"], bool(metadata["deletion_time"])) for number, metadata in versions.items()
+    )
     return ["destroyed" if destroyed else "deleted" if deleted else "there" for _, destroyed, deleted in states]
 
 
 async def fill(bao: OpenBao) -> None:
-    """A store in which others have been at work too."""
+    """Fill storage with old certificates, and with data that other programs wrote."""
     for days in (-30, -3, 60):
         await bao.write(WEB, secret(days, now=NOW, issuer="long"))
         renewal = f"{NOW + 30 * DAY:%Y-%m-%d %H:%M:%S} +0100 CET"
@@ -59,22 +61,22 @@ async def dry_run(running: Node) -> str:
 async def metric(running: Node, action: str) -> float:
     async with running.anonymous() as client:
         text = (await client.get("/metrics")).text
-    found = re.search(rf'^acme_manager_cleanup_actions_total{{action="{action}"}} (\S+)$', text, re.MULTILINE)
-    return float(found.group(1)) if found else 0
+    match = re.search(rf'^acme_manager_cleanup_actions_total{{action="{action}"}} (\S+)$', text, re.MULTILINE)
+    return float(match.group(1)) if match else 0
 
 
 async def issue_and_replace(running: Node) -> int:
-    """A certificate of the CA whose certificates live for seconds, replaced by one of the other; the old serial."""
+    """Issue a short-lived certificate, replace it with one from the other CA, and return the old serial number."""
     async with running.client() as client:
-        wish: dict[str, Any] = {"name": "brief", "domain": "brief.example.com", "issuer": "brief"}
-        first = await client.post("/api/v1/certificate", json=wish)
+        request: dict[str, Any] = {"name": "brief", "domain": "brief.example.com", "issuer": "brief"}
+        first = await client.post("/api/v1/certificate", json=request)
         assert first.status_code == 201, first.text
-        second = await client.put("/api/v1/certificate", json={**wish, "issuer": "long"})
+        second = await client.put("/api/v1/certificate", json={**request, "issuer": "long"})
         assert second.status_code == 200, second.text
     return int(parse_leaf_certificate(first.json()["cert"]).serial, 16)
 
 
-async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: Path) -> None:
+async def test_cleanup_removes_expired_versions_and_keeps_foreign_data(tmp_path: Path) -> None:
     async with (
         openbao(tmp_path) as bao,
         pebble(tmp_path, validity=20, always_valid=True) as brief,
@@ -92,23 +94,23 @@ async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: 
             (token,) = await bao.keys("tokens/leaver")
             await bao.api("DELETE", f"secret/data/tokens/leaver/{token}")
 
-            # It says what it would do, in both ways, and does nothing.
-            shown = await dry_run(running)
-            assert f"destroy {WEB} version 1: expired on " in shown
+            # The command's dry run and the API list the same actions, and change nothing.
+            output = await dry_run(running)
+            assert f"destroy {WEB} version 1: expired on " in output
             assert (
                 f"skip    {NOTES}: contains data that ACME Manager did not write: "
-                f"version 1 has fields that ACME Manager does not write: text\n" in shown
+                f"version 1 has fields that ACME Manager does not write: text\n" in output
             )
-            assert "6 to destroy, 1 to purge, 2 to skip. Nothing has been changed.\n" in shown
+            assert "6 to destroy, 1 to purge, 2 to skip. Nothing has been changed.\n" in output
             async with running.anonymous(**AS_ADMINISTRATOR) as client:
-                told = (await client.get("/api/v1/operations/cleanup")).json()
-            assert not told["enabled"]
-            for one in told["actions"]:
-                version = f" version {one['version']}" if one["version"] else ""
-                assert f"{one['action']:8}{one['secret']}{version}: {one['reason']}\n" in shown
+                preview = (await client.get("/api/v1/operations/cleanup")).json()
+            assert not preview["enabled"]
+            for action in preview["actions"]:
+                version = f" version {action['version']}" if action["version"] else ""
+                assert f"{action['action']:8}{action['secret']}{version}: {action['reason']}\n" in output
             assert await all_of(bao) == before
 
-            # Under a policy that lacks a right it says which.
+            # Under an insufficient policy, the log names the missing permission.
             lesser = re.sub(r'path "secret/destroy/[^}]*}', "", POLICY.read_text())
             await bao.api("POST", "sys/policies/acl/acme-manager", {"policy": lesser})
             await running.program.stop()
@@ -116,15 +118,15 @@ async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: 
             await running.start()
             denied = r"Vault denies update on secret/destroy/certificates/alice/\S+\. Add all rules"
 
-            async def says_what_is_denied() -> bool:
+            async def denial_is_logged() -> bool:
                 await trio.lowlevel.checkpoint()
                 return re.search(denied, running.program.log()) is not None
 
-            await eventually(says_what_is_denied)
+            await eventually(denial_is_logged)
             assert await metric(running, "failed") > 0
             assert await all_of(bao) == before
 
-            # With it, what has expired goes; what is served, deleted or not ours stays as it is.
+            # With the full policy, expired versions are destroyed. Current, deleted and foreign data stay.
             await bao.api("POST", "sys/policies/acl/acme-manager", {"policy": POLICY.read_text()})
             after = {
                 WEB: ["destroyed", "destroyed", "there"],
@@ -144,7 +146,7 @@ async def test_a_store_is_cleaned_up_and_nothing_of_others_is_touched(tmp_path: 
 
             await eventually(no_token)
 
-            # What is about to expire is revoked by its own CA in one cycle, and destroyed in the next.
+            # A replaced version is revoked at its own CA in one cycle, and destroyed in the next.
             serial = await issue_and_replace(running)
 
             async def is_revoked() -> bool:

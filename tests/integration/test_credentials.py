@@ -1,4 +1,4 @@
-"""DNS credentials with names: two keys for two zones in one order, secrets in Vault and in files, seen by nobody."""
+"""Named DNS credentials: two keys for two zones in one order, and secrets from Vault and files that never leak."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def _sections(folder: Path, dns: DnsServer, a: TsigKey, b: TsigKey) -> dict[str,
     }
 
 
-async def test_sets_are_chosen_by_zone_follow_their_secrets_and_keep_them(tmp_path: Path) -> None:
+async def test_credentials_are_selected_by_zone_follow_rotation_and_never_leak(tmp_path: Path) -> None:
     a, b = TsigKey(name="key-a."), TsigKey(name="key-b.")
     plugin = tmp_path / "spy"
     plugin.write_text(_TELLS_ALL)
@@ -113,8 +113,8 @@ async def _order(client: httpx.AsyncClient, domain: str, **more: str) -> httpx.R
 async def _attempts(client: httpx.AsyncClient, domain: str) -> list[dict[str, Any]]:
     where = {"issuer": "ca", "domain": domain}
     answer = await client.get("/api/v1/certificate/attempts", params=where)
-    found: list[dict[str, Any]] = answer.raise_for_status().json()
-    return found
+    attempts: list[dict[str, Any]] = answer.raise_for_status().json()
+    return attempts
 
 
 async def _follows_a_rotated_secret(client: httpx.AsyncClient, bao: OpenBao, key: TsigKey) -> None:
@@ -134,14 +134,14 @@ async def _follows_a_rotated_secret(client: httpx.AsyncClient, bao: OpenBao, key
     await eventually(issued)
     attempt = (await _attempts(client, "www.a.test"))[0]
     assert attempt["outcome"] == "issued"
-    assert [one["step"] for one in attempt["steps"]][:2] == ["ordered", "challenge presented"]
-    written = {one["name"]: one for one in attempt["records"]}
-    assert {name: one["credentials"] for name, one in written.items()} == {
+    assert [step["step"] for step in attempt["steps"]][:2] == ["ordered", "challenge presented"]
+    written = {record["name"]: record for record in attempt["records"]}
+    assert {name: record["credentials"] for name, record in written.items()} == {
         "_acme-challenge.www.a.test": "a",
         "_acme-challenge.www.b.test": "b",
     }
-    assert all(server["complete"] for one in written.values() for server in one["servers"])
-    assert all(one["servers"] for one in written.values())
+    assert all(server["complete"] for record in written.values() for server in record["servers"])
+    assert all(record["servers"] for record in written.values())
 
 
 async def _is_used_for_its_zones_by_its_owners(client: httpx.AsyncClient, running: Node) -> None:
@@ -158,7 +158,7 @@ async def _is_used_for_its_zones_by_its_owners(client: httpx.AsyncClient, runnin
 
 
 async def _keeps_its_secrets(client: httpx.AsyncClient, running: Node, folder: Path, keys: tuple[str, ...]) -> None:
-    """A plugin sees all of its own set and nothing else, tells it to its standard error, and it shows nowhere."""
+    """A plugin gets only its own credentials. It prints them to stderr, and they still appear nowhere."""
     answer = await _order(client, "three.a.test", dns_challenge="spy")
     assert "the API refused ****, ****, **** and ****" in answer.json()["detail"]
     environment = dict(line.split("=", 1) for line in (folder / "environment").read_text().splitlines())
@@ -169,7 +169,7 @@ async def _keeps_its_secrets(client: httpx.AsyncClient, running: Node, folder: P
         metrics = (await anybody.get("/metrics")).text
     attempts = str(await _attempts(client, "three.a.test"))
     assert "plugin ended" in running.program.log()
-    shown = (running.program.log(), metrics, answer.text, attempts, (folder / "command-lines").read_text())
-    assert "three.a.test" in shown[-1]
+    outputs = (running.program.log(), metrics, answer.text, attempts, (folder / "command-lines").read_text())
+    assert "three.a.test" in outputs[-1]
     for secret in (*PLANTED, *keys):
-        assert [secret in text for text in shown] == [False] * len(shown), secret
+        assert [secret in text for text in outputs] == [False] * len(outputs), secret

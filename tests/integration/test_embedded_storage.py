@@ -1,4 +1,4 @@
-"""A node that brings its own storage: it issues a certificate, tells no secret, and its backup opens elsewhere."""
+"""A node with embedded storage issues a certificate and leaks no secret, and its backup restores elsewhere."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def configured(folder: Path, secret: bytes, issuer: dict[str, Any]) -> Config:
 
 
 def family(pid: int) -> list[int]:
-    """A process and all that came from it."""
-    return [pid, *(one for child in children(pid) for one in family(child))]
+    """Return the IDs of a process and all its descendants."""
+    return [pid, *(descendant for child in children(pid) for descendant in family(child))]
 
 
 def public_face(pid: int) -> bytes:
@@ -63,8 +63,8 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
             await running.start()
             running.token = await running.new_token()
             async with running.client() as client:
-                wish = {"issuer": "pebble", "domain": "www.example.test"}
-                issued = (await client.post("/api/v1/certificate", json=wish)).raise_for_status().json()
+                request = {"issuer": "pebble", "domain": "www.example.test"}
+                issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
                 metrics = (await client.get("/metrics")).text
             processes = family(running.program.pid)
             for secret in (SECRET, config.vault.secret_id.encode()):
@@ -86,6 +86,6 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
         elsewhere, attrs.evolve(flags, backup_identity_file=str(tmp_path / "key")), tmp_path / "backup.age"
     )
     async with open_storage(elsewhere, flags, CollectorRegistry()) as storage:
-        found = await storage.get("certificates/alice/pebble/www.example.test")
-    assert found.value is not None
-    assert found.value["cert"] == issued["cert"]
+        stored = await storage.get("certificates/alice/pebble/www.example.test")
+    assert stored.value is not None
+    assert stored.value["cert"] == issued["cert"]

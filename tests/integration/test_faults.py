@@ -1,4 +1,4 @@
-"""What the CA, the store and the DNS server can do to a node, and what becomes of it."""
+"""How a node handles faults of the CA, storage and the DNS server."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ FINALIZE = "POST /finalize-order/"
 Wish = dict[str, str]
 
 
-async def test_what_others_do_to_a_node_is_survived_or_said(tmp_path: Path) -> None:
+async def test_node_survives_or_reports_faults_of_its_dependencies(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
-        for number, becomes in enumerate(
+        for number, check in enumerate(
             (
                 a_ca_that_is_busy_is_asked_again_when_it_says,
                 a_ca_that_is_busy_for_longer_than_we_may_wait_says_so_at_once,
@@ -31,8 +31,8 @@ async def test_what_others_do_to_a_node_is_survived_or_said(tmp_path: Path) -> N
         ):
             site.to_ca.heal()
             site.to_ca.seen.clear()
-            with case(becomes.__name__):
-                await becomes(site, client, {"issuer": "pebble", "domain": f"f{number}.example.test"})
+            with case(check.__name__):
+                await check(site, client, {"issuer": "pebble", "domain": f"f{number}.example.test"})
 
 
 async def a_ca_that_is_busy_is_asked_again_when_it_says(site: Site, client: httpx.AsyncClient, wish: Wish) -> None:
@@ -67,16 +67,16 @@ async def a_ca_that_closes_connections_costs_only_time(site: Site, client: httpx
 async def a_caller_that_hangs_up_does_not_abort_the_issuance(site: Site, client: httpx.AsyncClient, wish: Wish) -> None:
     hold = Hold()
     site.to_ca.plan(hold, on=FINALIZE)
-    with trio.move_on_after(PATIENCE) as patience:
+    with trio.move_on_after(PATIENCE) as timeout:
         async with trio.open_nursery() as nursery:
 
             async def leave_early() -> None:
                 await hold.reached.wait()
-                patience.cancel()
+                timeout.cancel()
 
             nursery.start_soon(leave_early)
             await client.post("/api/v1/certificate", json=wish)
-    assert patience.cancelled_caught
+    assert timeout.cancelled_caught
     hold.release.set()
     again = await client.post("/api/v1/certificate", json=wish)
     assert again.status_code in {201, 409}

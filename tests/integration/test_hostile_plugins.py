@@ -1,4 +1,4 @@
-"""Plugins that do harm in every way they can find, while the node that runs them goes on."""
+"""A node keeps serving while its plugins hang, flood their output or leave daemons behind."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ SECRET = "planted-secret-value"
 
 
 def told(one: Plugin) -> dict[str, object]:
-    """As `common.plugins` has it."""
+    """Return the plugin's entry for `common.plugins`."""
     return {
         "name": one.name, "path": str(one.path), "checksum": one.checksum, "type": one.type,
         "env": dict(one.env), "timeout": int(one.timeout),
@@ -52,15 +52,15 @@ def told(one: Plugin) -> dict[str, object]:
 
 
 async def request(client: httpx.AsyncClient, provider: str) -> httpx.Response:
-    wish = {"issuer": "pebble", "domain": f"{provider}.example.test", "dns_challenge": provider}
-    return await client.post("/api/v1/certificate", json=wish)
+    body = {"issuer": "pebble", "domain": f"{provider}.example.test", "dns_challenge": provider}
+    return await client.post("/api/v1/certificate", json=body)
 
 
-async def test_a_node_serves_while_plugins_do_their_worst_and_nothing_of_them_is_left(tmp_path: Path) -> None:
+async def test_node_keeps_serving_and_cleans_up_after_hostile_plugins(tmp_path: Path) -> None:
     env = {"MARK": str(tmp_path), "SECRET": SECRET}
-    patience = {"clinging": 3.0}  # the others are ended for another reason, however busy this machine is
+    timeouts = {"clinging": 3.0}  # the others are ended for another reason, however busy this machine is
     plugins = [
-        plugin(tmp_path, body, name, env=env, timeout=patience.get(name, 30.0)) for name, body in HOSTILE.items()
+        plugin(tmp_path, body, name, env=env, timeout=timeouts.get(name, 30.0)) for name, body in HOSTILE.items()
     ]
     async with open_site(tmp_path, common={"plugins": list(map(told, plugins))}, flags=("-log.level=debug",)) as site:
         answers: dict[str, httpx.Response] = {}
@@ -79,11 +79,11 @@ async def test_a_node_serves_while_plugins_do_their_worst_and_nothing_of_them_is
                 nursery.cancel_scope.cancel()
 
         assert {name: answer.status_code for name, answer in answers.items()} == dict.fromkeys(HOSTILE, 500)
-        said = {name: answer.json()["detail"] for name, answer in answers.items()}
-        assert "plugin 'clinging' did not finish within 3 s (timeout)" in said["clinging"]
-        assert "plugin 'flooding' wrote too much output, and was terminated" in said["flooding"]
-        assert "exit code 9; see the leader's log" in said["daemon"]
-        assert outlived  # so nobody has waited for a plugin
+        details = {name: answer.json()["detail"] for name, answer in answers.items()}
+        assert "plugin 'clinging' did not finish within 3 s (timeout)" in details["clinging"]
+        assert "plugin 'flooding' wrote too much output, and was terminated" in details["flooding"]
+        assert "exit code 9; see the leader's log" in details["daemon"]
+        assert outlived  # so requests did not wait for a plugin
         assert not any(SECRET in answer.text for answer in answers.values())
         log = site.node.program.log()
         assert "failed with ****" in log
@@ -99,7 +99,7 @@ async def test_a_node_serves_while_plugins_do_their_worst_and_nothing_of_them_is
 
 
 async def _read(client: httpx.AsyncClient, mark: str, outlived: set[int]) -> None:
-    """Read again and again, and note the processes of plugins that ran before and after an answer."""
+    """Poll the API, and record the plugin processes that ran both before and after a response."""
     while True:
         before = runs(mark)
         answer = await client.get("/api/v1/certificate/metadata")
@@ -114,19 +114,19 @@ def _children(site: Site) -> list[str]:
 
 
 async def _see(site: Site) -> None:
-    """The facts that administrators get."""
+    """Check the plugin list and metrics that administrators get."""
     async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
-        shown = await admin.get("/api/v1/plugins")
+        response = await admin.get("/api/v1/plugins")
         metrics = (await admin.get("/metrics")).text
-    assert SECRET not in shown.text + metrics
-    assert [one["name"] for one in shown.json()] == list(HOSTILE)
+    assert SECRET not in response.text + metrics
+    assert [entry["name"] for entry in response.json()] == list(HOSTILE)
     for name, outcome in {"clinging": "timeout", "flooding": "output", "daemon": "9"}.items():
         assert (
             f'acme_manager_plugin_runs_total{{action="present",exit_code="{outcome}",plugin="{name}"}} 1.0' in metrics
         )
 
 
-async def test_an_honest_plugin_and_a_hook_get_a_certificate_from_a_ca_and_a_swapped_file_gets_none(
+async def test_plugin_and_hook_issue_certificate_and_modified_plugin_is_rejected(
     tmp_path: Path,
 ) -> None:
     notes = tmp_path / "notes"
@@ -163,7 +163,7 @@ async def test_an_honest_plugin_and_a_hook_get_a_certificate_from_a_ca_and_a_swa
 
 
 async def _bring_in(site: Site, *plugins: Plugin) -> None:
-    """Have the running node take these up, and wait until it has asked them about themselves."""
+    """Add the plugins to the running node, and wait until the node has their descriptions."""
     file = site.node.folder / "config.yml"
     config = yaml.safe_load(file.read_text())
     config["common"]["plugins"] = list(map(told, plugins))

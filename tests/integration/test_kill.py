@@ -1,4 +1,4 @@
-"""kill -9 between any two steps of an order, and a start again: nothing is lost, left behind or ordered twice."""
+"""After kill -9 between any two steps of an order and a restart, nothing is lost, left behind or ordered twice."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_an_order_outlives_kill_9(
 
 
 async def outlives(site: Site, proxy: FaultProxy, pattern: str, after: bool, domain: str) -> None:
-    """Kill it before or after its request, and see the order through."""
+    """Kill the node before or after a request, restart the node, and check that the order completes."""
     seen_before = len(site.to_ca.seen)
     hold = Hold(after=after)
     proxy.plan(hold, on=pattern)
@@ -62,13 +62,15 @@ async def outlives(site: Site, proxy: FaultProxy, pattern: str, after: bool, dom
     async with site.node.client() as client:
         answer = await client.post("/api/v1/certificate", json=wish(domain))
         assert answer.status_code in {201, 409}, answer.text
-        kept = await client.get(f"/api/v1/certificate/pebble/{domain}")
-        assert kept.status_code == 200, kept.text
+        stored = await client.get(f"/api/v1/certificate/pebble/{domain}")
+        assert stored.status_code == 200, stored.text
         await eventually(partial(no_orders, site))
         await nothing_left(site, domain)
-    finalized = {one.target for one in site.to_ca.seen[seen_before:] if one.target.startswith("/finalize-order/")}
+    finalized = {
+        request.target for request in site.to_ca.seen[seen_before:] if request.target.startswith("/finalize-order/")
+    }
     assert len(finalized) == 1
-    serial = int(kept.json()["serial"], 16)
+    serial = int(stored.json()["serial"], 16)
     assert await site.ca.status(serial) == "Valid"
 
 

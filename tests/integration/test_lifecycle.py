@@ -21,7 +21,7 @@ from tests.parts.zygote import OurProgram
 WISH = {"issuer": "pebble", "domain": "www.example.test"}
 
 
-async def test_sigterm_answers_what_is_in_flight_and_exits_0(tmp_path: Path) -> None:
+async def test_sigterm_finishes_requests_in_flight_and_exits_0(tmp_path: Path) -> None:
     async with open_site(tmp_path, command=parts_node.COMMAND) as site, site.node.client() as client:
         hold = Hold()
         site.to_ca.plan(hold, on="POST /finalize-order/")
@@ -42,7 +42,7 @@ async def test_sigterm_answers_what_is_in_flight_and_exits_0(tmp_path: Path) -> 
         await nothing_left(site, "www.example.test")
 
 
-async def test_a_second_signal_exits_at_once(tmp_path: Path) -> None:
+async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         hold = Hold()
         site.to_ca.plan(hold, on="POST /finalize-order/")
@@ -63,32 +63,30 @@ async def test_a_second_signal_exits_at_once(tmp_path: Path) -> None:
         hold.release.set()
 
 
-async def test_an_idle_node_tells_systemd_how_it_does_and_stops_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         await systemd.bind(str(tmp_path / "notify"))
         monkeypatch.setitem(parts_node._ENVIRONMENT, "NOTIFY_SOCKET", str(tmp_path / "notify"))
 
-        async def told(what: str) -> None:
+        async def wait_for_notification(text: str) -> None:
             with trio.fail_after(PATIENCE):
-                while what not in (await systemd.recv(4096)).decode():
+                while text not in (await systemd.recv(4096)).decode():
                     pass
 
         async with open_site(tmp_path) as site, site.node.client() as client:
-            await told("READY=1\nSTATUS=")
+            await wait_for_notification("READY=1\nSTATUS=")
             site.node.program.send(signal.SIGHUP)
-            await told("RELOADING=1\nMONOTONIC_USEC=")
-            await told("READY=1")
+            await wait_for_notification("RELOADING=1\nMONOTONIC_USEC=")
+            await wait_for_notification("READY=1")
             assert (await client.get("/health")).text == "Server is healthy"  # and keeps the connection
             began = trio.current_time()
             await site.node.program.stop()
             assert site.node.program.returncode == 0
             assert trio.current_time() - began < 15  # a connection in use would get 20
-            await told("STOPPING=1")
+            await wait_for_notification("STOPPING=1")
 
 
-async def test_a_port_that_is_taken_ends_the_start_with_one_clear_line(tmp_path: Path) -> None:
+async def test_port_in_use_fails_startup_with_one_error_line(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         for taken, free in (
             ("-ring.instance-port", "-server.listen-address=127.0.0.1:0"),
@@ -101,7 +99,7 @@ async def test_a_port_that_is_taken_ends_the_start_with_one_clear_line(tmp_path:
 
 
 async def ends_with_one_line_about(named: str, node: Node, folder: Path, *flags: str) -> None:
-    """Start another node with these flags besides."""
+    """Start a second node with these additional flags, and check its only error line."""
     second = OurProgram(argv=(*node.program.argv, *flags), folder=folder, env=node.program.env)
     for name in ("config.yml", ".env"):
         (folder / name).write_text((node.folder / name).read_text())
@@ -114,7 +112,7 @@ async def ends_with_one_line_about(named: str, node: Node, folder: Path, *flags:
     assert "Traceback" not in second.log()
 
 
-async def test_a_node_that_starts_before_its_store_tells_nobody_where_that_is_and_serves_when_it_comes(
+async def test_node_started_before_storage_hides_its_address_and_recovers(
     tmp_path: Path,
 ) -> None:
     async with open_site(tmp_path) as site:
@@ -127,10 +125,10 @@ async def test_a_node_that_starts_before_its_store_tells_nobody_where_that_is_an
             config = yaml.safe_load((site.node.folder / "config.yml").read_text())
             address = config["storage"]["vault"]["url"].removeprefix("http://")
             async with site.node.anonymous() as stranger:
-                told = [(await stranger.get(path)).text for path in ("/ready", "/ring", "/memberlist", "/ui/login")]
-                told.append((await stranger.post("/api/v1/certificate", json=WISH)).text)
-            assert "Vault is unavailable: it " in told[0]
-            assert address not in str(told)
+                bodies = [(await stranger.get(path)).text for path in ("/ready", "/ring", "/memberlist", "/ui/login")]
+                bodies.append((await stranger.post("/api/v1/certificate", json=WISH)).text)
+            assert "Vault is unavailable: it " in bodies[0]
+            assert address not in str(bodies)
             assert address in site.node.program.log()
             await site.bao.start()
 
@@ -141,7 +139,7 @@ async def test_a_node_that_starts_before_its_store_tells_nobody_where_that_is_an
 
 
 async def refuses_connections(node: Node) -> bool:
-    """A connection that was made in the last moment, and never taken, ends without an answer: the next is refused."""
+    """Return True once connections are refused. A connection that was never accepted ends without a response."""
     async with httpx.AsyncClient(base_url=node.url, verify=False, trust_env=False, timeout=PATIENCE) as client:
         try:
             await client.get("/health")

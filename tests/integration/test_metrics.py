@@ -1,4 +1,4 @@
-"""What a running node shows at `/metrics`, against everything that relies on its names."""
+"""Checks a running node's `/metrics` against everything that relies on the metric names."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ OF_THE_GUIDE = {
     "ring_tokens_total": set(),
 }
 
-# What later versions of the Go program call it.
+# The metric names in later versions of the Go program.
 _ID = {"issuer", "owner", "domain", "name"}
 OF_THE_GO_PROGRAM = {
     "managed_certificates": _ID,
@@ -89,7 +89,7 @@ OF_THE_GO_PROGRAM = {
     "memberlist_tcp_transport_sent_bytes_total": set(),
 }
 
-# Names of the guide that `promtool check metrics` would rather have otherwise.
+# Names from the guide that `promtool check metrics` warns about.
 _NO_COUNTER = 'non-counter metrics should not have "_total" suffix'
 _NOT_A_COUNT = 'non-histogram and non-summary metrics should not have "_count" suffix'
 OBJECTIONS = {
@@ -102,7 +102,7 @@ OBJECTIONS = {
 
 @attrs.frozen
 class Shown:
-    """What a node has answered: label names by sample name, type by family, whether it has a sample or not."""
+    """A node's metrics: label names by sample name, and the type of each family, even without samples."""
 
     text: str
     openmetrics: str
@@ -115,14 +115,14 @@ class Shown:
 
 @pytest.fixture(scope="module")
 def shown(tmp_path_factory: pytest.TempPathFactory) -> Shown:
-    """A node that has issued a certificate with labels of every kind."""
+    """The metrics of a node that has issued a certificate with labels of every kind."""
     return trio.run(_look, tmp_path_factory.mktemp("metrics"))
 
 
 async def _look(folder: Path) -> Shown:
     async with open_site(folder) as site, site.node.client() as client:
-        wish = {"issuer": "pebble", "domain": "www.example.test", "labels": "team=web,issuer=mine,job=mine"}
-        (await client.post("/api/v1/certificate", json=wish)).raise_for_status()
+        request = {"issuer": "pebble", "domain": "www.example.test", "labels": "team=web,issuer=mine,job=mine"}
+        (await client.post("/api/v1/certificate", json=request)).raise_for_status()
 
         async def scrape(accept: str) -> str:
             answer = await client.get("/metrics", headers={"Accept": accept})
@@ -152,7 +152,7 @@ def test_names_that_dashboards_know_are_there_with_their_labels(shown: Shown, ex
     assert missing == {}
 
 
-def test_labels_of_callers_do_not_take_the_place_of_ours(shown: Shown) -> None:
+def test_user_labels_do_not_override_builtin_labels(shown: Shown) -> None:
     (line,) = [line for line in shown.text.splitlines() if line.startswith("acme_manager_certificate_expiry{")]
     assert 'issuer="pebble"' in line
     assert 'label_issuer="mine"' in line
@@ -170,19 +170,19 @@ def test_labels_of_callers_do_not_take_the_place_of_ours(shown: Shown) -> None:
         'vault_secret_operations_total{operation="put",secret_type="certificate",status="failed"}',
     ],
 )
-def test_what_has_not_happened_yet_is_shown_as_zero(shown: Shown, series: str) -> None:
+def test_counters_start_at_zero(shown: Shown, series: str) -> None:
     assert f"\nacme_manager_{series} 0.0\n" in shown.text
 
 
-def test_promtool_objects_to_nothing_but_the_guides_own_names(shown: Shown) -> None:
+def test_promtool_warns_only_about_names_from_the_guide(shown: Shown) -> None:
     command = ["promtool", "check", "metrics"]
-    said = subprocess.run(
+    output = subprocess.run(
         command, input=shown.text, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ).stdout
-    assert set(filter(None, said.splitlines())) == OBJECTIONS
+    assert set(filter(None, output.splitlines())) == OBJECTIONS
 
 
-def test_both_formats_say_the_same(shown: Shown) -> None:
+def test_text_and_openmetrics_formats_have_the_same_samples(shown: Shown) -> None:
     families = parse_openmetrics(shown.openmetrics)  # type: ignore[no-untyped-call]
     modern = {sample.name for family in families for sample in family.samples}
     assert modern == set(shown.samples)
@@ -191,16 +191,16 @@ def test_both_formats_say_the_same(shown: Shown) -> None:
 @pytest.mark.parametrize(
     "file", ["config/alerts.yml", "config/dashboard.json", *sorted(ROOT.glob("docs/**/*.md"))], ids=str
 )
-def test_every_metric_that_is_spoken_of_exists(shown: Shown, file: str) -> None:
-    spoken = set(re.findall(r"\bacme_manager_[a-z_]+", (ROOT / file).read_text()))
+def test_every_referenced_metric_exists(shown: Shown, file: str) -> None:
+    referenced = set(re.findall(r"\bacme_manager_[a-z_]+", (ROOT / file).read_text()))
     families = "".join(f"{name}\n" for name in {**shown.samples, **shown.families})
-    spoken -= _of_the_agent()
+    referenced -= _of_the_agent()
     # A name that ends in an underscore is the beginning of several.
-    unknown = {name for name in spoken if not (shown.knows(name) or (name.endswith("_") and name in families))}
+    unknown = {name for name in referenced if not (shown.knows(name) or (name.endswith("_") and name in families))}
     assert unknown == set()
 
 
-def test_metrics_are_those_in_the_list_with_their_types_and_labels(shown: Shown) -> None:
+def test_metric_types_and_labels_match_the_snapshot(shown: Shown) -> None:
     listed = {name: (type, set(labels)) for name, type, *labels in _listed()}
     families = {name: type for name, type in shown.families.items() if name.startswith("acme_manager_")}
     assert set(listed) ^ set(families) == set(), "tests/data/metrics.txt and the node do not agree on these"
@@ -237,7 +237,7 @@ def test_the_dashboards_queries_are_promql(tmp_path: Path) -> None:
 
 
 def _of_the_agent() -> set[str]:
-    """What acme-manager-client shows at an address of its own."""
+    """Return the names of the metrics that the agent exposes."""
     registry = create_metrics_registry("client")
     AgentMetrics(registry, SystemClock().now)
     return set(re.findall(r"^# TYPE (\S+)", generate_latest(registry).decode(), re.MULTILINE))

@@ -1,4 +1,4 @@
-"""One node does the whole job: a real CA, a real store, a real DNS server, over the API."""
+"""End-to-end tests of one node through the API, with a real CA, storage and DNS server."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from tests.parts.program import LOOPBACK
 PASTED_KEYS = Path(__file__).parents[1] / "data" / "pasted-keys.json"
 
 
-async def test_a_certificate_lives_from_its_request_to_its_deletion(tmp_path: Path) -> None:
+async def test_certificate_lifecycle_from_request_to_deletion(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
-        wish = {"issuer": "pebble", "domain": "www.example.test", "csr": csr_for("www.example.test")}
-        created = await client.post("/api/v1/certificate", json=wish)
+        request = {"issuer": "pebble", "domain": "www.example.test", "csr": csr_for("www.example.test")}
+        created = await client.post("/api/v1/certificate", json=request)
         assert created.status_code == 201, created.text
         assert created.headers["Owner"] == "alice"
         first = created.json()
         assert names(first) == {"www.example.test"}
         assert first["encryption"] == "ECDSA-256"
         assert "private_key" not in first
-        kept = await site.bao.read("certificates/alice/pebble/www.example.test")
-        assert kept is not None
-        assert kept["cert"] == first["cert"]
+        stored = await site.bao.read("certificates/alice/pebble/www.example.test")
+        assert stored is not None
+        assert stored["cert"] == first["cert"]
 
         path = "/api/v1/certificate/pebble/www.example.test"
         assert (await client.get(path)).json() == first
-        assert (await client.post("/api/v1/certificate", json=wish)).status_code == 409
+        assert (await client.post("/api/v1/certificate", json=request)).status_code == 409
         listed = (await client.get("/api/v1/certificate/metadata")).json()
-        assert [one["serial"] for one in listed] == [first["serial"]]
+        assert [entry["serial"] for entry in listed] == [first["serial"]]
 
-        relabelled = await client.put("/api/v1/certificate", json={**wish, "labels": "env=prod"})
+        relabelled = await client.put("/api/v1/certificate", json={**request, "labels": "env=prod"})
         assert relabelled.status_code == 200, relabelled.text
         assert relabelled.json()["serial"] == first["serial"]
 
-        wider = {**wish, "san": "api.example.test", "csr": csr_for("www.example.test", "api.example.test")}
+        wider = {**request, "san": "api.example.test", "csr": csr_for("www.example.test", "api.example.test")}
         updated = await client.put("/api/v1/certificate", json={**wider, "revoke": True})
         assert updated.status_code == 200, updated.text
         second = updated.json()
@@ -49,15 +49,18 @@ async def test_a_certificate_lives_from_its_request_to_its_deletion(tmp_path: Pa
         assert await site.ca.status(leaf(first).serial_number) == "Revoked"
         assert await site.ca.status(leaf(second).serial_number) == "Valid"
 
-        third = (await client.put("/api/v1/certificate", json=wish)).json()
+        third = (await client.put("/api/v1/certificate", json=request)).json()
         assert third["still_valid"].startswith("1 earlier version is still valid at the CA")
         [listed] = (await client.get("/api/v1/certificate/metadata", params={"versions": "true"})).json()
-        assert [one["serial"] for one in listed["versions"] if one["valid"]] == [third["serial"], second["serial"]]
+        assert [version["serial"] for version in listed["versions"] if version["valid"]] == [
+            third["serial"],
+            second["serial"],
+        ]
 
         assert (await client.delete(path, params={"revoke": "true"})).status_code == 204
-        assert {await site.ca.status(leaf(one).serial_number) for one in (second, third)} == {"Revoked"}
+        assert {await site.ca.status(leaf(issued).serial_number) for issued in (second, third)} == {"Revoked"}
         history = await site.bao.api("GET", "secret/metadata/certificates/alice/pebble/www.example.test")
-        assert [one["destroyed"] for one in history["data"]["versions"].values()] == [True] * 4
+        assert [version["destroyed"] for version in history["data"]["versions"].values()] == [True] * 4
         assert (await client.get(path)).status_code == 404
         assert (await client.get("/api/v1/certificate/metadata")).json() == []
         await nothing_left(site, "www.example.test", "api.example.test")
@@ -65,7 +68,7 @@ async def test_a_certificate_lives_from_its_request_to_its_deletion(tmp_path: Pa
 
 async def test_requests_of_all_kinds_are_served_or_refused_with_a_reason(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
-        for what in (
+        for check in (
             twenty_requests_at_once_and_some_of_them_for_the_same,
             every_kind_of_name_and_key_made_by_the_server,
             several_names_with_a_client_made_rsa_key,
@@ -73,27 +76,27 @@ async def test_requests_of_all_kinds_are_served_or_refused_with_a_reason(tmp_pat
             a_zone_that_we_may_not_write_fails_before_the_ca_is_answered,
             a_ca_that_forgot_our_account_is_joined_again,
         ):
-            with case(what.__name__):
-                await what(site, client)
+            with case(check.__name__):
+                await check(site, client)
 
 
 async def twenty_requests_at_once_and_some_of_them_for_the_same(site: Site, client: httpx.AsyncClient) -> None:
     answers: list[httpx.Response] = []
 
     async def ask(number: int) -> None:
-        wish = {"issuer": "pebble", "domain": f"h{number % 15}.example.test"}
-        answers.append(await client.post("/api/v1/certificate", json=wish))
+        request = {"issuer": "pebble", "domain": f"h{number % 15}.example.test"}
+        answers.append(await client.post("/api/v1/certificate", json=request))
 
     async with trio.open_nursery() as nursery:
         for number in range(20):
             nursery.start_soon(ask, number)
-    assert {one.status_code for one in answers} <= {201, 409}, [one.text for one in answers]
-    assert len({one.json()["serial"] for one in answers if one.status_code == 201}) == 15
+    assert {response.status_code for response in answers} <= {201, 409}, [response.text for response in answers]
+    assert len({response.json()["serial"] for response in answers if response.status_code == 201}) == 15
     assert len((await client.get("/api/v1/certificate/metadata")).json()) == 15
 
 
 async def every_kind_of_name_and_key_made_by_the_server(site: Site, client: httpx.AsyncClient) -> None:
-    wishes: list[tuple[dict[str, Any], set[str]]] = [
+    requests: list[tuple[dict[str, Any], set[str]]] = [
         ({"domain": "*.example.test", "san": "example.test", "issuer": "pebble"}, {"*.example.test", "example.test"}),
         ({"domain": "Bücher.example.test", "issuer": "pebble"}, {"xn--bcher-kva.example.test"}),
         ({"domain": "delegated.example.test", "issuer": "pebble"}, {"delegated.example.test"}),
@@ -105,10 +108,10 @@ async def every_kind_of_name_and_key_made_by_the_server(site: Site, client: http
     ]
     blind, reader = [await site.node.new_token(scope=[right]) for right in ("create", "read")]
     stranger = await site.node.new_token("mallory")
-    for number, (wish, expected) in enumerate(wishes):
-        with case(wish):
+    for number, (request, expected) in enumerate(requests):
+        with case(request):
             name = f"it{number}"
-            created = await client.post("/api/v1/certificate", json={**wish, "name": name, "bundle": True})
+            created = await client.post("/api/v1/certificate", json={**request, "name": name, "bundle": True})
             assert created.status_code == 201, created.text
             certificate = created.json()
             assert names(certificate) == expected
@@ -132,9 +135,9 @@ async def every_kind_of_name_and_key_made_by_the_server(site: Site, client: http
 
 async def several_names_with_a_client_made_rsa_key(site: Site, client: httpx.AsyncClient) -> None:
     hosts = [f"several{number}.example.test" for number in range(8)]
-    wish = {"issuer": "pebble", "domain": hosts[0], "san": ",".join(hosts[1:])}
+    request = {"issuer": "pebble", "domain": hosts[0], "san": ",".join(hosts[1:])}
     csr = csr_for(*hosts, key_type=KeyType.RSA2048)
-    created = await client.post("/api/v1/certificate", json={**wish, "csr": csr})
+    created = await client.post("/api/v1/certificate", json={**request, "csr": csr})
     assert created.status_code == 201, created.text
     assert names(created.json()) == set(hosts)
     await nothing_left(site, *hosts)
@@ -164,7 +167,7 @@ async def a_ca_that_forgot_our_account_is_joined_again(site: Site, client: httpx
     assert created.status_code == 201, created.text
 
 
-async def test_badly_rejected_nonces_cost_only_time(tmp_path: Path) -> None:
+async def test_rejected_nonces_are_retried(tmp_path: Path) -> None:
     async with open_site(tmp_path, nonce_reject=50) as site, site.node.client() as client:
         for number in range(3):
             created = await client.post(
@@ -173,14 +176,14 @@ async def test_badly_rejected_nonces_cost_only_time(tmp_path: Path) -> None:
             assert created.status_code == 201, created.text
 
 
-async def test_data_is_there_after_a_restart_and_those_who_wait_for_changes_do_not_hold_it_up(tmp_path: Path) -> None:
+async def test_data_survives_restart_and_long_polls_do_not_delay_shutdown(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
         first = (await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "a.example.test"})).json()
         events: list[dict[str, Any]] = [(await client.get("/api/v1/events")).json()]
 
         async def wait_for_change() -> None:
-            asked = {"digest": events[0]["digest"], "wait": "300"}
-            events.append((await client.get("/api/v1/events", params=asked, timeout=310)).json())
+            query = {"digest": events[0]["digest"], "wait": "300"}
+            events.append((await client.get("/api/v1/events", params=query, timeout=310)).json())
 
         async def waits() -> bool:
             return "acme_manager_http_requests_in_flight 2.0" in (await client.get("/metrics")).text
@@ -201,8 +204,8 @@ async def test_data_is_there_after_a_restart_and_those_who_wait_for_changes_do_n
 
         async def has_no_key() -> bool:
             versions = (await site.bao.api("GET", f"secret/metadata/{with_key}"))["data"]["versions"]
-            return [one["destroyed"] for one in versions.values()] == [True, True, False]
+            return [version["destroyed"] for version in versions.values()] == [True, True, False]
 
         await eventually(has_no_key)
         marked = (await client.get("/api/v1/certificate/metadata?domain=web.example.com")).json()
-        assert [one["key_disclosed"] for one in marked] == [True]
+        assert [entry["key_disclosed"] for entry in marked] == [True]

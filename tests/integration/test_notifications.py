@@ -1,4 +1,4 @@
-"""Messages through Apprise, to servers of the test."""
+"""Notifications through Apprise, sent to servers that the tests start."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ CONFIG = {
 
 @pytest.fixture(scope="module", autouse=True)
 def quick_starts_of_apprise(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Have it loaded once. The command, which the first test runs, starts the program as it is."""
+    """Preload Apprise once. The first test runs the command, which starts the real program."""
     loaded = "import acme_manager.notifiers.apprise_program, apprise; apprise.Apprise.instantiate('json://localhost')"
     with (
         preloaded(tmp_path_factory.mktemp("apprise"), send._APPRISE_PROGRAM, loaded) as program,
@@ -59,7 +59,7 @@ def quick_starts_of_apprise(tmp_path_factory: pytest.TempPathFactory) -> Iterato
         yield
 
 
-async def test_a_test_message_arrives_or_the_command_says_why_not(tmp_path: Path) -> None:
+async def test_command_sends_a_test_notification_or_reports_the_error(tmp_path: Path) -> None:
     async with mailbox() as box:
         mail, _ = box.receivers
         (tmp_path / "address").write_text(str(mail["to"]))
@@ -89,7 +89,7 @@ def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: A
     )
 
 
-async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
+async def test_mail_reaches_accepted_recipients_and_reports_rejected_ones() -> None:
     async with mailbox() as box:
         to = f"mailto://127.0.0.1:{box.smtp}?from=acme@example.com&to="
         box.answers = {"RCPT TO:<joe@": "550 5.1.1 no such user", "RCPT TO:<eve@": "451 4.7.1 greylisted"}
@@ -97,13 +97,13 @@ async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
             f"{to}joe@example.com;ann@example.com,eve@example.com,ben@intranet&cc=joe@office", message(), {}
         )
         assert [people for people, _ in box.letters] == [["ann@example.com"], ["ben@intranet"]]
-        lacks = {one.name: (one.why, one.refused) for one in report.failed.values()}
-        assert lacks == {
+        failures = {failure.name: (failure.why, failure.refused) for failure in report.failed.values()}
+        assert failures == {
             "joe@example.com": ("550 5.1.1 no such user", True),
             "eve@example.com": ("451 4.7.1 greylisted", False),
             "joe@office": ("550 5.1.1 no such user", True),
         }
-        box.answers, (eve,) = {}, (id for id, one in report.failed.items() if not one.refused)
+        box.answers, (eve,) = {}, (id for id, failure in report.failed.items() if not failure.refused)
         again = f"{to}joe@example.com;ann@example.com,eve@example.com&cc=cc@example.com"
         assert not (await send_via_apprise(again, message(), {}, only_target=eve)).failed
         assert [people for people, _ in box.letters[2:]] == [["eve@example.com"]]
@@ -111,7 +111,7 @@ async def test_who_accepts_a_mail_has_it_and_who_does_not_is_named() -> None:
         assert [people[0] for people, _ in box.letters[3:]] == ["joe@example.com", "ann@example.com"]
 
 
-async def test_mail_servers_are_greeted_and_told_a_password_as_they_expect(tmp_path: Path) -> None:
+async def test_smtp_greeting_starttls_and_authentication(tmp_path: Path) -> None:
     async with mailbox() as box:
         box.answers = {"EHLO": "250-here\r\n250-STARTTLS\r\n250 AUTH PLAIN LOGIN"}
         to = f"127.0.0.1:{box.smtp}?from=acme@example.com&to=ann@example.com"
@@ -140,10 +140,10 @@ async def test_mail_servers_are_greeted_and_told_a_password_as_they_expect(tmp_p
 async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None:
     moved = ((b"location", b"/login"),)
     replies = [Reply(status=301, headers=moved), Reply(status=308, headers=moved), Reply(status=200), None]
-    asked = list[str]()
+    methods = list[str]()
 
     async def take(request: Request) -> Reply:
-        asked.append(request.method)
+        methods.append(request.method)
         reply = replies.pop(0)
         return reply or await trio.sleep_forever()
 
@@ -156,7 +156,7 @@ async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None
         with pytest.raises(NotificationFailed, match="no answer") as late:
             await send_via_apprise(f"{to}?rto=0.1", message(), environ)
         assert late.value.unsure
-    assert asked == ["POST"] * 4
+    assert methods == ["POST"] * 4
 
 
 async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_only() -> None:
@@ -169,7 +169,7 @@ async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_
         assert proxy.passwords == 1
 
 
-async def test_a_ca_of_the_system_is_trusted_alike_by_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_system_ca_is_trusted_by_all_transports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     below = tls.authority().create_child_ca()  # with flags of their own, libraries refuse it as a root
     monkeypatch.setattr(tls, "authority", lambda: below)
 
@@ -188,7 +188,7 @@ async def test_a_ca_of_the_system_is_trusted_alike_by_all(tmp_path: Path, monkey
     assert len(box.letters) == 1
 
 
-async def test_any_length_arrives_and_an_incident_ends(tmp_path: Path) -> None:
+async def test_long_messages_arrive_and_incidents_are_resolved(tmp_path: Path) -> None:
     got: list[tuple[str, dict[str, Any]]] = []
 
     async def take(request: Request) -> Reply:
@@ -200,19 +200,19 @@ async def test_any_length_arrives_and_an_incident_ends(tmp_path: Path) -> None:
     async with services(tmp_path, take) as environ:
         lines = "\n".join(f"- www.shop-{number}.example.com" for number in range(200))
         await send_via_apprise(f"discord://1234567890/{'a' * 68}", message(text=lines), environ)
-        assert "\n".join(said["content"] for _, said in got).count("- www.shop") == 200
+        assert "\n".join(body["content"] for _, body in got).count("- www.shop") == 200
         got.clear()
         for to in (f"pagerduty://{'a' * 32}@{'b' * 20}", f"opsgenie://{'a' * 36}"):
             await send_via_apprise(to, message(text=lines), environ)
             await send_via_apprise(to, over, environ)
-    begun, ended = (said for _, said in got[:2])
+    begun, ended = (body for _, body in got[:2])
     assert (begun["event_action"], ended["event_action"]) == ("trigger", "resolve")
     assert begun["dedup_key"] == ended["dedup_key"] == "5f1d"
     assert got[2][1]["alias"] == "5f1d"
     assert got[3][0] == "/v2/alerts/5f1d/close?identifierType=alias"
 
 
-async def test_whoever_can_be_reached_by_a_chat_or_sms_has_the_message(tmp_path: Path) -> None:
+async def test_failure_of_one_chat_or_sms_target_does_not_affect_others(tmp_path: Path) -> None:
     got: list[str] = []
 
     async def take(request: Request) -> Reply:
@@ -224,8 +224,10 @@ async def test_whoever_can_be_reached_by_a_chat_or_sms_has_the_message(tmp_path:
             got.clear()
             long = message(text=" ".join(map(str, range(1200))))
             report = await send_via_apprise(f"{to}/15551111111/15552222222", long, environ)
-            assert ["error=503" in one.why for one in report.failed.values()] == [True], to
-            assert ["15552222222" in one for one in got].count(True) == 1, to  # nothing follows a part that is refused
+            assert ["error=503" in failure.why for failure in report.failed.values()] == [True], to
+            assert ["15552222222" in body for body in got].count(True) == 1, (
+                to
+            )  # nothing follows a part that is refused
             assert len(got) < 8, to  # all of it would be 30 SMS
 
 
@@ -249,7 +251,7 @@ FILLED_IN = {
 }
 
 
-async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) -> None:
+async def test_example_urls_from_manual_and_ui_work(tmp_path: Path) -> None:
     hosts: list[str] = []
 
     async def take(request: Request) -> Reply:
@@ -258,20 +260,20 @@ async def test_the_addresses_of_the_manual_and_of_the_page_work(tmp_path: Path) 
 
     manual = (Path(__file__).parents[2] / "docs/operations/notifications.md").read_text()
     addresses = dict.fromkeys(re.findall(r"`(\w+://\S+)`|to: (\w+://\S+)", manual))
-    shown = {one or other for one, other in addresses}
-    assert set(EXAMPLE_RECEIVER_URLS.values()) <= shown
-    shown.add(
+    examples = {inline or configured for inline, configured in addresses}
+    assert set(EXAMPLE_RECEIVER_URLS.values()) <= examples
+    examples.add(
         "https://prod-1.westeurope.logic.azure.com/workflows/643e/triggers/manual/paths/invoke?api-version=1&sig=KODu"
     )
     async with mailbox() as box, services(tmp_path, take) as environ:
         box.answers = {"EHLO": "250-here\r\n250-STARTTLS\r\n250 AUTH PLAIN LOGIN"}
         trusting = {**environ, "SSL_CERT_FILE": environ["REQUESTS_CA_BUNDLE"]}
-        for one in sorted(shown):
-            to = one.replace("mail.example.com", f"127.0.0.1:{box.smtps if 'mode=ssl' in one else box.smtp}")
+        for example in sorted(examples):
+            to = example.replace("mail.example.com", f"127.0.0.1:{box.smtps if 'mode=ssl' in example else box.smtp}")
             for name, value in FILLED_IN.items():
                 to = to.replace(name, value)
             report = await send_via_apprise(to, message(), trusting)
-            assert not report.failed, one
+            assert not report.failed, example
     assert len(box.letters) == 2 + 1 + 1  # each person has a mail of their own
     assert sorted(hosts) == [
         "discord.com",
@@ -293,14 +295,14 @@ async def test_teams_shows_the_whole_title_each_line_and_a_link(tmp_path: Path) 
     cards: list[Any] = []
 
     async def take(request: Request) -> Reply:
-        cards.extend(one["content"] for one in json.loads(request.body)["attachments"])
+        cards.extend(attachment["content"] for attachment in json.loads(request.body)["attachments"])
         return Reply(status=202)
 
     workflow = "https://prod-1.westeurope.logic.azure.com/workflows/643e/triggers/manual/paths/invoke"
     async with services(tmp_path, take) as environ:
         await send_via_apprise(f"{workflow}?api-version=1&sig=KODu", LISTED, environ)
     (card,) = cards
-    (block,) = (one for one in card["body"] if one["type"] == "TextBlock")
+    (block,) = (element for element in card["body"] if element["type"] == "TextBlock")
     assert block["wrap"]
     title, details, *lines = MarkdownIt("commonmark").render(block["text"]).splitlines()
     assert title == "<p><strong>ACME Manager: *.a.example fails</strong></p>"
@@ -309,7 +311,7 @@ async def test_teams_shows_the_whole_title_each_line_and_a_link(tmp_path: Path) 
     assert lines == ["<p>Also:</p>", *["<p>- b_c.example fails</p>"] * 100]
 
 
-async def test_a_phone_shows_what_slack_is_told_before_one_opens_it(tmp_path: Path) -> None:
+async def test_slack_message_has_escaped_fallback_text(tmp_path: Path) -> None:
     posts: list[Any] = []
 
     async def take(request: Request) -> Reply:
@@ -320,16 +322,16 @@ async def test_a_phone_shows_what_slack_is_told_before_one_opens_it(tmp_path: Pa
     async with services(tmp_path, take) as environ:
         for address in (hook, f"{hook}?blocks=yes"):
             await send_via_apprise(address, Notification(id="1", title="R&D's <b> fails", text="Why."), environ)
-    shown = [one["fallback"] for post in posts for one in post["attachments"]]
-    assert shown == ["ACME Manager: R&amp;D's &lt;\u200bb&gt; fails"] * 2
+    fallbacks = [attachment["fallback"] for post in posts for attachment in post["attachments"]]
+    assert fallbacks == ["ACME Manager: R&amp;D's &lt;\u200bb&gt; fails"] * 2
 
 
-async def test_the_address_of_a_webhook_without_its_secret_is_refused_with_what_is_missing() -> None:
+async def test_webhook_without_signing_secret_is_rejected_with_advice() -> None:
     with pytest.raises(NotificationFailed, match=r"To post to your own service, also set signing_secret\."):
         await send_via_apprise("https://127.0.0.1:1/hook", LISTED, os.environ)
 
 
-async def test_addresses_stay_whole_where_everything_is_markdown() -> None:
+async def test_links_survive_markdown_escaping() -> None:
     posts: list[str] = []
 
     async def take(request: Request) -> Reply:
@@ -344,7 +346,7 @@ async def test_addresses_stay_whole_where_everything_is_markdown() -> None:
 
 
 @pytest.mark.parametrize("option", ["", "?format=markdown"])
-async def test_a_chat_that_reads_markdown_shows_a_certificate_s_name_as_it_is(option: str) -> None:
+async def test_certificate_names_are_escaped_for_markdown_chats(option: str) -> None:
     posts: list[str] = []
 
     async def take(request: Request) -> Reply:

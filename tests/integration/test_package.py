@@ -1,4 +1,4 @@
-"""The server as its package has it: what people install, and not this checkout."""
+"""Tests the server as installed from its Debian package, instead of from this checkout."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def install(folder: Path) -> Path:
     return home / "bin"
 
 
-async def test_what_the_package_ships_starts_and_a_wildcard_comes_by_a_program(tmp_path: Path) -> None:
+async def test_packaged_server_starts_its_plugins_and_issues_a_wildcard(tmp_path: Path) -> None:
     installed = await trio.to_thread.run_sync(install, tmp_path)
     python = str(installed / "python3")
     for kind, folder in (("dns", ROOT / "plugins"), ("destinations", ROOT / "plugins/destinations")):
@@ -72,8 +72,8 @@ async def test_what_the_package_ships_starts_and_a_wildcard_comes_by_a_program(t
         assert (page.status_code, page.url.path) == (200, "/ui/manual/installation/https.html")
         assert (await client.get("/acme/manual/acme-server.md")).text.startswith("# ")
         write_program(site.dns, tmp_path)
-        wish = {"issuer": "pebble", "domain": "*.example.test", "dns_challenge": "exec"}
-        created = await client.post("/api/v1/certificate", json=wish)
+        request = {"issuer": "pebble", "domain": "*.example.test", "dns_challenge": "exec"}
+        created = await client.post("/api/v1/certificate", json=request)
         assert created.status_code == 201, created.text
         assert names(created.json()) == {"*.example.test"}
         await nothing_left(site, "example.test")

@@ -1,4 +1,4 @@
-"""Every real part starts, answers, does what the other tests need of it, and leaves no process behind."""
+"""Each test server starts, responds, provides what other tests need, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ async def _log_in(url: str, role_id: str, secret_id: str) -> str:
 
 async def _ended(pid: int) -> None:
     with trio.fail_after(PATIENCE):
-        while executes(pid):  # noqa: ASYNC110 nobody tells us
+        while executes(pid):  # noqa: ASYNC110 there is no event to wait for
             await trio.sleep(0.01)
 
 
-async def test_a_forked_server_is_like_one_by_its_command_and_dies_with_whoever_started_it(tmp_path: Path) -> None:
+async def test_forked_server_behaves_like_the_command_and_dies_with_its_parent(tmp_path: Path) -> None:
     body = """if True:
         import os, pathlib
         from tests.parts.zygote import Zygote
@@ -68,7 +68,7 @@ async def test_a_forked_server_is_like_one_by_its_command_and_dies_with_whoever_
     await _ended(int(starter.stdout))
 
 
-async def test_a_run_of_several_parts_ends_them_even_if_it_is_killed(tmp_path: Path) -> None:
+async def test_parallel_test_runs_exit_when_the_runner_is_killed(tmp_path: Path) -> None:
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "test_endless.py").write_text("""if True:
         import signal
@@ -135,7 +135,7 @@ async def test_openbao_can_be_sealed_frozen_and_killed_and_keeps_its_data(tmp_pa
     assert not still_running([pid])
 
 
-async def test_openbao_serves_another_test_as_a_new_one_unless_its_settings_were_changed(tmp_path: Path) -> None:
+async def test_openbao_is_emptied_and_reused_unless_its_settings_changed(tmp_path: Path) -> None:
     pids = []
     for key, setting in (("a", "sys/policies/acl/ours"), ("b", ""), ("c", "")):
         async with openbao(tmp_path) as bao:
@@ -174,7 +174,7 @@ async def test_pebble_answers_over_trusted_tls_and_makes_a_new_root_at_each_star
     assert not still_running([pid])
 
 
-async def test_challtestsrv_says_what_it_is_told(tmp_path: Path) -> None:
+async def test_challtestsrv_serves_configured_responses(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as server:
         await server.add_http01("token", "content")
         async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
@@ -217,7 +217,7 @@ async def test_knot_takes_updates_on_an_address_of_its_own(tmp_path: Path) -> No
     assert not still_running([pid])
 
 
-async def test_powerdns_shows_what_its_api_was_told_on_an_address_of_its_own(tmp_path: Path) -> None:
+async def test_powerdns_serves_records_from_its_api(tmp_path: Path) -> None:
     at = ("127.0.0.2", free_port("127.0.0.2"))
     async with powerdns(tmp_path, ["example.test"], at=at) as server:
         records = [{"content": '"one"', "disabled": False}]

@@ -1,4 +1,4 @@
-"""How often an owner may order the same certificate, while nodes come and go."""
+"""The limit on how often an owner may order the same certificate, across node restarts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.integration.site import open_site
 WISH = {"issuer": "pebble", "domain": "www.example.test"}
 
 
-async def test_who_has_ordered_too_often_has_to_wait_also_after_a_restart_of_all_nodes(tmp_path: Path) -> None:
+async def test_rate_limit_survives_restart_of_all_nodes(tmp_path: Path) -> None:
     limits = {"rate_limit_enabled": True, "rate_limit_max_requests": 1, "rate_limit_window": "1h"}
     async with open_site(tmp_path, common=limits) as site, site.node.client() as client:
         assert (await client.post("/api/v1/certificate", json=WISH)).status_code == 201

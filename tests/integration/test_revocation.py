@@ -1,4 +1,4 @@
-"""Revocations with a real CA and a real storage, which forgets versions. All cases: tests/unit/acme_server."""
+"""Revocation with a real CA, and real storage that drops old versions. tests/unit/acme_server has all cases."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WWW = "www.example.test"
 
 @attrs.frozen
 class Direct:
-    """Sends what an ACME client says to the node, where a proxy would."""
+    """Sends an ACME client's requests directly to the node, in place of a reverse proxy."""
 
     http: httpx.AsyncClient
 
@@ -39,36 +39,38 @@ class Direct:
 
 
 async def statuses(site: Site, *found: x509.Certificate) -> list[str]:
-    return [await site.ca.status(one.serial_number) for one in found]
+    return [await site.ca.status(certificate.serial_number) for certificate in found]
 
 
-async def test_the_ca_revokes_what_was_named_and_all_where_that_was_asked_for(tmp_path: Path) -> None:
+async def test_ca_revokes_the_named_certificate_or_all_versions(tmp_path: Path) -> None:
     own = {"url": URL, "listen_address": f"127.0.0.1:{free_port()}", "issuer": "pebble"}
     async with open_site(tmp_path, sections={"acme_server": own}) as site, site.node.client() as api:
         with case("everything, also what storage has forgotten"):
-            wanted = {"issuer": "pebble", "domain": "many.example.test"}
-            made = [leaf((await api.post(f"/api/v1/certificate{way}", json=wanted)).json()) for way in ("", "/renew")]
+            request = {"issuer": "pebble", "domain": "many.example.test"}
+            made = [leaf((await api.post(f"/api/v1/certificate{way}", json=request)).json()) for way in ("", "/renew")]
             for number in range(11):
-                changed = await api.put("/api/v1/certificate", json=wanted | {"labels": f"n={number}"})
-                again = await api.put("/api/v1/certificate", json=wanted | {"labels": f"n={number}"})
+                changed = await api.put("/api/v1/certificate", json=request | {"labels": f"n={number}"})
+                again = await api.put("/api/v1/certificate", json=request | {"labels": f"n={number}"})
                 assert changed.headers["ETag"] == again.headers["ETag"]
-            kept = (await site.bao.api("GET", "secret/metadata/certificates/alice/pebble/many.example.test"))["data"]
-            assert (kept["current_version"], kept["oldest_version"]) == (13, 4)
+            metadata = (await site.bao.api("GET", "secret/metadata/certificates/alice/pebble/many.example.test"))[
+                "data"
+            ]
+            assert (metadata["current_version"], metadata["oldest_version"]) == (13, 4)
             done = await api.delete("/api/v1/certificate/pebble/many.example.test?revoke=true")
             assert (done.status_code, await statuses(site, *made)) == (204, ["Revoked", "Revoked"])
 
         with case("what was deleted without that comes back, and what was revoked does not"):
-            wanted = {"issuer": "pebble", "domain": "back.example.test"}
-            made = (await api.post("/api/v1/certificate", json=wanted)).json()
+            request = {"issuer": "pebble", "domain": "back.example.test"}
+            made = (await api.post("/api/v1/certificate", json=request)).json()
             assert (await api.delete("/api/v1/certificate/pebble/back.example.test")).status_code == 204
-            back = await api.post("/api/v1/certificate/restore", json=wanted)
+            back = await api.post("/api/v1/certificate/restore", json=request)
             assert (back.status_code, back.json()) == (200, made)
             assert (await api.delete("/api/v1/certificate/pebble/back.example.test")).status_code == 204
-            again = await api.post("/api/v1/certificate", json=wanted)  # a deletion that can be undone keeps no name
+            again = await api.post("/api/v1/certificate", json=request)  # a deletion that can be undone keeps no name
             assert (again.status_code, leaf(again.json()) != leaf(made)) == (201, True)
-            assert (await api.post("/api/v1/certificate/restore", json=wanted)).status_code == 409
+            assert (await api.post("/api/v1/certificate/restore", json=request)).status_code == 409
             await api.delete("/api/v1/certificate/pebble/back.example.test?revoke=true")
-            assert (await api.post("/api/v1/certificate/restore", json=wanted)).status_code == 404
+            assert (await api.post("/api/v1/certificate/restore", json=request)).status_code == 404
             assert await statuses(site, leaf(made)) == ["Revoked"]
 
         with case("one of two that an ACME client has for the same names"):
@@ -79,7 +81,7 @@ async def test_the_ca_revokes_what_was_named_and_all_where_that_was_asked_for(tm
             await client.register(eab)
             _, here = await client.certificate(WWW, csr=csr_for(WWW, key=key))
             _, there = await client.certificate(WWW)
-            both = [x509.load_pem_x509_certificate(one.encode()) for one in (here, there)]
+            both = [x509.load_pem_x509_certificate(pem.encode()) for pem in (here, there)]
             assert (await client.post("revoke-cert", {"certificate": der(there)}))[0].status_code == 200
             assert await statuses(site, *both) == ["Valid", "Revoked"]
             answer, problem = await client.post("revoke-cert", {"certificate": der(there)})

@@ -1,6 +1,6 @@
-"""A second CA stands in for one that has no time, a real name server says for which names, and a look ahead sees it.
+"""Failover to a fallback CA while the primary is busy, limited by real CAA records, and the preflight check for it.
 
-What the second one issues lives for seconds here, so that the first is soon asked again.
+The fallback's certificates last only seconds here, so that the primary is soon tried again.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SHORT = 20  # seconds
 RECORDS = {"example.test": ["@ A 127.0.0.1", 'guarded CAA 0 issue "other.test"', 'closed CAA 0 issue ";"']}
 
 
-async def test_a_second_ca_stands_in_where_caa_records_let_it(tmp_path: Path) -> None:
+async def test_fallback_ca_issues_where_caa_records_allow(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         dns = await enter(bind(tmp_path, {"example.test": "zonesub TXT"}, records=RECORDS))
@@ -41,14 +41,18 @@ async def test_a_second_ca_stands_in_where_caa_records_let_it(tmp_path: Path) ->
         client = await enter(running.client())
         first.plan(busy("3600"), on="POST /order-plz", times=100)
 
-        lasting = {"issuer": "first", "domain": "www.example.test", "days": 1}  # so that nobody renews it meanwhile
-        created = await client.post("/api/v1/certificate", json=lasting)
+        one_day_request = {
+            "issuer": "first",
+            "domain": "www.example.test",
+            "days": 1,
+        }  # so that nobody renews it meanwhile
+        created = await client.post("/api/v1/certificate", json=one_day_request)
         assert created.status_code == 201, created.text
         assert created.json()["issued_by"] == "second"
         assert (await client.get("/api/v1/certificate/first/www.example.test")).json()["issued_by"] == "second"
 
         first.heal()
-        changed = await client.put("/api/v1/certificate", json=lasting | {"key_type": "ec384", "revoke": True})
+        changed = await client.put("/api/v1/certificate", json=one_day_request | {"key_type": "ec384", "revoke": True})
         assert changed.status_code == 200, changed.text
         assert "issued_by" not in changed.json()
         assert second.count("POST /revoke-cert") == 1
@@ -65,31 +69,32 @@ async def test_a_second_ca_stands_in_where_caa_records_let_it(tmp_path: Path) ->
         await check_looks_ahead(client, guarded)
 
         first.heal()
-        changed = await client.put("/api/v1/certificate", json=lasting | {"key_type": "ec256"})
-        assert changed.status_code == 200, changed.text  # so it is known to have time again
+        changed = await client.put("/api/v1/certificate", json=one_day_request | {"key_type": "ec256"})
+        assert changed.status_code == 200, changed.text  # so the primary is known to be available again
 
         async def has_returned() -> bool:
-            kept = (await client.get("/api/v1/certificate/first/goes-back.example.test")).json()
-            return "issued_by" not in kept and await cas[0].status(int(kept["serial"], 16)) == "Valid"
+            stored = (await client.get("/api/v1/certificate/first/goes-back.example.test")).json()
+            return "issued_by" not in stored and await cas[0].status(int(stored["serial"], 16)) == "Valid"
 
-        await eventually(has_returned, within=PATIENCE + SHORT)  # by itself
+        await eventually(has_returned, within=PATIENCE + SHORT)  # without a request
 
 
 def ordered(ca: FaultProxy) -> set[str]:
-    """The names that a CA was asked for certificates of."""
-    bodies = [json.loads(one.body)["payload"] for one in ca.seen if one.line.startswith("POST /order-plz")]
+    """Return the names that were ordered from a CA."""
+    bodies = [json.loads(request.body)["payload"] for request in ca.seen if request.line.startswith("POST /order-plz")]
     orders = [json.loads(base64.urlsafe_b64decode(payload + "==")) for payload in bodies]
     return {identifier["value"] for order in orders for identifier in order["identifiers"]}
 
 
 async def check_looks_ahead(client: httpx.AsyncClient, guarded: dict[str, str]) -> None:
-    """Pebble does not say what it is called in CAA records: so nobody knows whether it goes by them."""
+    """Pebble publishes no CAA identity, so the preflight can't tell whether CAA records allow it."""
     for body in (guarded, {**guarded, "domain": "a.closed.example.test"}):
         answer = await client.post("/api/v1/certificate/check", json=body)
         assert answer.status_code == 200
-        found = {one["check"]: one for one in answer.json()["findings"]}
-        assert found["caa"]["ok"] is None, found
-        assert found["issuer"]["ok"] is found["dns-01"]["ok"] is found["operation"]["ok"] is True
+        findings = {finding["check"]: finding for finding in answer.json()["findings"]}
+        assert findings["caa"]["ok"] is None, findings
+        assert findings["issuer"]["ok"] is findings["dns-01"]["ok"] is findings["operation"]["ok"] is True
         assert (
-            "zone example.test, which the DNS provider hosts (write access was not tested)" in found["dns-01"]["detail"]
+            "zone example.test, which the DNS provider hosts (write access was not tested)"
+            in findings["dns-01"]["detail"]
         )

@@ -1,4 +1,4 @@
-"""Logging out of the web UI, with copies of the cookie, while nodes and storage come and go."""
+"""Logout from the web UI invalidates copies of the cookie, across restarts of nodes and storage."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def opens(running: Node, cookies: httpx.Cookies) -> bool:
     return answer.status_code == 200
 
 
-async def test_who_has_logged_out_is_out_whatever_is_restarted(tmp_path: Path) -> None:
+async def test_logout_survives_restarts_of_node_and_storage(tmp_path: Path) -> None:
     issuers = {"none": {"ca_dir_url": f"http://127.0.0.1:{free_port()}/dir", "http_challenge": "kvring"}}
     async with (
         openbao(tmp_path) as bao,
@@ -49,12 +49,12 @@ async def test_who_has_logged_out_is_out_whatever_is_restarted(tmp_path: Path) -
     ):
         for browser in (stays, first, second):
             await log_in(browser)
-        kept = httpx.Cookies(stays.cookies)
+        valid_cookies = httpx.Cookies(stays.cookies)
         with case("the only node is killed"):
             copy = await log_out(first)
             running.program.kill()
             await running.start(ready=False)
-            await eventually(lambda: opens(running, kept))
+            await eventually(lambda: opens(running, valid_cookies))
             assert not await opens(running, copy)
         with case("storage was away, and comes back after a restart"):
             await bao.stop()
@@ -63,5 +63,5 @@ async def test_who_has_logged_out_is_out_whatever_is_restarted(tmp_path: Path) -
             running.program.kill()
             await bao.start()
             await running.start(ready=False)
-            await eventually(lambda: opens(running, kept))
+            await eventually(lambda: opens(running, valid_cookies))
             assert not await opens(running, copy)

@@ -27,32 +27,32 @@ Run = Callable[..., Awaitable[str]]
 
 @pytest.fixture(name="run")
 def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command on the files in a folder, with something on its standard input; returns what it says."""
+    """Return a function that runs a server command on a folder's files, with given input, and returns its output."""
 
     async def run(folder: Path, command: str, *words: str, typed: str = "") -> str:
         monkeypatch.setattr("sys.stdin", io.StringIO(typed))
         files = (f"-config-path={folder}/config.yml", f"-env-config-path={folder}/.env")
         code = await trio.to_thread.run_sync(server.main, [command, *words, *files])
-        said = capsys.readouterr()
-        assert code == 0, said
-        return said.out
+        output = capsys.readouterr()
+        assert code == 0, output
+        return output.out
 
     return run
 
 
 def shown(pattern: str, said: str) -> str:
-    found = re.search(rf"^ +({pattern})$", said, re.MULTILINE)
-    assert found, said
-    return found[1]
+    match = re.search(rf"^ +({pattern})$", said, re.MULTILINE)
+    assert match, said
+    return match[1]
 
 
 async def all_is_noted(node: Node, api_key: str, invited: str) -> None:
-    """The audit log says who was invited, who has come, who came too late, and whose API key it was."""
+    """Check that the audit log has the invitation, the join, the late join attempt, and the API key's owner."""
     async with node.anonymous(**{"X-API-Key": api_key}) as client:
 
         async def are_noted() -> bool:
-            found = (await client.get("/api/v1/audit")).json()["entries"]
-            return {(entry["action"], entry.get("object"), entry.get("status")) for entry in found} >= {
+            entries = (await client.get("/api/v1/audit")).json()["entries"]
+            return {(entry["action"], entry.get("object"), entry.get("status")) for entry in entries} >= {
                 ("ring.invite", invited, None),
                 ("ring.join", invited, 200),
                 ("ring.join", invited, 409),
@@ -64,22 +64,22 @@ async def all_is_noted(node: Node, api_key: str, invited: str) -> None:
         assert made["purpose"] == "me@example.test"
 
 
-def test_a_host_with_a_server_joins_after_the_command_that_it_is_told(
+def test_join_on_existing_server_works_after_the_suggested_command(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("config.yml", "storage.secret"):
         (tmp_path / name).write_text("of the old server")
     words = ["join", f"https://{HERE}:1", f"-config-path={tmp_path}/config.yml"]
     (tmp_path / "storage").mkdir()
-    with (tmp_path / "storage/lock").open("wb") as lock:  # as a server has it that runs
+    with (tmp_path / "storage/lock").open("wb") as lock:  # as a running server holds it
         fcntl.flock(lock, fcntl.LOCK_EX)
         assert server.main(words) == 1
-        said = capsys.readouterr().err
-        assert "join a cluster, stop that server and run:\n" in said
-        subprocess.run(["sh", "-ec", shown("mv .*", said)], check=True)
+        output = capsys.readouterr().err
+        assert "join a cluster, stop that server and run:\n" in output
+        subprocess.run(["sh", "-ec", shown("mv .*", output)], check=True)
         assert server.main(words) == 1
         assert capsys.readouterr().err.endswith("join a cluster, stop that server\n")
-    assert {one.name for one in tmp_path.glob("old-*/*")} == {"config.yml", "storage.secret"}
+    assert {file.name for file in tmp_path.glob("old-*/*")} == {"config.yml", "storage.secret"}
     assert server.main(words) == 1
     assert "can't be reached" in capsys.readouterr().err
 
@@ -108,49 +108,54 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
             "storage": bao.url,
             "variables": "-",
         }
-        said = await run(first, "init", *(f"-{name}={value}" for name, value in answers.items()), typed=dotenv(secrets))
-        assert "all queried servers show the record" in said
-        assert shown(r"sha256//\S{44}", said)
-        one = at(first, "one", api, ring)
-        nodes = [one]
-        assert one.url.startswith("https:")
+        output = await run(
+            first, "init", *(f"-{name}={value}" for name, value in answers.items()), typed=dotenv(secrets)
+        )
+        assert "all queried servers show the record" in output
+        assert shown(r"sha256//\S{44}", output)
+        first_node = at(first, "one", api, ring)
+        nodes = [first_node]
+        assert first_node.url.startswith("https:")
         try:
-            await one.start()
-            async with one.anonymous(**{"X-API-Key": shown(r"\S{43}", said)}) as client:
+            await first_node.start()
+            async with first_node.anonymous(**{"X-API-Key": shown(r"\S{43}", output)}) as client:
                 body = {"username": "me", "scope": ["create", "read", "update"]}
-                one.token = (await client.post("/api/v1/token", json=body)).json()["token"]
-            async with one.client() as client:
-                wish = {"issuer": "pebble", "domain": "www.example.test"}
-                issued = await client.post("/api/v1/certificate", json=wish)
+                first_node.token = (await client.post("/api/v1/token", json=body)).json()["token"]
+            async with first_node.client() as client:
+                request = {"issuer": "pebble", "domain": "www.example.test"}
+                issued = await client.post("/api/v1/certificate", json=request)
                 assert issued.status_code == 201, issued.text
 
-            said_first, said = said, await run(first, "invite", f"{HERE}:{other_ring}", f"-server={one.url}")
-            code = shown(r"[a-z2-7]{4}(?:-[a-z2-7]{4}){5}", said)
-            assert shown("acme-manager-server join .*", said).endswith(one.url)
-            told = await run(second, "join", one.url, "-ring.instance-id=two", typed=f"{code}\n")
-            assert shown("acme-manager-server -config-path=.*", told).endswith(" -ring.instance-id=two")
-            async with one.anonymous() as stranger:  # who has seen the code comes too late, and is in the log
+            init_output, output = (
+                output,
+                await run(first, "invite", f"{HERE}:{other_ring}", f"-server={first_node.url}"),
+            )
+            code = shown(r"[a-z2-7]{4}(?:-[a-z2-7]{4}){5}", output)
+            assert shown("acme-manager-server join .*", output).endswith(first_node.url)
+            join_output = await run(second, "join", first_node.url, "-ring.instance-id=two", typed=f"{code}\n")
+            assert shown("acme-manager-server -config-path=.*", join_output).endswith(" -ring.instance-id=two")
+            async with first_node.anonymous() as stranger:  # a second use of the code is refused and audited
                 assert (await stranger.post(f"/api/v1/invitation/{InvitationCode.parse(code).id}")).status_code == 409
-            two = at(second, "two", other_api, other_ring)
-            nodes.append(two)
-            two.token = one.token
-            assert two.url.startswith("https:")
-            await two.start()
-            async with two.client() as client:
+            second_node = at(second, "two", other_api, other_ring)
+            nodes.append(second_node)
+            second_node.token = first_node.token
+            assert second_node.url.startswith("https:")
+            await second_node.start()
+            async with second_node.client() as client:
 
                 async def together() -> bool:
-                    found = (await client.get("/ring")).json()["shards"]
-                    return {node["id"] for node in found if node["voter"]} == {"one", "two"}
+                    members = (await client.get("/ring")).json()["shards"]
+                    return {node["id"] for node in members if node["voter"]} == {"one", "two"}
 
                 await eventually(together)
                 path = "/api/v1/certificate/pebble/www.example.test"
                 assert (await client.get(path)).json()["serial"] == issued.json()["serial"]
-                async with one.client() as other:
+                async with first_node.client() as other:
                     for caller in (client, other):  # one of them forwards it to the leader
-                        renewed = await caller.post("/api/v1/certificate/renew", json=wish)
+                        renewed = await caller.post("/api/v1/certificate/renew", json=request)
                         assert renewed.status_code == 200, renewed.text
             assert "The old key stays valid until" in await run(first, "api-key")
-            await all_is_noted(one, shown(r"\S{43}", said_first), f"{HERE}:{other_ring}")
+            await all_is_noted(first_node, shown(r"\S{43}", init_output), f"{HERE}:{other_ring}")
         finally:
             for node in nodes:
                 node.program.kill()

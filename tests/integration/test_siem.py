@@ -1,4 +1,4 @@
-"""The audit log in a SIEM, through the lines of the manual for rsyslog."""
+"""Forwards the audit log to a SIEM with the manual's rsyslog configuration."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ log.info("audit", **audit_entry_to_json(AuditRecord(at=1795500000000, actor="sys
 
 
 def written() -> list[str]:
-    """What a server writes to its log."""
+    """Return log lines as a server writes them."""
     return subprocess.run([sys.executable, "-c", LOGS], check=True, capture_output=True, text=True).stdout.splitlines()
 
 
-async def test_an_entry_arrives_as_one_event_whose_fields_nobody_can_forge(tmp_path: Path) -> None:
+async def test_audit_entry_arrives_as_one_cef_event_with_escaped_fields(tmp_path: Path) -> None:
     lines = written()
     (block,) = (block for block in blocks("docs/operations/audit-log.md") if block.language == "rsyslog")
     listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)

@@ -1,4 +1,4 @@
-"""The units that we ship, read by systemd itself (which starts nothing here)."""
+"""Checks the shipped units with systemd's own tools, which start nothing here."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ UNIT = ROOT / "config/systemd/acme-manager.service"
 AGENT = ROOT / "config/systemd/acme-manager-client.service"
 BACKUP = ROOT / "config/systemd/acme-manager-backup.service"
 
-# Everything that may be called while a certificate is issued, where no memory becomes executable that was writable.
+# Issues a certificate in a process where writable memory can't become executable.
 _CONFINED = """
 import ctypes, errno, os, sys, trio
 libc = ctypes.CDLL(None, use_errno=True)
@@ -45,7 +45,7 @@ trio.run(issue)
 
 @pytest.fixture(params=[UNIT, AGENT, BACKUP], ids=lambda file: file.stem)
 def unit(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
-    """A copy whose program exists: systemd looks for it."""
+    """A copy of the unit whose program exists, because systemd checks that."""
     shipped: Path = request.param
     name = "acme-manager-client" if shipped == AGENT else "acme-manager-server"
     program = tmp_path / name
@@ -60,7 +60,7 @@ def analyze(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["systemd-analyze", *arguments], capture_output=True, text=True, timeout=30, check=False)
 
 
-def test_systemd_has_no_complaint(unit: Path) -> None:
+def test_units_pass_systemd_verification(unit: Path) -> None:
     verified = analyze("verify", unit)
     assert (verified.returncode, verified.stderr) == (0, "")
 
@@ -78,7 +78,7 @@ def test_the_timer_is_for_the_backup(tmp_path: Path) -> None:
     ("right", "wrong"),
     [("ProtectHome=", "ProtectHom="), ("UMask=0", "UMask=all"), ("/acme-manager-", "/no-such-program-")],
 )
-def test_systemd_would_complain(unit: Path, right: str, wrong: str) -> None:
+def test_systemd_verification_detects_broken_units(unit: Path, right: str, wrong: str) -> None:
     """Its exit code alone says nothing of unknown keys and wrong values."""
     unit.write_text(unit.read_text().replace(right, wrong))
     assert analyze("verify", unit).stderr != ""
@@ -102,7 +102,7 @@ def test_its_command_line_is_understood_and_can_be_extended() -> None:
     assert (more, settings()["EnvironmentFile"]) == ("$FLAGS", "-/etc/default/acme-manager")
 
 
-def test_the_backup_says_how_often_the_timer_makes_it() -> None:
+def test_backup_interval_matches_the_timer() -> None:
     words = settings(BACKUP)["ExecStart"].split()
     given, others = split_arguments_and_flags(Flags, words[1:])
     flags = parse_flags_or_exit(Flags, words[0], others)
@@ -110,7 +110,7 @@ def test_the_backup_says_how_often_the_timer_makes_it() -> None:
     assert (settings(BACKUP.with_suffix(".timer"))["OnCalendar"], flags.backup_interval) == ("daily", 86400)
 
 
-def test_old_backups_make_room_for_the_next_one_but_the_last_ones_stay(tmp_path: Path) -> None:
+def test_old_backups_are_pruned_but_the_last_seven_stay(tmp_path: Path) -> None:
     (folder := tmp_path / "acme-manager-backup").mkdir()
     command = shlex.split(settings(BACKUP)["ExecStartPre"].replace("%S", str(tmp_path)).removeprefix("-"))
     for age in range(20, 40):
@@ -124,7 +124,7 @@ def test_old_backups_make_room_for_the_next_one_but_the_last_ones_stay(tmp_path:
     assert len(list(folder.iterdir())) == 7
 
 
-def test_what_people_put_beside_the_backups_stays_and_keeps_none_from_being_made(tmp_path: Path) -> None:
+def test_pruning_keeps_foreign_files_and_never_blocks_a_backup(tmp_path: Path) -> None:
     folder = tmp_path / "acme-manager-backup"
     (before_upgrade := folder / "acme-manager-kept").mkdir(parents=True)
     others = {before_upgrade / "acme-manager-1.age", folder / "Ann's notes"}
@@ -147,13 +147,13 @@ def test_systemd_lets_the_server_stop_its_own_programs_and_waits_longer_than_tha
 
 
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)
-def test_a_service_that_a_restart_does_not_help_is_left_alone(unit: Path) -> None:
+def test_configuration_errors_prevent_restart(unit: Path) -> None:
     assert settings(unit)["Type"] == "notify"  # otherwise the programs don't exit with 78
     assert settings(unit)["RestartPreventExitStatus"].split() == ["2", str(EXIT_CONFIG_INVALID)]
 
 
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)
-def test_no_number_of_restarts_is_the_last(unit: Path) -> None:
+def test_restarts_are_unlimited(unit: Path) -> None:
     assert settings(unit)["StartLimitIntervalSec"] == "0"
     assert int(settings(unit)["RestartSec"].removesuffix("s")) >= 5  # what fails at once still gets its pause
 
@@ -169,7 +169,9 @@ def test_the_signal_for_a_reload_needs_no_program_but_the_shell(unit: Path, tmp_
 
 
 @pytest.mark.parametrize(("unit", "flags"), [(UNIT, Flags), (AGENT, AgentFlags)], ids=["server", "agent"])
-def test_a_reload_also_checks_what_the_service_reads(unit: Path, flags: type[Flags] | type[AgentFlags]) -> None:
+def test_reload_checks_the_configuration_that_the_service_uses(
+    unit: Path, flags: type[Flags] | type[AgentFlags]
+) -> None:
     commands = re.findall(r"(?m)^Exec(?:Start|Reload)=(.*)$", unit.read_text().replace("\\\n", ""))
     (program, *started, more), _, (checker, *checked, same), *_ = map(str.split, commands)
     assert (program, more) == (checker, same)
@@ -179,9 +181,9 @@ def test_a_reload_also_checks_what_the_service_reads(unit: Path, flags: type[Fla
     assert check.config_path == service.config_path
 
 
-@pytest.mark.parametrize("trouble", ["", "issuer.le: the CA is away"])
-def test_a_reload_fails_with_what_the_server_says_against_it(tmp_path: Path, trouble: str) -> None:
-    begin, _, verdict = (shlex.split(one) for one in re.findall(r"(?m)^ExecReload=(.*)$", UNIT.read_text()))
+@pytest.mark.parametrize("error", ["", "issuer.le: the CA is away"])
+def test_reload_fails_with_the_servers_error(tmp_path: Path, error: str) -> None:
+    begin, _, verdict = (shlex.split(command) for command in re.findall(r"(?m)^ExecReload=(.*)$", UNIT.read_text()))
     env = {"PATH": "/usr/bin:/bin", "STATE_DIRECTORY": str(tmp_path), "NOTIFY_SOCKET": f"{tmp_path}/none"}
     server = SystemdNotifier(env)
     server.notify_running("")
@@ -190,9 +192,9 @@ def test_a_reload_fails_with_what_the_server_says_against_it(tmp_path: Path, tro
         with pytest.raises(subprocess.TimeoutExpired):
             waiting.wait(0.5)
         server.notify_reloading()
-        server.notify_reloaded(trouble)
-        _, said = waiting.communicate(timeout=30)
-    assert (waiting.returncode, said.strip()) == (int(bool(trouble)), trouble)
+        server.notify_reloaded(error)
+        _, stderr = waiting.communicate(timeout=30)
+    assert (waiting.returncode, stderr.strip()) == (int(bool(error)), error)
 
 
 def test_the_example_s_folders_can_be_written_to() -> None:

@@ -24,7 +24,7 @@ PIN = ServerIdentity(SECRET).pin
 
 
 def seen(node: Node, name: str = "") -> x509.Certificate:
-    """What a client sees that asks for a name, or has only an address."""
+    """Return the certificate that the node presents for an SNI name, or without one."""
     host, _, port = node.url.removeprefix("https://").partition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -35,7 +35,7 @@ def seen(node: Node, name: str = "") -> x509.Certificate:
         return x509.load_der_x509_certificate(secured.getpeercert(binary_form=True) or b"")
 
 
-async def test_a_certificate_of_a_ca_takes_the_place_of_the_server_s_own(tmp_path: Path) -> None:
+async def test_ordered_certificate_replaces_the_self_signed_one(tmp_path: Path) -> None:
     tls = {"secret": base64.b64encode(SECRET).decode(), "names": [NAME]}
     async with open_site(tmp_path, sections={"tls": tls}) as site:
         node, own = site.node, ServerIdentity(SECRET).ca_certificate.subject
@@ -77,17 +77,17 @@ async def test_a_certificate_of_a_ca_takes_the_place_of_the_server_s_own(tmp_pat
         assert seen(node, NAME) == renewed, "it does not need storage for that"
 
 
-async def test_a_certificate_in_a_file_that_has_run_out_is_told_until_it_is_replaced(tmp_path: Path) -> None:
+async def test_expired_certificate_file_raises_alert_until_replaced(tmp_path: Path) -> None:
     certificate, key = self_signed(tmp_path, expired=True)
     tls = {"cert_file": str(certificate), "key_file": str(key)}
     async with open_site(tmp_path, sections={"tls": tls}) as site:
-        part, said = "expiry server certificate", "'acme-manager.example.com' expired on 2 Jan 2020"
+        part, message = "expiry server certificate", "'acme-manager.example.com' expired on 2 Jan 2020"
 
-        async def told(yes: bool) -> bool:
+        async def is_alert_active(yes: bool) -> bool:
             async with site.node.anonymous(**AS_ADMINISTRATOR) as client:
                 ready, home = (await client.get("/ready")).text, (await client.get("/ui/")).text
-            return (part in ready) is (said in home.replace("&#39;", "'")) is yes
+            return (part in ready) is (message in home.replace("&#39;", "'")) is yes
 
-        await eventually(partial(told, yes=True))
+        await eventually(partial(is_alert_active, yes=True))
         self_signed(tmp_path)
-        await eventually(partial(told, yes=False))
+        await eventually(partial(is_alert_active, yes=False))

@@ -1,4 +1,4 @@
-"""Tokens while real storage loses replies or is busy: who has a secret can use it, and no other token stays."""
+"""Token changes while real storage loses replies or is busy: a returned secret works, and no other token remains."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ async def works(running: Node, token: str) -> bool:
 
 async def owners(client: httpx.AsyncClient) -> list[str]:
     await client.post("/api/v1/operations/resync")
-    return sorted(one["username"] for one in (await client.get(PATH)).json())
+    return sorted(token["username"] for token in (await client.get(PATH)).json())
 
 
-async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(tmp_path: Path) -> None:
+async def test_returned_secret_works_and_unreturned_secret_is_rolled_back(tmp_path: Path) -> None:
     issuers = {"none": {"ca_dir_url": f"http://127.0.0.1:{free_port()}/dir", "http_challenge": "kvring"}}
     async with openbao(tmp_path) as bao, fault_proxy(bao.url) as proxy:
         through, flags = attrs.evolve(bao, url=proxy.url), ("-check-token-interval=1s",)
@@ -39,11 +39,11 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
             running.anonymous(**AS_ADMINISTRATOR) as admin,
         ):
             made = (await admin.post(PATH, json={"username": "host", "scope": ["read"]})).json()
-            wish: dict[str, Any] = {"id": made["id"], "username": "host", "scope": ["read", "create"]}
+            request: dict[str, Any] = {"id": made["id"], "username": "host", "scope": ["read", "create"]}
 
             with case("the reply is lost, and storage answers again"):
                 proxy.plan(HangUp(after=True), on=WRITES)
-                replaced = await admin.put(PATH, json=wish)
+                replaced = await admin.put(PATH, json=request)
                 assert replaced.status_code == 200, replaced.text
                 secret = replaced.json()["token"]
                 assert await works(running, secret)
@@ -51,20 +51,23 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
             with case("the reply is lost, and storage is busy"):
                 proxy.plan(HangUp(after=True), on=WRITES)
                 proxy.plan(busy(), on=f"{WRITES}|{PURGES}", times=100)
-                unknown = await admin.put(PATH, json=wish)
+                unknown = await admin.put(PATH, json=request)
                 assert (unknown.status_code, unknown.json()["type"]) == (503, "/problems/outcome-unknown")
                 assert "repeat the request" in unknown.json()["detail"]
                 proxy.heal()
-                again = await admin.put(PATH, json=wish)
+                again = await admin.put(PATH, json=request)
                 assert again.status_code == 200, again.text
-                assert [await works(running, one) for one in (secret, again.json()["token"])] == [False, True]
+                assert [await works(running, candidate) for candidate in (secret, again.json()["token"])] == [
+                    False,
+                    True,
+                ]
                 secret = again.json()["token"]
 
             with case("nobody sends it again"):
-                before = undone(running)  # what somebody did send again may have been undone just before that
+                before = undone(running)  # the repeated request may have been rolled back just before
                 proxy.plan(HangUp(after=True), on=WRITES)
                 proxy.plan(busy(), on=f"{WRITES}|{PURGES}", times=100)
-                assert (await admin.put(PATH, json=wish)).status_code == 503
+                assert (await admin.put(PATH, json=request)).status_code == 503
                 proxy.heal()
                 proxy.plan(HangUp(after=True), on=f"{WRITES}new")
                 proxy.plan(busy(), on=f"({WRITES}|{PURGES})new", times=100)
@@ -78,7 +81,7 @@ async def test_a_secret_that_was_shown_works_and_one_that_was_not_ends_nothing(t
 
             with case("the path of the old owner can't be removed"):
                 proxy.plan(busy(), on=PURGES, times=100)
-                moved = await admin.put(PATH, json={**wish, "username": "moved"})
+                moved = await admin.put(PATH, json={**request, "username": "moved"})
                 assert moved.status_code == 200, moved.text
                 proxy.heal()
                 assert await owners(admin) == ["alice", "moved"]

@@ -1,5 +1,6 @@
-"""Troubles of docs/operations/alert-runbooks.md that take real parts: each is brought about, told at every door, and
-ends as advised.
+"""Runbooks of docs/operations/alert-runbooks.md that need real servers.
+
+Each test causes a fault, checks the alert in every interface, and follows the advice until the alert clears.
 """
 
 from __future__ import annotations
@@ -36,44 +37,44 @@ TOLD_ON_READY = {"rights", "token uses", "secret id"}
 
 @attrs.frozen(kw_only=True)
 class Operator:
-    """Somebody at a node's terminal, who does what the advice says, word for word."""
+    """An operator at a node's terminal, who follows a runbook's advice literally."""
 
     site: Site
     client: httpx.AsyncClient
 
     @asynccontextmanager
     async def told(self, trouble: str, *names: str) -> AsyncIterator[RunbookEntry]:
-        """Wait until every door tells of a trouble and what helps; after the block, which does that, until none is."""
-        known = get_runbook_entry(trouble)
+        """Wait until every interface shows an alert and its advice; after the block, wait until none does."""
+        runbook = get_runbook_entry(trouble)
 
-        async def doors() -> Mapping[str, bool]:
+        async def alert_by_interface() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()
-            found = {"home": any(one["title"] == known.format_title(*names) for one in home["troubles"])}
-            if found["home"]:
-                assert any(known.alert_advice in one["detail"] for one in home["troubles"])
+            visible = {"home": any(alert["title"] == runbook.format_title(*names) for alert in home["troubles"])}
+            if visible["home"]:
+                assert any(runbook.alert_advice in alert["detail"] for alert in home["troubles"])
             if trouble in TOLD_ON_READY:
-                said = (await self.client.get("/ready")).json()["parts"].get(trouble, "ok")
-                found["ready"] = known.alert_advice in said
+                readiness = (await self.client.get("/ready")).json()["parts"].get(trouble, "ok")
+                visible["ready"] = runbook.alert_advice in readiness
                 metrics = (await self.client.get("/metrics")).text
-                found["metric"] = f'acme_manager_dependency_error{{part="{trouble}"}} 1.0' in metrics
-            return found
+                visible["metric"] = f'acme_manager_dependency_error{{part="{trouble}"}} 1.0' in metrics
+            return visible
 
         async def everywhere() -> bool:
-            return all((await doors()).values())
+            return all((await alert_by_interface()).values())
 
         async def nowhere() -> bool:
-            return not any((await doors()).values())
+            return not any((await alert_by_interface()).values())
 
         assert await nowhere()
         self.reload()
         await eventually(everywhere)
-        assert trouble not in TOLD_ON_READY or known.advice in self.site.node.program.log()
-        yield known
+        assert trouble not in TOLD_ON_READY or runbook.advice in self.site.node.program.log()
+        yield runbook
         self.reload()
         await eventually(nowhere)
 
     def reload(self) -> None:
-        """`systemctl reload acme-manager`, after which a node looks at everything again."""
+        """Reload like `systemctl reload acme-manager`, after which the node repeats all checks."""
         self.site.node.program.send(signal.SIGHUP)
 
     def edit(self, change: Callable[[dict[str, Any]], object]) -> None:
@@ -84,10 +85,10 @@ class Operator:
         file.write_text(yaml.safe_dump(config))
 
     async def run(self, advice: str) -> tuple[int, str]:
-        """Run the command in an advice, with the program of the storage that is there; return what it says."""
-        found = re.search(r"`((?:vault|acme-manager-server) [^`]+)`", advice)
-        assert found, advice
-        program, *words = found[1].split()
+        """Run the command in an advice, with the storage product in use. Return its exit code and output."""
+        match = re.search(r"`((?:vault|acme-manager-server) [^`]+)`", advice)
+        assert match, advice
+        program, *words = match[1].split()
         bao = self.site.bao
         if program == "vault":
             argv = [product().binary, *words, *([bao.unseal_key] if words[-1] == "unseal" else [])]
@@ -107,7 +108,7 @@ class Operator:
             return await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": f"{host}.example.test"})
 
 
-async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_path: Path) -> None:
+async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_path: Path) -> None:
     quick = {"http_client_retry_max": 1, "http_client_retry_wait_max": 1}
     async with open_site(tmp_path, common=quick) as site, site.node.anonymous(**AS_ADMINISTRATOR) as client:
         operator = Operator(site=site, client=client)
@@ -115,16 +116,16 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
         with case("tokens with few uses"):
             await site.bao.api("POST", ROLE, {"token_num_uses": 100})
             await end_logins(site)
-            async with operator.told("token uses") as known:
-                assert (await operator.run(known.advice))[0] == 0
+            async with operator.told("token uses") as runbook:
+                assert (await operator.run(runbook.advice))[0] == 0
                 await end_logins(site)  # or wait until these requests are used up
 
         with case("a secret ID that ends"):
             few = {"secret_id": "few", "num_uses": 10}
             await site.bao.api("POST", f"{ROLE}/custom-secret-id", few)
             operator.edit(lambda config: config["storage"]["vault"].update(secret_id="few"))
-            async with operator.told("secret id") as known:
-                made = re.search(r"^secret_id +(\S+)", (await operator.run(known.advice))[1], re.MULTILINE)
+            async with operator.told("secret id") as runbook:
+                made = re.search(r"^secret_id +(\S+)", (await operator.run(runbook.advice))[1], re.MULTILINE)
                 assert made
                 operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
 
@@ -135,9 +136,9 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
             await site.bao.api("POST", "sys/policies/acl/acme-manager", {"policy": policy})
             refused = await operator.request("denied")
             assert (refused.status_code, refused.json()["type"]) == (503, "/problems/storage-denied")
-            async with operator.told("rights") as known:
-                assert known.combined_advice in (await client.get("/problems/storage-denied")).text
-                assert (await operator.run(known.advice))[0] == 0
+            async with operator.told("rights") as runbook:
+                assert runbook.combined_advice in (await client.get("/problems/storage-denied")).text
+                assert (await operator.run(runbook.advice))[0] == 0
             assert (await operator.request("denied")).status_code == 201
 
         with case("a CA that has closed"):
@@ -148,17 +149,17 @@ async def test_what_is_told_helps_with_vault_the_ca_and_the_configuration(tmp_pa
 
         with case("a wrong config.yml"):
             operator.edit(lambda config: config["common"].update(cert_timeout="soon"))
-            async with operator.told("config.yml") as known:
-                code, said = await operator.run(known.advice)
-                assert (code, "cert_timeout" in said) == (1, True)
+            async with operator.told("config.yml") as runbook:
+                code, output = await operator.run(runbook.advice)
+                assert (code, "cert_timeout" in output) == (1, True)
                 operator.edit(lambda config: config["common"].pop("cert_timeout"))
-                assert (await operator.run(known.advice))[0] == 0
+                assert (await operator.run(runbook.advice))[0] == 0
 
         with case("Vault is sealed"):
             await site.bao.seal()
-            async with operator.told("storage") as known:
-                assert known.combined_advice in (await client.get("/problems/storage-unavailable")).text
-                assert (await operator.run(known.advice))[0] == 0
+            async with operator.told("storage") as runbook:
+                assert runbook.combined_advice in (await client.get("/problems/storage-unavailable")).text
+                assert (await operator.run(runbook.advice))[0] == 0
 
         with case("a setting that needs a restart"):
             operator.edit(lambda config: config["storage"]["vault"].update(url=site.bao.url))
@@ -172,7 +173,7 @@ async def refuse_login_and_follow_the_advice(operator):
     valid = yaml.safe_load((site.node.folder / "config.yml").read_text())["storage"]["vault"]["secret_id"]
     await site.bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": valid})
     await end_logins(site)
-    known = get_runbook_entry("login refused")
+    runbook = get_runbook_entry("login refused")
 
     async def storage_alert() -> str:
         home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()
@@ -182,8 +183,8 @@ async def refuse_login_and_follow_the_advice(operator):
         return not await storage_alert()
 
     await eventually(storage_alert)
-    assert (await storage_alert()).endswith(known.alert_advice)
-    made = re.search(r"^secret_id +(\S+)", (await operator.run(known.advice))[1], re.MULTILINE)
+    assert (await storage_alert()).endswith(runbook.alert_advice)
+    made = re.search(r"^secret_id +(\S+)", (await operator.run(runbook.advice))[1], re.MULTILINE)
     operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
     operator.reload()
     await eventually(storage_works)
@@ -200,13 +201,13 @@ async def check_runbook_url(client):
 
 async def end_logins(site: Site) -> None:
     """Have the node log in again."""
-    for one in (await site.bao.api("LIST", "auth/token/accessors"))["data"]["keys"]:
-        found = await site.bao.api("POST", "auth/token/lookup-accessor", {"accessor": one})
-        if found["data"]["path"] == "auth/approle/login":
-            await site.bao.api("POST", "auth/token/revoke-accessor", {"accessor": one})
+    for accessor in (await site.bao.api("LIST", "auth/token/accessors"))["data"]["keys"]:
+        token = await site.bao.api("POST", "auth/token/lookup-accessor", {"accessor": accessor})
+        if token["data"]["path"] == "auth/approle/login":
+            await site.bao.api("POST", "auth/token/revoke-accessor", {"accessor": accessor})
 
 
-async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_path: Path) -> None:
+async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path: Path) -> None:
     async with (
         open_site(tmp_path) as site,
         site.node.anonymous(**AS_ADMINISTRATOR) as client,
@@ -216,14 +217,17 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
         agent = agent_of(tmp_path, site.node.url, site.node.token)
         assert (await operator.request("www")).status_code == 201
 
-        async def says(title: str) -> str:
-            """Return what is at the doors about the only trouble: its details, and what programs read."""
+        async def read_only_alert(title: str) -> str:
+            """Check that this is the only alert, and return its details, the node's warnings and the metrics."""
             home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()
-            assert ([one["title"] for one in home["troubles"]], home["in_order"]) == ([title] * bool(title), not title)
+            assert ([alert["title"] for alert in home["troubles"]], home["in_order"]) == (
+                [title] * bool(title),
+                not title,
+            )
             warned = (await client.get("/ui/cluster", headers={"Accept": "application/json"})).json()["warned"]
             metrics = (await client.get("/metrics")).text
             return "\n".join(
-                (*(one["detail"] for one in home["troubles"]), *(one["text"] for one in warned["node"]), metrics)
+                (*(item["detail"] for item in home["troubles"]), *(item["text"] for item in warned["node"]), metrics)
             )
 
         with case("a record that somebody has edited by hand"):
@@ -235,13 +239,13 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
                 "skipping a record in storage that can't be read; it was edited manually or written by another "
                 "version. Restore the record from a backup, or delete it"
             )
-            said = await says(get_runbook_entry("log").format_title("node", unread))
-            assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in said
-            assert f"\n{unread}\n" in said
-            assert 'acme_manager_log_warnings_total{caller="storage.records",level="error"} 1.0' in said
+            details = await read_only_alert(get_runbook_entry("log").format_title("node", unread))
+            assert f"key: {record.removeprefix(f'{ENGINE}/data/')}; error: " in details
+            assert f"\n{unread}\n" in details
+            assert 'acme_manager_log_warnings_total{caller="storage.records",level="error"} 1.0' in details
             await site.bao.api("DELETE", record)
             operator.reload()
-            await eventually(partial(holds, says, ""))
+            await eventually(partial(holds, read_only_alert, ""))
 
         with case("a value that the server takes, and that does not do what it says"):
             operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
@@ -250,19 +254,19 @@ async def test_what_only_logs_say_is_told_at_every_door_until_it_is_over(tmp_pat
                 operator.edit(lambda config: config["issuer"]["web"].pop("description"))
 
         with case("a setting of an agent without effect"):
-            wanted = {"issuer": "pebble", "domain": "host.example.test"}
-            agent.configure(wanted, post_cmd_run="true")
+            entry = {"issuer": "pebble", "domain": "host.example.test"}
+            agent.configure(entry, post_cmd_run="true")
             assert (await agent.run("-client.once")).returncode == 0
             (host,) = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
-            assert "has no effect: commands only run with" in await says(
+            assert "has no effect: commands only run with" in await read_only_alert(
                 get_runbook_entry("undone").format_title(host["name"])
             )
             status = await agent.run("status")
             assert status.returncode == 0, "as the run"
             assert re.search(r"(?m)^warning: .* commands only run with", status.stderr.decode())
-            agent.configure(wanted, cmd_enabled=True)
+            agent.configure(entry, cmd_enabled=True)
             assert (await agent.run("-client.once")).returncode == 0
-            await says("")
+            await read_only_alert("")
             assert (await agent.run("status")).returncode == 0
 
 
@@ -275,27 +279,29 @@ async def holds(check: Callable[..., Awaitable[object]], *arguments: object) -> 
     return True
 
 
-async def test_nodes_that_are_off_are_named_with_the_command_that_ends_it(tmp_path: Path) -> None:
+async def test_stopped_nodes_raise_alerts_with_the_start_command(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         leader = await cluster.wait_until_formed()
-        one, other = cluster.others(leader)
-        async with one.anonymous(**AS_ADMINISTRATOR) as client:
+        survivor, other = cluster.others(leader)
+        async with survivor.anonymous(**AS_ADMINISTRATOR) as client:
 
-            async def says(*titles: str) -> bool:
+            async def has_alerts(*titles: str) -> bool:
                 home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()["troubles"]
-                return {one["title"] for one in home} == set(titles)
+                return {alert["title"] for alert in home} == set(titles)
 
-            await eventually(says)
+            await eventually(has_alerts)
             other.program.kill()
             away = get_runbook_entry("node")
-            await eventually(partial(says, away.format_title(other.name)))
+            await eventually(partial(has_alerts, away.format_title(other.name)))
             leader.program.kill()
             minority = get_runbook_entry("quorum")
-            await eventually(partial(says, minority.title, *(away.format_title(node.name) for node in (leader, other))))
+            await eventually(
+                partial(has_alerts, minority.title, *(away.format_title(node.name) for node in (leader, other)))
+            )
             refused = await client.post("/api/v1/token", json={"username": "x", "scope": ["read"]})
             assert refused.json()["type"] == "/problems/no-quorum"
-            for known in (away, minority):
-                assert "`systemctl start acme-manager`" in known.advice
+            for runbook in (away, minority):
+                assert "`systemctl start acme-manager`" in runbook.advice
             await cluster.start(leader, other)
-            await eventually(says)
+            await eventually(has_alerts)
             assert (await client.post("/api/v1/token", json={"username": "x", "scope": ["read"]})).status_code == 201

@@ -1,4 +1,4 @@
-"""The HTML of every page, as the Nu HTML checker reads it."""
+"""Validates the HTML of every page with the Nu HTML checker."""
 
 from __future__ import annotations
 
@@ -23,22 +23,26 @@ async def test_every_page_is_valid_html(tmp_path: Path) -> None:
         for log_in in (administrator, owner):
             folder = tmp_path / log_in.__name__
             folder.mkdir()
-            found = await pages(await log_in(api))
-            assert len(found) > 30
-            for address, text in found.items():
+            bodies = await pages(await log_in(api))
+            assert len(bodies) > 30
+            for address, text in bodies.items():
                 (folder / f"{address or 'home'}.html").write_text(text)
     lean = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xss4m")  # it ends before better code would pay
     command = ("java", *lean, "-jar", str(NU_HTML_CHECKER), "--format", "json", "--stdout", str(tmp_path))
     checked = await trio.run_process(command, capture_stdout=True, check=False, env={"PATH": PATH})
-    wrong = json.loads(checked.stdout)["messages"]
-    assert [(one["url"].rpartition(tmp_path.name)[2], one["message"], one.get("extract")) for one in wrong] == []
+    errors = json.loads(checked.stdout)["messages"]
+    assert [
+        (error["url"].rpartition(tmp_path.name)[2], error["message"], error.get("extract")) for error in errors
+    ] == []
 
 
 async def pages(browser: Browser) -> dict[str, str]:
-    """What a browser gets for each address, and for each form that is about one thing."""
+    """Return the HTML of each page, and of the response to each form that changes a single object."""
     form = (await browser.get()).form("logout")
-    found = {path: await browser.get(address_of(path, one, ALICE.place)) for path, one in gets(browser.api) if one.html}
-    for path, one in posts(browser.api):
+    responses = {
+        path: await browser.get(address_of(path, route, ALICE.place)) for path, route in gets(browser.api) if route.html
+    }
+    for path, route in posts(browser.api):
         if path not in CHANGES_MUCH:
-            found[f"{path} sent"] = await browser.post(path, form.values | filled(one.fields, ALICE.place))
-    return {name: page.body for name, page in found.items() if page.body.lstrip().startswith("<!doctype")}
+            responses[f"{path} sent"] = await browser.post(path, form.values | filled(route.fields, ALICE.place))
+    return {name: page.body for name, page in responses.items() if page.body.lstrip().startswith("<!doctype")}

@@ -45,7 +45,7 @@ renewalthreshold_pctg: {share}
 renewal_window_duration: 1s
 retry_after_timeout: 5
 """
-_LATE, _AT_ONCE = "66", "0"  # the share of a certificate's life after which it says to renew
+_LATE, _AT_ONCE = "66", "0"  # of a certificate's lifetime
 _EAB = """
 [EABhandler]
 eab_handler_module: acme2certifier.eabhandlers.json_handler
@@ -69,7 +69,7 @@ class Acme2certifier:
         await self.start()
 
     async def start(self) -> None:
-        """Start it, and wait until it answers."""
+        """Start the CA, and wait until it responds."""
         self.program.start()
         await self.program.ready(lambda: get(self.directory))
 

@@ -1,4 +1,4 @@
-"""`acme-manager-client` as a process, with a configuration made for the node that it talks to."""
+"""Runs `acme-manager-client`, configured for a test node."""
 
 from __future__ import annotations
 
@@ -37,43 +37,43 @@ class Agent:
 
     @property
     def certificates(self) -> Path:
-        """Where it installs."""
+        """The directory into which the agent installs certificates."""
         return self.folder / "certificates"
 
     def configure(self, *certificates: Mapping[str, Any], **common: Any) -> None:
-        """Write its configuration, as if that had been a while ago; `common` is added to what it was."""
+        """Write the configuration with an old modification time. `common` is merged into the previous settings."""
         self.content["common"] = {
             "certificate_deploy": True,
             "certificate_dir": f"{self.certificates}/",
-            "look": False,  # not at the services of the machine that runs the tests
+            "look": False,  # don't probe the services of the test machine
             **self.content.get("common", {}),
             **common,
         }
-        self.content["certificate"] = [dict(one) for one in certificates]
+        self.content["certificate"] = [dict(entry) for entry in certificates]
         path = self.folder / "client-config.yml"
         path.with_suffix(".new").write_text(yaml.safe_dump(self.content))
         os.utime(path.with_suffix(".new"), (0, 0))
         path.with_suffix(".new").replace(path)
 
     async def run(self, *arguments: str) -> subprocess.CompletedProcess[bytes]:
-        """Run the program to its end with these words in front of the flags that say where everything is."""
+        """Run the program to completion, with `arguments` before the flags for configuration and server."""
         argv = (*arguments, *self._flags)
         return await completed(argv, folder=self.folder, env=self._environment, program="client")
 
     def runner(self, *flags: str) -> AgentRunner:
-        """What makes runs, here: starting a program takes longer than most of them."""
+        """Return an in-process runner: starting a program takes longer than most runs."""
         given = parse_flags_or_exit(AgentFlags, "agent", [*self._flags, *flags])
         clock = SystemClock()
         metrics = AgentMetrics(CollectorRegistry(), clock.now)
         return AgentRunner(flags=given, environ=self._environment, metrics=metrics, clock=clock)
 
     async def once(self, *flags: str, forced: bool = False) -> AgentRunResult:
-        """One run."""
+        """Run the agent once, in this process."""
         with trio.fail_after(_PATIENCE):
             return await self.runner(*flags).plan_and_apply(forced=forced)
 
     async def plan(self) -> dict[str, str]:
-        """What it would do, by certificate."""
+        """Return the planned action for each certificate."""
         with trio.fail_after(_PATIENCE):
             async with self.runner().prepare_run() as view:
                 return {step.identity: str(step.action) for step in view.steps}
@@ -103,7 +103,7 @@ class Agent:
         return {"PATH": path, "PYTHONPATH": str(_ROOT), "ACME_MANAGER_TOKEN": self.token}
 
 
-_PATIENCE = 120.0  # seconds for a run
+_PATIENCE = 120.0
 _ARGV = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
 

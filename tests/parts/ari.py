@@ -1,7 +1,7 @@
-"""Renewal information (RFC 9773) for a CA without it: its directory with one entry more, and windows that tests move.
+"""Adds renewal information (RFC 9773) to a CA that lacks it, with windows that tests can move.
 
-Whatever the directory names is the CA's own; only what is asked of a directory and of windows comes here. Orders name
-what they replace; Pebble 2.4 ignores members of an order that it does not know.
+Only requests for the directory and for windows come here; all other URLs in the directory are the CA's own. Pebble 2.4
+ignores the unknown `replaces` member of orders.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ _DAY = timedelta(days=1)
 
 @attrs.define(kw_only=True)
 class Windows:
-    """What is answered: a window in two months, but before today for what the CA is about to revoke."""
+    """Suggests a window in two months, or in the past for certificates that the CA is about to revoke."""
 
     directory: str = ""
-    doomed: set[str] = attrs.field(factory=set)  # by certificates' names there
+    doomed: set[str] = attrs.field(factory=set)  # ARI certificate IDs
 
     def window(self, name: str, now: datetime) -> dict[str, str]:
         """The window of a certificate."""
@@ -37,7 +37,7 @@ class Windows:
 
 @asynccontextmanager
 async def ari_front(directory: str) -> AsyncIterator[Windows]:
-    """Stand before a CA whose certificate for TLS is of our test CA."""
+    """Start a front end for a CA whose TLS certificate comes from the test CA."""
     windows = Windows()
     async with httpx.AsyncClient(verify=tls.client_context(), trust_env=False, timeout=PATIENCE) as client:
 
@@ -51,8 +51,8 @@ async def ari_front(directory: str) -> AsyncIterator[Windows]:
                 )
             if request.target != "/dir":
                 return Reply(status=404)
-            found = (await client.get(directory)).raise_for_status().json()
-            document = found | {"renewalInfo": windows.directory.removesuffix("/dir") + _PATH.rstrip("/")}
+            upstream_directory = (await client.get(directory)).raise_for_status().json()
+            document = upstream_directory | {"renewalInfo": windows.directory.removesuffix("/dir") + _PATH.rstrip("/")}
             return Reply(status=200, headers=headers, body=json.dumps(document).encode())
 
         async with faulty_server(answer, secure=True) as server:

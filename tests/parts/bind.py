@@ -10,7 +10,7 @@ from tests.parts.dns_server import DnsServer, TsigKey, zone_file
 from tests.parts.place import here
 from tests.parts.program import Program, new_folder, on_free_ports, steady_port
 
-# Recursion with a root zone of its own: names of the world outside do not exist, and nobody is asked about them.
+# Recursion with a private root zone: external names don't exist, and no other server is queried.
 _CONFIG = """
 options {{
   directory "{folder}"; pid-file none; session-keyfile none; lock-file none;
@@ -53,7 +53,7 @@ async def bind(
         address, port = here().address, steady_port("bind")
         config = _CONFIG.format(folder=where, port=port, address=address, key=its_key)
         (where / "root.zone").write_text(zone_file(".", address, {".": _delegations(elsewhere or {})}))
-        config += "".join(_KEY.format(key=one) for one in (keys or {}).values())
+        config += "".join(_KEY.format(key=zone_key) for zone_key in (keys or {}).values())
         for zone, rights in zones.items():
             granted = (keys or {}).get(zone, its_key)
             policy = f"update-policy {{ grant {granted.name} {rights}; }};" if rights else ""

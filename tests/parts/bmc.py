@@ -42,19 +42,19 @@ _DOCUMENTS: Mapping[str, Mapping[str, Any]] = {
 
 @attrs.define(eq=False)
 class Board:
-    """Its password, its address, and the key that waits for a certificate."""
+    """The state of a board: its password, its address, and the generated key that awaits a certificate."""
 
     password: str
     folder: Path
     context: ssl.SSLContext = attrs.field(factory=lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     at: str = ""
     made: str = ""
-    done: tuple[int, Mapping[str, Any]] = (404, {})  # what its last task has come to
+    done: tuple[int, Mapping[str, Any]] = (404, {})  # status and body of the last task
     replaced: int = 0
-    command_lines: set[bytes] = attrs.field(factory=set, repr=False)  # of all that ran while it was asked for something
+    command_lines: set[bytes] = attrs.field(factory=set, repr=False)  # of all processes that ran during a request
 
     def look_around(self) -> None:
-        """Note what every user of this machine can see of its processes."""
+        """Record the command lines of all processes, which every local user can read."""
         for file in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
                 self.command_lines.add(file.read_bytes())
@@ -63,7 +63,7 @@ class Board:
         """Make a key, and a request for it."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, body["CommonName"])])
-        others = x509.SubjectAlternativeName([x509.DNSName(one) for one in body["AlternativeNames"]])
+        others = x509.SubjectAlternativeName([x509.DNSName(alternative) for alternative in body["AlternativeNames"]])
         builder = x509.CertificateSigningRequestBuilder().subject_name(name).add_extension(others, critical=False)
         request = builder.sign(key, hashes.SHA256())
         self.made = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
@@ -80,7 +80,7 @@ class Board:
 
 @contextmanager
 def bmc(folder: Path, password: str) -> Iterator[Board]:
-    """Switch one on, with its maker's certificate."""
+    """Start a board with its factory certificate."""
     board = Board(password, new_folder(folder, "bmc"))
     files = server_files(board.folder)
     board.context.load_cert_chain(files.chain, files.key)
@@ -91,7 +91,7 @@ def bmc(folder: Path, password: str) -> Iterator[Board]:
         protocol_version = "HTTP/1.1"
 
         def log_message(self, *_: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
         def answer(self, status: int, document: Mapping[str, Any], **headers: str) -> None:
             body = json.dumps(document).encode()
@@ -106,9 +106,9 @@ def bmc(folder: Path, password: str) -> Iterator[Board]:
             self.wfile.write(body)
 
         def do_GET(self) -> None:
-            found = _DOCUMENTS.get(self.path.rstrip("/"))
+            document = _DOCUMENTS.get(self.path.rstrip("/"))
             missing = 404, {"error": {"message": "there is no such resource"}}
-            self.answer(*(board.done if self.path == _MONITOR else (200, found) if found else missing))
+            self.answer(*(board.done if self.path == _MONITOR else (200, document) if document else missing))
 
         def do_DELETE(self) -> None:
             self.close_connection = True

@@ -52,16 +52,16 @@ async def caddy(folder: Path) -> AsyncIterator[Caddy]:
         (where / "Caddyfile").write_text(_CONFIG.format(folder=where, address=LOOPBACK, port=port))
         program = Program(argv=("caddy", "run", "--config", "Caddyfile"), folder=where)
         program.start()
-        found = Caddy(
+        server = Caddy(
             directory=f"https://localhost:{port}/acme/local/directory",
             ca_pem=where / "data/pki/authorities/local/root.crt",
             program=program,
         )
-        await program.ready(lambda: get(found.directory))
-        return found
+        await program.ready(lambda: get(server.directory))
+        return server
 
-    found = await on_free_ports(attempt)
+    server = await on_free_ports(attempt)
     try:
-        yield found
+        yield server
     finally:
-        found.program.kill()
+        server.program.kill()

@@ -1,4 +1,4 @@
-"""pebble-challtestsrv: a DNS server of made-up answers and an http-01 responder, both told what to say over HTTP."""
+"""pebble-challtestsrv: a mock DNS server and an http-01 responder, both configured over HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes of ours that are one cluster, with everything around them: on loopback addresses, or on hosts of their own."""
+"""A cluster of real nodes with CA, storage and DNS, on loopback addresses or in network namespaces."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from tests.parts.place import Place
 from tests.parts.program import PATIENCE, steady_port
 
 ZONE = "example.test"
-_LOOK = 0.3  # seconds between two looks at who leads: each takes the nodes CPU time that they need for that
-_ANSWER = 10.0  # seconds that a node may take to say so, on a busy machine
+_LOOK = 0.3  # each poll takes CPU time that the nodes need for the election
+_ANSWER = 10.0  # on a busy machine
 _JSON = {"Accept": "application/json"}
 
 
 @attrs.frozen(kw_only=True)
 class Cluster:
-    """Nodes, and what they share. They reach CA and store through proxies that pass everything unless told otherwise.
+    """The nodes and their shared servers. Nodes reach CA and storage through proxies that can inject faults.
 
-    Name `n2.example.test` is the address of the node n2, where the CA asks for http-01. The issuer `pebble` uses
-    dns-01, `web` uses http-01.
+    `n2.example.test` resolves to the node n2, where the CA validates http-01. The issuer `pebble` uses dns-01, `web`
+    uses http-01.
     """
 
     nodes: Sequence[Node]
@@ -52,24 +52,24 @@ class Cluster:
         return [node for node in self.nodes if node not in nodes]
 
     async def leader(self, among: Collection[Node] = ()) -> Node | None:
-        """Who leads, if all nodes (or these) that run say the same, and it is one of them."""
-        asked = [node for node in among or self.nodes if node.program.alive]
-        told: set[str | None] = set()
+        """Return the leader if all running nodes (or those in `among`) agree on one of themselves."""
+        running = [node for node in among or self.nodes if node.program.alive]
+        reported: set[str | None] = set()
 
         async def ask(node: Node) -> None:
-            told.add(await leader_told_by(node))
+            reported.add(await leader_told_by(node))
 
         async with trio.open_nursery() as nursery:
-            for node in asked:
+            for node in running:
                 nursery.start_soon(ask, node)
-        return next((node for node in asked if told == {node.name}), None)
+        return next((node for node in running if reported == {node.name}), None)
 
     async def wait_for_leader(self, among: Collection[Node] = (), *, within: float = PATIENCE) -> Node:
         """Wait until all nodes (or these) that run agree on who leads. Raises trio.TooSlowError."""
         with trio.fail_after(within):
-            while (found := await self.leader(among)) is None:  # noqa: ASYNC110 nodes set no events of ours
+            while (leader := await self.leader(among)) is None:  # noqa: ASYNC110 nodes set no events of ours
                 await trio.sleep(_LOOK)
-        return found
+        return leader
 
     async def wait_until_formed(self, *, within: float = PATIENCE) -> Node:
         """Wait until the nodes agree on who leads and that each of them is a voter; returns the leader.
@@ -79,8 +79,8 @@ class Cluster:
         with trio.fail_after(within):
             while True:
                 leader = await self.wait_for_leader()
-                told = [await members_told_by(node) for node in self.nodes if node.program.alive]
-                if all(name in one and one[name]["voter"] for one in told for name in self.names):
+                views = [await members_told_by(node) for node in self.nodes if node.program.alive]
+                if all(name in members and members[name]["voter"] for members in views for name in self.names):
                     return leader
                 await trio.sleep(_LOOK)
 
@@ -89,11 +89,11 @@ class Cluster:
         async with trio.open_nursery() as nursery:
             for node in nodes or self.nodes:
                 node.program.start()
-                nursery.start_soon(lambda one: one.answering(ready=ready), node)
+                nursery.start_soon(lambda started: started.answering(ready=ready), node)
 
 
 async def leader_told_by(node: Node) -> str | None:
-    """Whom a node calls the leader; None when it knows none, or does not answer."""
+    """Return the leader's name as a node reports it; None if the node knows no leader or does not respond."""
     try:
         async with node.anonymous() as client:
             answer = await client.get("/ring/leader", timeout=_ANSWER)
@@ -103,7 +103,7 @@ async def leader_told_by(node: Node) -> str | None:
 
 
 async def members_told_by(node: Node) -> dict[str, dict[str, Any]]:
-    """What a node shows on `/ring`, by the members' ids."""
+    """Return the members that a node lists on `/ring`, by ID."""
     async with node.anonymous(**_JSON) as client:
         answer = (await client.get("/ring", timeout=_ANSWER)).raise_for_status()
     return {str(shard["id"]): dict(shard) for shard in answer.json()["shards"]}
@@ -143,7 +143,7 @@ async def open_cluster(
         shared = {
             "ca_dir_url": f"{to_ca.url}/dir",
             "ca_bundle": str(ca.ca_pem),
-            "overall_request_limit": 1000,  # no brake
+            "overall_request_limit": 1000,  # effectively unlimited
             "max_orders": 8,  # with more, Pebble can hang
             **(issuer or {}),
         }
@@ -161,7 +161,7 @@ async def open_cluster(
         nodes = []
         for place in places:
             with place.here():
-                ours = (*ring_flags(place, ring_port, [one for one in places if one is not place]), *flags)
+                ours = (*ring_flags(place, ring_port, [other for other in places if other is not place]), *flags)
                 if acme:
                     where = {"url": acme[0], "listen_address": f"{place.address}:{acme[1]}"}
                     settings["sections"] = {"acme_server": {**where, "certificate_issuer": "web"}}
@@ -178,7 +178,7 @@ async def open_cluster(
 
 
 def ring_flags(place: Place, port: int, others: Sequence[Place]) -> tuple[str, ...]:
-    """What makes a node a member of a ring with these others."""
+    """Return the flags that make a node join a ring with these other nodes."""
     return (
         f"-ring.instance-id={place.name}",
         f"-ring.instance-addr={place.address}",
@@ -188,7 +188,7 @@ def ring_flags(place: Place, port: int, others: Sequence[Place]) -> tuple[str, .
 
 
 async def stop_gracefully(node: Node) -> float:
-    """Stop a node as systemd does; how many seconds that took. Raises AssertionError unless it ended well."""
+    """Stop a node as systemd does, and return the seconds taken. Raises AssertionError unless it exits with 0."""
     began = trio.current_time()
     await node.program.stop()
     assert node.program.returncode == 0, node.program.log()[-3000:]

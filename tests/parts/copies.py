@@ -1,4 +1,4 @@
-"""Copies of the shared map, and syncs between them as they'd go over the wire."""
+"""Replicas of the shared map, and syncs between them with real message encoding."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def sync(initiator: ReplicatedMap, responder: ReplicatedMap, now: float = 0.0, *
     request: SyncRequest | None = course.start(initiator)
     while request is not None and traffic.requests < cut_after:
         traffic.requests += 1
-        heard = parse_map_message_untrusted(REQUEST_DECODER, traffic.count(encode_map_message(request)))
-        reply, there = answer_sync_request(responder, heard, now)
+        received = parse_map_message_untrusted(REQUEST_DECODER, traffic.count(encode_map_message(request)))
+        reply, there = answer_sync_request(responder, received, now)
         read = parse_map_message_untrusted(REPLY_DECODER, traffic.count(encode_map_message(reply)))
         request, here = course.handle_reply(initiator, read, now)
         traffic.here += here

@@ -1,6 +1,6 @@
-"""HTTP APIs of DNS providers, as their documents describe them, in front of a real name server.
+"""Fake HTTP APIs of DNS providers, modeled on their documentation, in front of a real name server.
 
-What they are told becomes visible in a zone of BIND, so that a CA can look at it.
+Records written through an API appear in a BIND zone, where a CA can validate them.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.parts.faults import FaultProxy, Reply, Request, faulty_server
 
 
 class Writable(Protocol):
-    """What becomes of what they are told: a name server, or something in memory."""
+    """The destination of written records: a name server, or an in-memory fake."""
 
     @property
     def zones(self) -> tuple[str, ...]:
@@ -76,7 +76,7 @@ class AcmeDns:
     values: dict[str, list[str]] = attrs.field(factory=dict)  # by subdomain, the older first
 
     def account(self, allowed: Sequence[str] = ()) -> dict[str, Any]:
-        """Register one."""
+        """Register an account."""
         subdomain, username = str(uuid.uuid4()), str(uuid.uuid4())
         account = {
             "username": username,
@@ -89,26 +89,26 @@ class AcmeDns:
         return account
 
     async def answer(self, request: Request) -> Reply:
-        """Its API."""
+        """Handle an API request."""
         if request.line == "POST /register" and self.registration:
             return reply(201, self.account((json.loads(request.body or b"{}") or {}).get("allowfrom") or ()))
         if request.line != "POST /update":
             return reply(404, {"error": "not found"})
         account = self.accounts.get(header(request, "X-Api-User"), {})
-        asked = json.loads(request.body)
-        if account.get("password") != header(request, "X-Api-Key") or account["subdomain"] != asked["subdomain"]:
+        update = json.loads(request.body)
+        if account.get("password") != header(request, "X-Api-Key") or account["subdomain"] != update["subdomain"]:
             return reply(401, {"error": "forbidden"})
-        if not _VALUE.fullmatch(asked["txt"]):
+        if not _VALUE.fullmatch(update["txt"]):
             return reply(400, {"error": "bad_txt"})
-        await self._update(account, asked["txt"])
-        return reply(200, {"txt": asked["txt"]})
+        await self._update(account, update["txt"])
+        return reply(200, {"txt": update["txt"]})
 
     async def _update(self, account: Mapping[str, Any], value: str) -> None:
         values = self.values[account["subdomain"]]
         values[:] = [*values, value][-2:]
         await self.dns.remove(self.zone, account["fulldomain"], "TXT")
-        for one in values:
-            await self.dns.add(self.zone, account["fulldomain"], "TXT", f'"{one}"')
+        for txt_value in values:
+            await self.dns.add(self.zone, account["fulldomain"], "TXT", f'"{txt_value}"')
 
 
 @asynccontextmanager
@@ -124,7 +124,7 @@ async def acme_dns(dns: Writable, zone: str) -> AsyncIterator[tuple[AcmeDns, Fau
 
 @attrs.define
 class HttpReq:
-    """What lego's provider `httpreq` talks to, in both modes, with basic authentication."""
+    """The endpoint for lego's provider `httpreq`, in both modes, with basic authentication."""
 
     dns: Writable
     user: str = "lego"
@@ -132,7 +132,7 @@ class HttpReq:
     bodies: list[dict[str, str]] = attrs.field(factory=list)
 
     async def answer(self, request: Request) -> Reply:
-        """Its API."""
+        """Handle an API request."""
         login = base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
         if header(request, "Authorization") != f"Basic {login}":
             return Reply(status=401, body=b"who are you?")
@@ -185,7 +185,7 @@ class Cloudflare:
         return token
 
     async def answer(self, request: Request) -> Reply:
-        """Its API."""
+        """Handle an API request."""
         given = await self._answer(request)
         if self.left is None:
             return given
@@ -204,12 +204,12 @@ class Cloudflare:
         if isinstance(permission, Reply):
             return permission
         if path == ["zones"]:
-            found = [one for one in self.zones.values() if one["name"] == query.get("name", one["name"])]
-            if "some" in permission and not found:
+            zones = [zone for zone in self.zones.values() if zone["name"] == query.get("name", zone["name"])]
+            if "some" in permission and not zones:
                 return _errors(
                     403, (0, "Actor requires permission 'com.cloudflare.api.account.zone.list' to list zones")
                 )
-            return self._page(found if "zone" in permission else [], query)
+            return self._page(zones if "zone" in permission else [], query)
         if len(path) < 3 or path[1] not in self.zones or path[2] != "dns_records":
             return _errors(404, (7003, f"Could not route to {url.path}, perhaps your object identifier is invalid?"))
         if "dns" not in permission:
@@ -217,16 +217,16 @@ class Cloudflare:
         records = self.records[path[1]]
         match request.method, path[3:]:
             case "GET", []:
-                wanted = {name: query[name] for name in ("type", "name") if name in query}
-                return self._page([one for one in records.values() if wanted.items() <= one.items()], query)
+                filters = {name: query[name] for name in ("type", "name") if name in query}
+                return self._page([record for record in records.values() if filters.items() <= record.items()], query)
             case "POST", []:
                 return await self._create(self.zones[path[1]]["name"], records, json.loads(request.body))
-            case "DELETE", [one]:
-                if one not in records:
+            case "DELETE", [record_id]:
+                if record_id not in records:
                     return _errors(404, (81044, "Record does not exist."))
-                gone = records.pop(one)
-                await self.dns.remove(self.zones[path[1]]["name"], gone["name"], "TXT", gone["content"])
-                return _result({"id": one})
+                removed = records.pop(record_id)
+                await self.dns.remove(self.zones[path[1]]["name"], removed["name"], "TXT", removed["content"])
+                return _result({"id": record_id})
             case _:
                 return _errors(405, (10405, "Method not allowed for this authentication scheme"))
 
@@ -246,7 +246,7 @@ class Cloudflare:
         if asked["type"] != "TXT" or not (asked["ttl"] == 1 or 60 <= asked["ttl"] <= 86400):
             return _errors(400, (9021, "Invalid TTL. Must be between 60 and 86400 seconds, or 1 for Automatic."))
         same = {name: asked[name] for name in ("type", "name", "content")}
-        if any(same.items() <= one.items() for one in records.values()):
+        if any(same.items() <= existing.items() for existing in records.values()):
             return _errors(400, (81058, "An identical record already exists."))
         record = {"id": f"{next(self._ids):032x}", **asked}
         records[record["id"]] = record
@@ -255,15 +255,15 @@ class Cloudflare:
 
     def _page(self, found: Sequence[object], query: Mapping[str, str]) -> Reply:
         page, size = int(query.get("page", 1)), min(int(query.get("per_page", 100)), self.largest_page)
-        shown = found[(page - 1) * size : page * size]
+        page_items = found[(page - 1) * size : page * size]
         info = {
             "page": page,
             "per_page": size,
-            "count": len(shown),
+            "count": len(page_items),
             "total_count": len(found),
             "total_pages": math.ceil(len(found) / size),
         }
-        return _result(shown, result_info=info)
+        return _result(page_items, result_info=info)
 
 
 def _result(result: object, **more: object) -> Reply:

@@ -1,4 +1,4 @@
-"""What the tests want from any DNS server that takes RFC 2136 updates."""
+"""The common interface of test DNS servers that accept RFC 2136 updates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes of ours that bring their storage with them, on loopback addresses. They have no CA: writes are tokens."""
+"""Real nodes with embedded storage, on loopback addresses. They have no CA, so tests write by creating tokens."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.parts.program import EVERYWHERE, free_ports
 from tests.parts.zygote import completed
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
-_LOOK = 0.4  # seconds
+_LOOK = 0.4
 GAP = 20.0  # seconds between two writes that only a broken cluster reaches; 4 are normal
 _KEPT = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
 
@@ -85,15 +85,15 @@ class Embedded:
         return before
 
     def keeper(self, node: Node, secret: str = "secret") -> BaoAdminClient:
-        """Ask a node's OpenBao as its supervisor does."""
-        known = StorageSecret(_KEPT[secret]).secret_id("keeper")
-        return BaoAdminClient(VaultConfig.for_embedded_storage(self.path(node) / "api.sock", "keeper", known))
+        """Return an admin client for a node's OpenBao, with the supervisor's role."""
+        secret_id = StorageSecret(_KEPT[secret]).secret_id("keeper")
+        return BaoAdminClient(VaultConfig.for_embedded_storage(self.path(node) / "api.sock", "keeper", secret_id))
 
     async def servers(self, node: Node, secret: str = "secret") -> Mapping[str, RaftServer]:
         """The members of the storage, by host, as a node sees them; none while it sees no leader."""
         try:
             async with self.keeper(node, secret) as keeper:
-                return {one.host: one for one in (await fetch_raft_state(keeper)).servers.values()}
+                return {server.host: server for server in (await fetch_raft_state(keeper)).servers.values()}
         except (VaultNoResponseError, VaultResponseError):
             return {}
 
@@ -103,15 +103,15 @@ class Embedded:
             return (await keeper.fetch_health()).cluster_id
 
     async def until_whole(self, voters: int = 3, *, within: float = 90.0, secret: str = "secret") -> None:
-        """Wait until all nodes that run see the same healthy members, so many of which vote."""
+        """Wait until all running nodes see the same healthy members, of which `voters` vote."""
         running = [node for node in self.nodes if node.program.alive]
         seen: list[Mapping[str, RaftServer]] = []
         with trio.move_on_after(within):
             while True:
                 seen = [await self.servers(node, secret) for node in running]
-                votes = [sum(one.is_voter for one in servers.values()) for servers in seen]
+                votes = [sum(server.is_voter for server in servers.values()) for servers in seen]
                 healthy = all(server.healthy for servers in seen for server in servers.values())
-                if healthy and set(votes) == {voters} and all(len(one) == len(running) for one in seen):
+                if healthy and set(votes) == {voters} and all(len(servers) == len(running) for servers in seen):
                     return
                 await trio.sleep(_LOOK)
         logs = "\n".join(f"{node.name}: {node.program.log()[-2000:]}" for node in self.nodes)
@@ -129,11 +129,11 @@ class Embedded:
                 await trio.sleep(_LOOK)
 
     async def until_away(self, node: Node, other: Node) -> None:
-        """Wait until a node's storage knows that another one is away."""
+        """Wait until a node's storage reports another node as unhealthy."""
         with trio.fail_after(60):
             while True:
-                found = (await self.servers(node)).get(other.program.place.address)
-                if found and not found.healthy:
+                server = (await self.servers(node)).get(other.program.place.address)
+                if server and not server.healthy:
                     return
                 await trio.sleep(_LOOK)
 
@@ -141,10 +141,10 @@ class Embedded:
         """Run `acme-manager-server …` for a node. Returns what it prints; raises CommandFailed."""
         flags = [word for word in node.program.argv if word.startswith("-ring.")]
         done = await completed([*words, *flags], folder=node.folder, env={"HOME": str(node.folder)})
-        said = (done.stdout + done.stderr).decode()
+        output = (done.stdout + done.stderr).decode()
         if done.returncode:
-            raise CommandFailed(said)
-        return said
+            raise CommandFailed(output)
+        return output
 
 
 class CommandFailed(Exception):
@@ -153,12 +153,12 @@ class CommandFailed(Exception):
 
 def processes_in(folder: Path) -> list[int]:
     """The ids of the processes that work in this folder."""
-    found = []
+    pids = []
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if (entry / "cwd").readlink() == folder:
-                found.append(int(entry.name))
-    return found
+                pids.append(int(entry.name))
+    return pids
 
 
 @asynccontextmanager
@@ -183,7 +183,7 @@ async def open_embedded_cluster(
     try:
         for place in places:
             with place.here():
-                flags = ring_flags(place, ring, [one for one in places if one is not place])
+                flags = ring_flags(place, ring, [other for other in places if other is not place])
                 node = new_node(
                     folder,
                     issuers=issuers or _ISSUERS,
@@ -202,7 +202,7 @@ async def open_embedded_cluster(
 
 @attrs.define
 class Traffic:
-    """Makes tokens through nodes at random, and remembers those that it was told are made."""
+    """Creates tokens through random nodes, and records those whose creation was confirmed."""
 
     nodes: Sequence[Node]
     seed: int = 0
@@ -211,10 +211,10 @@ class Traffic:
 
     async def run(self) -> None:
         """Go on until cancelled."""
-        chance, last = random.Random(self.seed), trio.current_time()
+        rng, last = random.Random(self.seed), trio.current_time()
         while True:
             with suppress(httpx.HTTPError):
-                async with chance.choice(self.nodes).anonymous(**AS_ADMINISTRATOR) as client:
+                async with rng.choice(self.nodes).anonymous(**AS_ADMINISTRATOR) as client:
                     answer = await client.post("/api/v1/token", json={"username": "bob", "scope": ["read"]}, timeout=5)
                 if answer.is_success:
                     self.made.add(answer.json()["id"])

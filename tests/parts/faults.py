@@ -41,7 +41,7 @@ class HungUp(Exception):
 
 @attrs.frozen(kw_only=True)
 class Request:
-    """What a client asked for. `line` is `METHOD /target`."""
+    """A client's HTTP request. `line` is `METHOD /target`."""
 
     method: str
     target: str
@@ -50,13 +50,13 @@ class Request:
 
     @property
     def line(self) -> str:
-        """What patterns are matched against."""
+        """The text that fault patterns are matched against."""
         return f"{self.method} {self.target}"
 
 
 @attrs.frozen(kw_only=True)
 class Reply:
-    """What the client gets. With `cut`, only so many bytes of the body before the connection is closed."""
+    """An HTTP response. With `cut`, the connection closes after that many bytes of the body."""
 
     status: int
     headers: Headers = ()
@@ -69,7 +69,7 @@ Answering = Callable[[Request], Awaitable[Reply]]
 
 
 class Fault(Protocol):
-    """Decides what becomes of one request. `forward()` lets the server do its part."""
+    """Decides the outcome of one request. `forward()` passes the request to the server."""
 
     async def apply(self, forward: Forward) -> Reply:
         """The reply for the client, or HungUp."""
@@ -166,9 +166,9 @@ class _Plan:
 
 @attrs.define(kw_only=True)
 class FaultProxy:
-    """A running proxy. `seen` has every request so far, also those that a fault took.
+    """A running proxy. `seen` has every request so far, including those that a fault handled.
 
-    `observe` is told each request that the server has answered, before its client has the answer.
+    `observe` is called with each request that the server has answered, before the client gets the response.
     """
 
     url: str
@@ -249,7 +249,9 @@ async def _serve(proxy: FaultProxy, answer: Answering, listeners: list[trio.Sock
         await trio.serve_listeners(handler, listeners)
         return
     context = tls.server_context(here().address)
-    await trio.serve_listeners(handler, [trio.SSLListener(one, context, https_compatible=True) for one in listeners])
+    await trio.serve_listeners(
+        handler, [trio.SSLListener(listener, context, https_compatible=True) for listener in listeners]
+    )
 
 
 async def converse(proxy: FaultProxy, answer: Answering, stream: trio.abc.Stream) -> None:
@@ -276,9 +278,9 @@ async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | Non
     method, target, _ = line.split(" ")
     parts = [field.partition(":") for field in fields]
     headers = tuple((name.lower().encode(), value.strip().encode("latin-1")) for name, _, value in parts)
-    known = dict(headers)
-    assert b"transfer-encoding" not in known, line
-    whole = end.end() + int(known.get(b"content-length", 0))
+    headers_by_name = dict(headers)
+    assert b"transfer-encoding" not in headers_by_name, line
+    whole = end.end() + int(headers_by_name.get(b"content-length", 0))
     while len(arrived) < whole:
         if not (more := await stream.receive_some()):
             return None
@@ -289,18 +291,18 @@ async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | Non
 
 
 def _connections() -> HttpConnectionPool:
-    """Ours take half of the CPU time of httpx's, and there are hundreds of requests in a test."""
+    """Return the product's connection pool, which takes half the CPU time of httpx's."""
     return HttpConnectionPool(tls.client_context(), max_connections=sys.maxsize, idle_timeout=math.inf)
 
 
 async def _forward(pool: HttpConnectionPool, upstream: str, request: Request) -> Reply:
     """Let the server answer."""
-    kept = (one for one in request.headers if one[0] not in _HOP_BY_HOP)
-    headers = [*kept, (b"Content-Length", b"%d" % len(request.body))]
+    forwarded = (header for header in request.headers if header[0] not in _HOP_BY_HOP)
+    headers = [*forwarded, (b"Content-Length", b"%d" % len(request.body))]
     body, url = httpx.ByteStream(request.body), parse_url(upstream + request.target)
-    asked = httpx.Request(request.method, url, headers=headers, stream=body, extensions=_PATIENCE)
-    asked.read()
-    answer = await pool.handle_async_request(asked)
+    upstream_request = httpx.Request(request.method, url, headers=headers, stream=body, extensions=_PATIENCE)
+    upstream_request.read()
+    answer = await pool.handle_async_request(upstream_request)
     content = await read_response_body(answer, sys.maxsize)
     fields = tuple((k, v) for k, v in answer.headers.raw if k.lower() not in _HOP_BY_HOP)
     return Reply(status=answer.status_code, headers=fields, body=content or b"")

@@ -27,13 +27,13 @@ from tests.parts.program import PATH, NotInstalled, PartFailed, Program, new_fol
 _SUBNET = "192.0.2"
 _SERVICES = 100  # last part of the services' address; those of the hosts count from 1
 _SWITCH = Path(__file__).with_name("softswitch.py")
-_ANSWER = 5.0  # seconds that the switch may take to obey
+_ANSWER = 5.0
 
 Way = tuple[Place, Place]
 
 
 def why_no_hosts() -> str:
-    """Why there can't be hosts here, as a sentence for a skipped test; empty when there can."""
+    """Return the reason why hosts can't be created here, for a skip message; empty if they can."""
     if shutil.which("ip", path=PATH) is None:
         return str(NotInstalled("ip"))
     try:

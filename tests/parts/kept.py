@@ -1,4 +1,4 @@
-"""Servers that one test after another uses, where starting one takes more CPU time than most of what it is asked."""
+"""A pool of servers that tests reuse, because starting a server takes more CPU time than most tests."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ import attrs
 from tests.parts.place import THIS_MACHINE, here
 from tests.parts.program import Program, on_free_ports
 
-_MOST = 4  # that run and are not in use
+_MOST = 4
 
 
 class Server(Protocol):
-    """What is kept."""
+    """A server that can be pooled."""
 
     @property
     def program(self) -> Program:
-        """It runs for as long as its server is kept."""
+        """The server's process, which runs while the server is in the pool."""
 
 
 T = TypeVar("T", bound=Server)
@@ -38,7 +38,7 @@ _shelf: _Shelf | None = None
 @contextmanager
 def kept_servers(folder: Path) -> Iterator[None]:
     """Let servers outlive the tests that use them until the block ends; their files are in `folder`."""
-    global _shelf  # noqa: PLW0603 one for a run of the tests, whoever starts a server
+    global _shelf  # noqa: PLW0603 one pool for the whole test run
     _shelf = shelf = _Shelf(folder)
     try:
         yield
@@ -52,20 +52,20 @@ def kept_servers(folder: Path) -> Iterator[None]:
 async def lent(
     kind: Hashable, folder: Path, start: Callable[[Path], Awaitable[T]], works: Callable[[T], Awaitable[bool]]
 ) -> AsyncIterator[T]:
-    """Take a kept server of a kind that still `works`, or start one.
+    """Yield a pooled server of this kind that still `works`, or start one.
 
-    It is kept again unless the test failed, or has stopped or frozen it, or sent it any other signal.
+    The server returns to the pool unless the test failed, or sent the server any signal.
     """
     shelf = _shelf if here() is THIS_MACHINE else None
     server = await _take(shelf, kind, works) if shelf else None
     if server is None:
         server = await on_free_ports(lambda: start(shelf.folder if shelf else folder))
-    well = False
+    succeeded = False
     try:
         yield server
-        well = True
+        succeeded = True
     finally:
-        if shelf is None or not well or server.program.disturbed or not server.program.alive:
+        if shelf is None or not succeeded or server.program.disturbed or not server.program.alive:
             server.program.kill()
         else:
             shelf.kept.append((kind, server))
@@ -75,9 +75,9 @@ async def lent(
 
 
 async def _take(shelf: _Shelf, kind: Hashable, works: Callable[[T], Awaitable[bool]]) -> T | None:
-    for found in [one for one in shelf.kept if one[0] == kind]:
-        shelf.kept.remove(found)
-        server: T = found[1]  # type: ignore[assignment]  # of the same kind
+    for entry in [candidate for candidate in shelf.kept if candidate[0] == kind]:
+        shelf.kept.remove(entry)
+        server: T = entry[1]  # type: ignore[assignment]  # of the same kind
         if server.program.alive and await works(server):
             return server
         server.program.kill()

@@ -1,4 +1,4 @@
-"""Where messages to people arrive: a mail server and a webhook, in the test's own process."""
+"""Receivers for notifications: a mail server and a webhook, in the test's own process."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _ID = re.compile(r"^Notification ID: (\S+)", re.MULTILINE)
 
 @attrs.define(eq=False)
 class Mailbox:
-    """`mails` and `posts` are titles and IDs, in the order of their arrival; `letters` are mails and who has got each.
+    """Records notifications. `mails` and `posts` are titles and IDs in order of arrival.
 
-    `answers` are those of the mail server that differ from usual, by the beginning of what it hears.
+    `letters` are the mails with their recipients. `answers` overrides SMTP replies by command prefix.
     """
 
     smtp: int = 0
@@ -42,7 +42,7 @@ class Mailbox:
     answers: dict[str, str] = attrs.field(factory=dict)
     heard: list[str] = attrs.field(factory=list)
     refused: str = "-"  # posts with titles that begin like this are refused
-    unheard: str = "-"  # messages with titles that begin like this arrive, but their sender never hears of it
+    unheard: str = "-"  # messages with this title prefix arrive, but are never acknowledged
 
     @property
     def receivers(self) -> list[dict[str, Any]]:
@@ -54,9 +54,12 @@ class Mailbox:
         ]
 
     def told(self, *about: str) -> list[dict[str, int]]:
-        """How many different messages each of them got, by title, if these words are in it."""
-        found = ({one for one in sent if any(word in one[0] for word in about)} for sent in (self.mails, self.posts))
-        return [dict(Counter(title for title, _ in one)) for one in found]
+        """Count distinct notifications by title, for mail and for the webhook, if the title has one of these words."""
+        matching = (
+            {message for message in sent if any(word in message[0] for word in about)}
+            for sent in (self.mails, self.posts)
+        )
+        return [dict(Counter(title for title, _ in messages)) for messages in matching]
 
     async def take_mail(self, stream: trio.abc.Stream) -> None:
         """Speak SMTP, as far as a client needs it."""
@@ -84,8 +87,8 @@ class Mailbox:
                     stream = trio.SSLStream(stream, server_context(), server_side=True)
 
     def _answer(self, line: str) -> str:
-        known = {"DATA": "354 go on", "AUTH": "235 welcome", "STARTTLS": "220 begin"} | self.answers
-        return next((known[one] for one in known if line.upper().startswith(one.upper())), "250 fine")
+        replies = {"DATA": "354 go on", "AUTH": "235 welcome", "STARTTLS": "220 begin"} | self.answers
+        return next((replies[prefix] for prefix in replies if line.upper().startswith(prefix.upper())), "250 fine")
 
     async def take_post(self, request: Request) -> Reply:
         """Take one request, and check its signature."""
@@ -105,9 +108,9 @@ def _read_mail(text: bytes) -> tuple[str, str]:
     mail = message_from_bytes(text)
     bodies = [part.get_payload(decode=True) for part in mail.walk() if part.get_content_type() == "text/plain"]
     title = str(make_header(decode_header(mail["Subject"]))).removeprefix("ACME Manager: ")
-    found = _ID.search(bodies[0].decode())
-    assert found, bodies
-    return title, found[1]
+    match = _ID.search(bodies[0].decode())
+    assert match, bodies
+    return title, match[1]
 
 
 @asynccontextmanager
@@ -115,7 +118,7 @@ async def mailbox() -> AsyncIterator[Mailbox]:
     """Serve both on free ports of the loopback address."""
     box = Mailbox()
     (plain,), (secure,) = [await trio.open_tcp_listeners(0, host=LOOPBACK) for _ in range(2)]
-    box.smtp, box.smtps = (one.socket.getsockname()[1] for one in (plain, secure))
+    box.smtp, box.smtps = (listener.socket.getsockname()[1] for listener in (plain, secure))
     async with (
         faulty_server(box.take_post) as hook,
         run_in_background(

@@ -37,7 +37,7 @@ def steps(block: Block) -> list[Step]:
     if block.language != "console":
         return [Step(block.text, None)]
     assert block.text.startswith(PROMPT), f"{block.page}, '{block.heading}': a console block starts with '{PROMPT}'"
-    found = []
+    parsed = []
     lines = block.text.splitlines(keepends=True)
     while lines:
         command = lines.pop(0).removeprefix(PROMPT)
@@ -46,8 +46,8 @@ def steps(block: Block) -> list[Step]:
         output = ""
         while lines and not lines[0].startswith(PROMPT):
             output += lines.pop(0)
-        found.append(Step(command, output))
-    return found
+        parsed.append(Step(command, output))
+    return parsed
 
 
 def output_matches(shown: str, actual: str) -> bool:
@@ -122,12 +122,12 @@ def _failures(planned: list[tuple[Block, Step]], results: Path) -> list[str]:
         if not status_file.exists():
             failures.append(f"{where}--- failed or timed out, with the output:\n{actual}")
             break
-        shown = step.output or ""
+        expected = step.output or ""
         status = int(status_file.read_text())
-        if status != 0 and not shown.replace(ANY_TEXT, "").strip():
+        if status != 0 and not expected.replace(ANY_TEXT, "").strip():
             failures.append(f"{where}--- exited with status {status} and the output:\n{actual}")
-        elif step.output is not None and not output_matches(shown, actual):
-            failures.append(f"{where}--- the page shows:\n{shown}--- the output is:\n{actual}")
+        elif step.output is not None and not output_matches(expected, actual):
+            failures.append(f"{where}--- the page shows:\n{expected}--- the output is:\n{actual}")
     return failures
 
 

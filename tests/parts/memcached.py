@@ -1,4 +1,4 @@
-"""memcached, where http-01 answers may lie."""
+"""memcached, as a store for http-01 responses."""
 
 from __future__ import annotations
 

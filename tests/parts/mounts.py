@@ -10,7 +10,7 @@ import pytest
 
 
 def may_mount() -> bool:
-    """Try it."""
+    """Return True if this process can create a mount namespace."""
     if os.geteuid() or not shutil.which("unshare"):
         return False
     return subprocess.run(["unshare", "--mount", "true"], capture_output=True, check=False).returncode == 0

@@ -1,4 +1,4 @@
-"""Our own server as a real process, with a configuration made for the parts around it."""
+"""Runs the server as a real process, configured for the test servers around it."""
 
 from __future__ import annotations
 
@@ -125,8 +125,8 @@ def node_in(folder: Path, address: str, flags: tuple[str, ...], *, name: str, co
     kind = Program if command else OurProgram
     program = kind(argv=argv, folder=folder, env=_ENVIRONMENT)
     section = yaml.safe_load((folder / "config.yml").read_text()).get("tls") or {}
-    told = section.keys() & {"secret", "cert_file"}
-    scheme = "https" if told or any(flag.startswith("-server.tls-cert-file=") for flag in flags) else "http"
+    tls_settings = section.keys() & {"secret", "cert_file"}
+    scheme = "https" if tls_settings or any(flag.startswith("-server.tls-cert-file=") for flag in flags) else "http"
     return Node(url=f"{scheme}://{address}", folder=folder, program=program, name=name)
 
 

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider with a log-in page: whoever types a user's name there, or chooses it, is that user."""
+"""An OpenID Connect provider whose login page accepts any user name without a password."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ USERS: Mapping[str, tuple[str, ...]] = {
     "bob": ("mail-team", "others"),
     "mallory": (),
 }
-"""Who there is, and in which groups."""
+"""The users, with their groups."""
 
 
 @attrs.frozen(kw_only=True)

@@ -1,4 +1,4 @@
-"""CSRs as certbot wrote them before its release 1.29: they say that they are of version 3, which there is not."""
+"""CSRs as certbot wrote them before release 1.29, with the nonexistent version 3."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from acme_manager.domain.names import parse_identifier
 
 
 def old_csr(*names: str) -> bytes:
-    """Return one in DER, with a new key."""
+    """Return such a CSR in DER, with a new key."""
     key = rsa.generate_private_key(65537, 2048)
     right = create_csr(key, [parse_identifier(name) for name in names])
-    told = x509.load_der_x509_csr(right).tbs_certrequest_bytes
-    wrong = told.replace(b"\2\1\0", b"\2\1\2", 1)
-    signature = key.sign(wrong, padding.PKCS1v15(), SHA256())
-    return right.replace(told, wrong)[: -len(signature)] + signature
+    original_body = x509.load_der_x509_csr(right).tbs_certrequest_bytes
+    patched_body = original_body.replace(b"\2\1\0", b"\2\1\2", 1)
+    signature = key.sign(patched_body, padding.PKCS1v15(), SHA256())
+    return right.replace(original_body, patched_body)[: -len(signature)] + signature

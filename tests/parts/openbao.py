@@ -35,7 +35,7 @@ _CHOSEN = os.environ.get("ACME_MANAGER_TEST_VAULT", "")  # read before tests rem
 
 @attrs.frozen
 class Product:
-    """The program that all these servers run, and all that tests have to know of how the two differ."""
+    """The storage program under test, and the differences between OpenBao and Vault that tests must know."""
 
     binary: str
     disk: str = "pebbledb"  # storage for a server of its own
@@ -70,7 +70,7 @@ class OpenBao:
     root_token: str = attrs.field(repr=False)
     unseal_key: str = attrs.field(repr=False)
     program: Program
-    own: object = None  # the mounts and policies that it had before anybody made one
+    own: object = None  # the mounts and policies of a new server
 
     @property
     def directory(self) -> str:
@@ -84,7 +84,7 @@ class OpenBao:
         return await self.ask(method, path, body)
 
     async def ask(self, method: str, path: str, body: object = None) -> dict[str, Any]:
-        """Do the same for a call that leaves nothing behind when the test ends."""
+        """Like `api`, for a call that leaves the server reusable by the next test."""
         return await call(self.url, method, path, body, self.root_token)
 
     async def read(self, key: str) -> dict[str, Any] | None:
@@ -95,8 +95,8 @@ class OpenBao:
             if error.response.status_code == httpx.codes.NOT_FOUND:
                 return None
             raise
-        found: dict[str, Any] = answer["data"]["data"]
-        return found
+        secret: dict[str, Any] = answer["data"]["data"]
+        return secret
 
     async def write(self, key: str, value: dict[str, Any]) -> None:
         """Write a secret behind the back of the program under test."""
@@ -184,12 +184,12 @@ async def openbao(
 
 
 async def _emptied(bao: OpenBao) -> bool:
-    """Remove what `prepare_store` has made, with everything in it; whether that leaves a server as new."""
+    """Remove everything that `prepare_store` created. Return True if the server is then like new."""
     try:
         for made in (f"sys/mounts/{ENGINE}", "sys/auth/approle", f"sys/policies/acl/{_ROLE}"):
             await bao.ask("DELETE", made)
         return await _mounts_and_policies(bao) == bao.own
-    except httpx.HTTPError:  # somebody has sealed it
+    except httpx.HTTPError:  # a test has sealed the server
         return False
 
 

@@ -1,4 +1,4 @@
-"""Three OpenBao servers as one Raft cluster, whose standbys answer reads themselves, a little late."""
+"""Three OpenBao servers as one Raft cluster, whose standbys serve slightly stale reads."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ T = TypeVar("T")
 
 _SIZE = 3
 _DELAY = "30ms"  # by which the last server's copy is behind at least
-_ACTIVE, _STANDBY = 200, 429  # what they answer when asked for their health
-_PATIENCE = 60.0  # seconds; less than ten on an idle machine
-_LOOK = 0.05  # seconds between two looks at a server
+_ACTIVE, _STANDBY = 200, 429  # statuses of sys/health
+_PATIENCE = 60.0  # less than ten seconds are needed on an idle machine
+_LOOK = 0.05
 
 
 @attrs.frozen
@@ -33,24 +33,24 @@ class OpenBaoCluster:
     async def active(self) -> OpenBao:
         """Wait until one server is active, and return it."""
 
-        async def look() -> OpenBao | None:
-            found = [server for server in self.servers if await _health(server) == _ACTIVE]
-            return found[0] if found else None
+        async def find_active() -> OpenBao | None:
+            active = [server for server in self.servers if await _health(server) == _ACTIVE]
+            return active[0] if active else None
 
-        return await _found(look)
+        return await _found(find_active)
 
     async def standby(self) -> OpenBao:
         """Wait until all servers work, and return the standby that is furthest behind."""
 
-        async def look() -> OpenBao | None:
+        async def find_standby() -> OpenBao | None:
             health = [await _health(server) for server in self.servers]
             whole = sorted(health) == [_ACTIVE] + [_STANDBY] * (_SIZE - 1) and await self._agree()
             return self.servers[-1 if health[-1] == _STANDBY else -2] if whole else None
 
-        return await _found(look)
+        return await _found(find_standby)
 
     async def mend(self) -> None:
-        """Have all servers work, whatever has been done to them."""
+        """Thaw, restart and unseal all servers, and wait until the cluster is healthy."""
         for server in self.servers:
             (server.thaw if server.program.alive else server.program.start)()
         for server in self.servers:
@@ -60,7 +60,10 @@ class OpenBaoCluster:
     async def _agree(self) -> bool:
         """Whether all know which one is active: a standby hears of it later, and refuses writes until then."""
         try:
-            return len({(await call(one.url, "GET", "sys/leader")).get("leader_address") for one in self.servers}) == 1
+            return (
+                len({(await call(server.url, "GET", "sys/leader")).get("leader_address") for server in self.servers})
+                == 1
+            )
         except httpx.HTTPError:
             return False
 
@@ -95,7 +98,7 @@ async def _start(folder: Path) -> OpenBaoCluster:
         await OpenBaoCluster((first,)).active()
         await first.api("POST", "sys/storage/raft/autopilot/configuration", {"server_stabilization_time": "1ms"})
         await prepare_store(first, "1h", "24h")
-        servers = [attrs.evolve(first, url=url, program=one) for url, one in zip(urls, programs, strict=True)]
+        servers = [attrs.evolve(first, url=url, program=program) for url, program in zip(urls, programs, strict=True)]
         for other in servers[1:]:
             await call(other.url, "POST", "sys/storage/raft/join", {"leader_api_addr": first.url})
             await call(other.url, "PUT", "sys/unseal", {"key": first.unseal_key})
@@ -110,20 +113,20 @@ async def _start(folder: Path) -> OpenBaoCluster:
 
 
 async def _found(look: Callable[[], Awaitable[T | None]]) -> T:
-    """Look until there is something to see."""
+    """Call the function until it returns a truthy value, and return that value."""
     with trio.fail_after(_PATIENCE):
-        while not (found := await look()):  # noqa: ASYNC110 servers set no event of ours
+        while not (result := await look()):  # noqa: ASYNC110 servers set no event of ours
             await trio.sleep(_LOOK)
-        return found
+        return result
 
 
 async def _all_vote(server: OpenBao) -> bool:
-    known = (await server.api("GET", "sys/storage/raft/configuration"))["data"]["config"]["servers"]
-    return [one["voter"] for one in known] == [True] * _SIZE
+    peers = (await server.api("GET", "sys/storage/raft/configuration"))["data"]["config"]["servers"]
+    return [peer["voter"] for peer in peers] == [True] * _SIZE
 
 
 async def _health(server: OpenBao) -> int:
-    """What a server says about itself; 0 if it says nothing."""
+    """Return the status of a server's health endpoint, or 0 if the server does not respond."""
     try:
         async with httpx.AsyncClient(trust_env=False, timeout=1) as client:
             return (await client.get(f"{server.url}/v1/sys/health")).status_code

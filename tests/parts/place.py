@@ -45,7 +45,7 @@ class Place:
 
     @contextmanager
     def entered(self) -> Iterator[None]:
-        """Have the kernel put this thread there. Nothing in the block may await: the thread is everybody's."""
+        """Move this thread into the namespace. The block must not await, because all tasks share the thread."""
         if self.namespace is None:
             yield
             return
@@ -65,7 +65,7 @@ class Place:
             return socket.socket(family, type, proto)
 
     def wire(self) -> httpx.AsyncHTTPTransport:
-        """What a client of httpx at this place sends through, wherever its requests are made."""
+        """Return an httpx transport that connects from this place, wherever the request is made."""
         return _Wire(self)
 
 
@@ -108,7 +108,7 @@ class _Sockets(trio.abc.SocketFactory):
 
 @cache
 def trusting() -> ssl.SSLContext:
-    """For clients that take any server's word. One for all, as it takes as long to make as a request."""
+    """Return a shared TLS context without verification. Creating a context takes as long as a request."""
     return httpx.create_ssl_context(verify=False)
 
 

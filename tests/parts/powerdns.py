@@ -75,7 +75,7 @@ class PowerDns:
             body = {"name": f"{zone}.", "kind": "Native", "nameservers": [f"ns.{zone}."], "rrsets": rrsets}
             await self.call("POST", "/zones", body)
             question = dns.message.make_query(zone, "SOA")
-            await self.program.ready(lambda asked=question: _asked(asked, self.at))  # type: ignore[misc]
+            await self.program.ready(lambda query=question: _asked(query, self.at))  # type: ignore[misc]
 
 
 def _make_database(path: Path) -> None:

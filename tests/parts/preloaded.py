@@ -1,4 +1,4 @@
-"""A script in forks of a Python that has imported what it needs: for a short one, that is most of its CPU time."""
+"""Runs a script in forks of a preloaded Python, because imports take most of a short script's CPU time."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from pathlib import Path
 
 from tests.parts.program import new_folder
 
-_LARGEST = 1 << 17  # bytes of an environment
-_PATIENCE = 60.0  # seconds
-# What is started instead of the script. It lends its input, its output and its environment.
+_LARGEST = 1 << 17  # arguments and environment
+_PATIENCE = 60.0
+# Started in place of the script. It passes its standard streams and its environment to a fork.
 _STAND_IN = """#!{python}
 import json, os, socket, sys
 with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as fork:
@@ -32,7 +32,7 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as fork:
 
 @contextmanager
 def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
-    """Yield what can be run instead of a script until the block ends; `imports` is code that is run once before."""
+    """Yield the path of a stand-in for the script. `imports` is code that runs once, before any fork."""
     own = new_folder(folder, "preloaded")
     path, stand_in = str(own / "forks"), own / script.name
     stand_in.write_text(_STAND_IN.format(python=sys.executable, path=path))
@@ -69,9 +69,9 @@ def main(number: str, script: str, imports: str) -> None:
 
 
 def _run(connection: socket.socket, script: str) -> int:
-    """Run it as the one who asks for it would; returns its exit code."""
-    asked, files, _, _ = socket.recv_fds(connection, _LARGEST, 3)
-    arguments, environ = json.loads(asked)
+    """Run the script with the caller's arguments, environment and streams, and return its exit code."""
+    request, files, _, _ = socket.recv_fds(connection, _LARGEST, 3)
+    arguments, environ = json.loads(request)
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)

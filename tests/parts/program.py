@@ -1,7 +1,7 @@
-"""A foreign program under test: started on loopback, seen ready, ended for sure.
+"""Starts a test server on loopback, waits until it is ready, and reliably stops it.
 
 Processes are plain `subprocess.Popen`: starting and killing one takes milliseconds and needs no event loop, so a test
-that fails anywhere can still end them. Only waiting is asynchronous.
+that fails anywhere can still stop them. Only waiting is asynchronous.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ EVERYWHERE = "0.0.0.0"  # all addresses of this machine
 PACKAGES = dict(line.split(maxsplit=1) for line in Path(__file__).with_name("programs.txt").read_text().splitlines())
 """The programs that tests run, with the Debian packages that have them."""
 PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"])
-_LOOK = 0.02  # seconds between two looks at a program that we wait for; more, the longer it takes
+_LOOK = 0.02  # the interval grows while a program is awaited
 _LONGEST = 0.2
 _NOT_YET = (OSError, httpx.TransportError, dns.exception.DNSException, trio.TooSlowError)
 _ATTEMPTS = 3
 PATIENCE = 60.0  # seconds that a program may take for one answer on a busy machine
-# Below what Linux hands out by itself, so nobody gets the port of a program that is away for a while.
+# Below Linux's ephemeral range, so that the port of a stopped program is not given to another socket.
 _PORTS = range(20_000, 32_000)
-_SHARE = 400  # of them are for one run of the tests
+_SHARE = 400
 
 
 class PartFailed(Exception):
@@ -57,16 +57,16 @@ class NotInstalled(PartFailed):
 
 
 class PortTaken(PartFailed):
-    """Somebody was quicker to use a port that the kernel had called free."""
+    """Another process bound a port after it was found to be free."""
 
 
 class Process(Protocol):
-    """What we need of `subprocess.Popen`."""
+    """The part of `subprocess.Popen` that Program uses."""
 
     pid: int
 
     def poll(self) -> int | None:
-        """How it has ended; None while it runs."""
+        """Return the exit status, or None while the process runs."""
 
     def wait(self, timeout: float) -> int:
         """Wait until it has ended."""
@@ -74,7 +74,7 @@ class Process(Protocol):
 
 @attrs.define(kw_only=True, eq=False)
 class Program:
-    """One program with its folder, where `log` has what every run says. It may be started again after it has ended."""
+    """A restartable program with its own folder, where the file `log` has the output of all runs."""
 
     argv: tuple[str, ...]
     folder: Path
@@ -98,7 +98,7 @@ class Program:
 
     @property
     def returncode(self) -> int | None:
-        """How the last run ended; None while it runs."""
+        """The exit status of the last run; None while the program runs."""
         return self._process.poll() if self._process else None
 
     def log(self) -> str:
@@ -145,7 +145,7 @@ class Program:
                         if self.alive:  # or somebody else has answered on that port
                             return
                     await trio.sleep(pause)
-                    pause = min(1.4 * pause, _LONGEST)  # each look takes CPU time that the program needs
+                    pause = min(1.4 * pause, _LONGEST)  # each poll takes CPU time that the program needs
             how = "did not answer" if self.alive else f"ended with status {self.returncode}"
             log = self.log()
             error = PortTaken if "in use" in log else PartFailed
@@ -215,7 +215,7 @@ def free_ports(count: int = 1, address: str = "") -> list[int]:
     each of them, which embedded storage takes too.
     """
     own, ports = _own_ports(), list[int]()
-    taken = {port for known in _steady.values() for port in known}
+    taken = {port for reserved in _steady.values() for port in reserved}
     while len(ports) < count:
         port = own[0]
         own.rotate(-1)  # it is the last to be given again
@@ -247,12 +247,12 @@ def steady_port(purpose: str) -> int:
     """
     if here() is not THIS_MACHINE:
         return free_port()
-    known = _steady.setdefault(purpose, [])
-    for port in known:
+    reserved = _steady.setdefault(purpose, [])
+    for port in reserved:
         if _is_free(port, EVERYWHERE):
             return port
-    known.append(free_port(EVERYWHERE))
-    return known[-1]
+    reserved.append(free_port(EVERYWHERE))
+    return reserved[-1]
 
 
 _steady: dict[str, list[int]] = {}
@@ -261,10 +261,10 @@ _steady: dict[str, list[int]] = {}
 def _is_free(port: int, address: str) -> bool:
     with suppress(OSError), ExitStack() as held:
         for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-            one = held.enter_context(here().socket(socket.AF_INET, kind))
-            if kind is socket.SOCK_STREAM:  # connections that have just ended are in nobody's way
-                one.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            one.bind((address, port))
+            probe = held.enter_context(here().socket(socket.AF_INET, kind))
+            if kind is socket.SOCK_STREAM:  # ignore connections in TIME_WAIT
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind((address, port))
         return True
     return False
 
@@ -275,12 +275,12 @@ def new_folder(parent: Path, name: str) -> Path:
 
 
 def still_running(pids: Iterable[int]) -> set[int]:
-    """Those of the processes that exist; zombies count, since somebody forgot to wait for them."""
+    """Return the processes that still exist. Zombies count, because they were not reaped."""
     return {pid for pid in pids if Path(f"/proc/{pid}").exists()}
 
 
 def executes(pid: int) -> bool:
-    """Whether a process does anything; an orphan stays a zombie until the system's first process has time for it."""
+    """Return True if the process exists and is no zombie. An orphan stays a zombie until init reaps it."""
     try:
         return "State:\tZ" not in Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):

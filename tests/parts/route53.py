@@ -32,14 +32,14 @@ class Route53:
 
     async def txt(self, name: str) -> set[str]:
         """The values of a name's TXT records, in whichever zone it is."""
-        found: set[str] = set()
+        values: set[str] = set()
         for zone in re.findall(r"<Id>/hostedzone/(\w+)</Id>", await self._call("GET", _API)):
-            for one in re.findall(
+            for record_set in re.findall(
                 r"(?s)<ResourceRecordSet>.*?</ResourceRecordSet>", await self._call("GET", f"{_API}/{zone}/rrset")
             ):
-                if f"<Name>{name}.</Name>" in one and "<Type>TXT</Type>" in one:
-                    found.update(re.findall(r'<Value>(?:"|&quot;)(.*?)(?:"|&quot;)</Value>', one))
-        return found
+                if f"<Name>{name}.</Name>" in record_set and "<Type>TXT</Type>" in record_set:
+                    values.update(re.findall(r'<Value>(?:"|&quot;)(.*?)(?:"|&quot;)</Value>', record_set))
+        return values
 
     async def _call(self, method: str, path: str, body: str = "") -> str:
         async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:

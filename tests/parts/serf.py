@@ -13,7 +13,7 @@ import trio
 
 from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, free_ports, new_folder, on_free_ports
 
-_LOOK = 0.05  # seconds between two looks at what an agent says
+_LOOK = 0.05
 
 
 @attrs.frozen(kw_only=True)

@@ -26,11 +26,11 @@ _EVERYTHING = 3  # ETH_P_ALL
 _HEADER = 10
 _BIGGEST = 1 << 17
 _BATCH = 64  # frames of one port before the others have their turn
-_WAITING = 20_000  # delayed frames; more are lost, as in any switch
+_WAITING = 20_000  # further frames are dropped, as in any switch
 
 
 class Switch:
-    """Learns who is where from the frames it sees."""
+    """A learning switch: it maps MAC addresses to ports from the frames that it sees."""
 
     def __init__(self, names: list[str]) -> None:
         self._ports = {name: _open(name) for name in names}
@@ -75,8 +75,8 @@ class Switch:
                 continue
             to, sender = frame[_HEADER : _HEADER + 6], frame[_HEADER + 6 : _HEADER + 12]
             self._where[sender] = source
-            known = self._where.get(to)
-            for target in [known] if known else self._ports:
+            learned_port = self._where.get(to)
+            for target in [learned_port] if learned_port else self._ports:
                 if target != source:
                     self._pass_on(source, target, frame)
 

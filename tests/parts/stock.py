@@ -1,4 +1,4 @@
-"""A store that has been in use for a while: many certificates, as the server writes them."""
+"""Fills storage with many certificates, in the format that the server writes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 
 OWNERS = 40
 Record = tuple[str, Mapping[str, Any]]
-"""A path, and what is there."""
+"""A storage path and its content."""
 _AT_ONCE = 8
 _DAY = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -51,7 +51,7 @@ class Stock:
         self._csr = base64.b64encode(request.public_bytes(Encoding.PEM)).decode()
 
     def secret(self, number: int, owners: int = OWNERS) -> StoredCertificate:
-        """One of them."""
+        """Return the stored certificate with this number."""
         certificate = Certificate(
             domain=f"host-{number:06}.example.com",
             issuer="letsencrypt",
@@ -74,14 +74,14 @@ class Stock:
         )
 
     def metadata(self, number: int) -> dict[str, object]:
-        """What the shared map holds of one of them."""
+        """Return the shared map's entry for the certificate with this number."""
         return certificate_to_json(self.secret(number).certificate)
 
 
 def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.Certificate, StoredCertificate]]:
     """Make real certificates of 90 days, none of which is due yet, with the secrets that have them."""
     key, ca = ec.generate_private_key(ec.SECP256R1()), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "stock")])
-    identifier, found = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), []
+    identifier, certificates = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), []
     for number, name in enumerate(names):
         start = now.replace(microsecond=0) - timedelta(days=1 + 50 * number / len(names))
         end = start + timedelta(days=90)
@@ -106,8 +106,8 @@ def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.
             updated_at=to_unix_milliseconds(start),
             issued_at=to_unix_milliseconds(start),
         )
-        found.append((leaf, StoredCertificate(certificate=certificate, cert=pem, ca_issuer="", url="")))
-    return found
+        certificates.append((leaf, StoredCertificate(certificate=certificate, cert=pem, ca_issuer="", url="")))
+    return certificates
 
 
 async def fill(bao: OpenBao, count: int, owners: int = OWNERS) -> None:
@@ -117,7 +117,7 @@ async def fill(bao: OpenBao, count: int, owners: int = OWNERS) -> None:
 
 
 def record_of(secret: StoredCertificate) -> Record:
-    """Where a certificate is in the store, and how."""
+    """Return a certificate's storage path and record."""
     return build_certificate_path(CERTIFICATES, secret.certificate.id), stored_certificate_to_json(secret)
 
 
@@ -135,6 +135,6 @@ async def store(bao: OpenBao, numbers: Collection[int], record: Callable[[int], 
 
 
 async def has_picture(bao: OpenBao) -> bool:
-    """Whether a leader has made a picture of them, from which a cluster can start."""
+    """Return True if a leader has written an index snapshot, from which a cluster can start."""
     head = await bao.read(f"{INDEX_SNAPSHOT.build_path(CERTIFICATES)}/head")
     return head is not None and bool(head["layers"])

@@ -1,4 +1,4 @@
-"""A host that an agent looks after, with a TLS server that loads the agent's files when the post command says so."""
+"""A host managed by an agent, with a TLS server that reloads the agent's files when the post command runs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _HANDSHAKE = 10.0  # seconds
 
 @attrs.frozen(kw_only=True)
 class Shown:
-    """A certificate that a client was shown right after the server had loaded it."""
+    """The certificate that the server presented right after a reload."""
 
     serial: str  # plain lower-case hex
     at: float  # when, in Unix seconds
@@ -33,7 +33,7 @@ class Shown:
 
 @attrs.define(kw_only=True, eq=False)
 class TendedHost:
-    """Its agent, and what became of each time that its TLS server was told to load."""
+    """A host's agent, and the result of each reload of its TLS server."""
 
     agent: Agent
     domain: str
@@ -49,7 +49,7 @@ class TendedHost:
 
     @property
     def switched_at(self) -> float:
-        """When what is installed came to be what the names lead to, in Unix seconds: the last rename of the link."""
+        """The Unix time at which the current certificate was activated: the last rename of the link."""
         return self.paths.current.lstat().st_ctime
 
     async def serial(self) -> str:
@@ -66,7 +66,7 @@ class TendedHost:
         return f"{x509.load_der_x509_certificate(der).serial_number:x}"
 
     async def obey(self, pipe: trio.lowlevel.FdStream) -> None:
-        """Load whenever something comes through the pipe, and see what a client is shown then."""
+        """Reload whenever the pipe has data, and record the certificate that is then served."""
         async for _ in pipe:
             try:
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -93,17 +93,17 @@ async def tended_host(agent: Agent, domain: str) -> AsyncIterator[TendedHost]:
     """Configure an agent for one certificate, and serve that for the length of a block. The agent does not run yet."""
     listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
     host = TendedHost(agent=agent, domain=domain, port=listeners[0].socket.getsockname()[1])
-    told = agent.folder / "load"
-    os.mkfifo(told)
+    reload_fifo = agent.folder / "load"
+    os.mkfifo(reload_fifo)
     agent.configure(
         {"domain": domain, "issuer": ISSUER, "bundle": True, "check": f"{LOOPBACK}:{host.port}"},
         cmd_enabled=True,
         cmd_shell=True,
-        post_cmd_run=f"echo >{told}",
+        post_cmd_run=f"echo >{reload_fifo}",
     )
     # Open for writing too: otherwise it would end with the first command that has written.
     async with (
-        trio.lowlevel.FdStream(os.open(told, os.O_RDWR | os.O_NONBLOCK)) as pipe,
+        trio.lowlevel.FdStream(os.open(reload_fifo, os.O_RDWR | os.O_NONBLOCK)) as pipe,
         run_in_background(partial(trio.serve_listeners, host.greet, listeners), partial(host.obey, pipe)),
     ):
         yield host

@@ -49,14 +49,14 @@ def tracee(work: Callable[[], object]) -> Iterator[Tracee]:
     pid = os.fork()
     if pid == 0:
         _be_traced(work)
-    one = Tracee(pid)
+    traced = Tracee(pid)
     try:
         _, status = os.waitpid(pid, 0)
         assert os.WIFSTOPPED(status), f"it can't be traced: {os.waitstatus_to_exitcode(status)}"
         _ptrace(_SETOPTIONS, pid, _SYSGOOD | _EXITKILL)
-        yield one
+        yield traced
     finally:
-        one.kill()
+        traced.kill()
 
 
 def _be_traced(work: Callable[[], object]) -> None:

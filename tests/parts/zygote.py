@@ -34,9 +34,9 @@ A_DAY_LATER = "TESTS_A_DAY_LATER"
 
 _SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl(2)
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET of setns(2)
-_LARGEST = 1 << 16  # bytes of a request
-_PATIENCE = 300.0  # seconds: on a busy machine, the first request waits long for the imports
-_LOOK = 0.001  # seconds between two looks at a process
+_LARGEST = 1 << 16
+_PATIENCE = 300.0  # on a busy machine, the first request waits long for the imports
+_LOOK = 0.001
 
 
 @attrs.define(eq=False)
@@ -47,7 +47,7 @@ class Fork:
     returncode: int | None = None
 
     def poll(self) -> int | None:
-        """How it has ended; None while it runs."""
+        """Return the exit status, or None while the process runs."""
         if self.returncode is None:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:
@@ -95,7 +95,7 @@ class Zygote:
         return Fork(int(control.recv(16)))
 
     def end(self) -> None:
-        """End it, but no program."""
+        """Stop the zygote. Programs that it has forked keep running."""
         if self._control is not None and self._process is not None:
             self._control.close()
             self._process.wait(timeout=_PATIENCE)
@@ -131,7 +131,7 @@ def forked_servers() -> Iterator[None]:
 
 
 def current() -> Zygote | None:
-    """What our programs are to be forked from, if they are."""
+    """Return the active zygote, or None if programs are started by their command."""
     return _zygote
 
 
@@ -140,21 +140,21 @@ async def completed(
 ) -> subprocess.CompletedProcess[bytes]:
     """Run the server, or the `client`, to its end. Raises trio.TooSlowError."""
     assert _zygote is not None
-    with tempfile.TemporaryFile() as said, tempfile.TemporaryFile() as errors:
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = _zygote.fork(
-            arguments, program=program, folder=folder, env=env, log=said.fileno(), errors=errors.fileno()
+            arguments, program=program, folder=folder, env=env, log=output.fileno(), errors=errors.fileno()
         )
         try:
             with trio.fail_after(_PATIENCE):
-                while process.poll() is None:  # noqa: ASYNC110 nobody tells us
+                while process.poll() is None:  # noqa: ASYNC110 there is no event to wait for
                     await trio.sleep(0.02)
         finally:
             if process.poll() is None:
                 os.kill(process.pid, signal.SIGKILL)
                 process.wait(_PATIENCE)
-        said.seek(0)
+        output.seek(0)
         errors.seek(0)
-        return subprocess.CompletedProcess(arguments, process.returncode or 0, said.read(), errors.read())
+        return subprocess.CompletedProcess(arguments, process.returncode or 0, output.read(), errors.read())
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -204,13 +204,13 @@ def main(control: socket.socket) -> int:
                 os._exit(0)
             while os.getppid() == between:  # the test run adopts us once our parent has ended
                 time.sleep(_LOOK)
-            wanted = json.loads(request)
-            if wanted["env"].pop(A_DAY_LATER, ""):
+            launch = json.loads(request)
+            if launch["env"].pop(A_DAY_LATER, ""):
                 SystemClock.certainly_passed_time = SystemClock.now
-            _settle(test_run, *files, folder=wanted["folder"], env=wanted["env"])
+            _settle(test_run, *files, folder=launch["folder"], env=launch["env"])
             control.send(str(os.getpid()).encode())
             control.close()
-            return programs[wanted["program"]](wanted["arguments"])
+            return programs[launch["program"]](launch["arguments"])
         os.wait()
         for file in files:
             os.close(file)
@@ -219,7 +219,7 @@ def main(control: socket.socket) -> int:
 def _settle(
     test_run: int, log: int, errors: int, network: int | None = None, *, folder: str, env: dict[str, str]
 ) -> None:
-    """Give this process what a command gets from whoever starts it."""
+    """Set up the forked process as if a command had started it: session, network, streams and environment."""
     call_libc("prctl", _SET_DEATH_SIGNAL, signal.SIGKILL)
     if os.getppid() != test_run:
         os._exit(1)

@@ -1,4 +1,4 @@
-"""The API behind the proxies that people put in front of it."""
+"""The API behind common reverse proxies."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ WAYS_AROUND = (
     "http://x/metrics",
     "metrics",
 )
-# What people add to nginx for websockets. It passes on any wish for another protocol.
+# A common nginx setting for websockets. It forwards any protocol upgrade.
 WEBSOCKETS = "proxy_http_version 1.1; proxy_set_header Upgrade $http_upgrade; proxy_set_header Connection upgrade;"
-# What else sites have on port 80: no files with a dot, and everybody is led to https.
+# Other common settings on port 80: deny dot files, and redirect to https.
 USUAL = {
     "nginx": r"location ~ /\. { deny all; } location / { return 301 https://$host$request_uri; }",
     "apache": "RewriteEngine on\nRewriteRule ^ https://%{HTTP_HOST}%{REQUEST_URI} [R=301,L]",
@@ -68,23 +68,23 @@ async def running(proxy: str, folder: Path, lines: str, at: str) -> AsyncIterato
 
 
 def in_the_manual(page: str, proxy: str, known: dict[str, str]) -> str:
-    """What a page has for a proxy, with the values of a test."""
+    """Return a manual page's configuration for a proxy, with the test's values filled in."""
     text = next(block.text for block in blocks(page) if (block.language, block.run) == (proxy, "tested"))
-    for shown, value in known.items():
-        text = text.replace(shown, value)
+    for placeholder, value in known.items():
+        text = text.replace(placeholder, value)
     return text
 
 
 def for_challenges(proxy: str, upstream: str, at: str) -> str:
-    """For a proxy that lets the internet answer challenges. The first and the last node are off."""
-    known = {
+    """Return the configuration of a proxy that forwards only challenges. The first and the last node are down."""
+    replacements = {
         "10.0.0.1:8989": f"{LOOPBACK}:{free_port()}",
         "10.0.0.2:8989": upstream,
         "10.0.0.3:8989": f"{LOOPBACK}:{free_port()}",
         "bind :::80 v4v6": f"bind {at}",
         "listen 80; listen [::]:80;": f"listen {at}; {WEBSOCKETS} {USUAL['nginx']}",
     }
-    text = in_the_manual("docs/certificates/http-01.md", proxy, known)
+    text = in_the_manual("docs/certificates/http-01.md", proxy, replacements)
     text = text.replace("http:// {", f"http://:{at.rpartition(':')[2]} {{\n    bind {LOOPBACK}")
     return f"{USUAL['apache']}\n{text}" if proxy == "apache" else text
 
@@ -104,7 +104,7 @@ async def ask(at: str, *requests: str) -> str:
 
 
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
-async def test_who_may_answer_challenges_gets_nothing_else_on_any_way(proxy: str, tmp_path: Path) -> None:
+async def test_challenge_proxy_exposes_no_other_path(proxy: str, tmp_path: Path) -> None:
     at, host = f"{LOOPBACK}:{free_port()}", "Host: 127.0.0.1\r\n"
     async with (
         open_server() as server,
@@ -136,9 +136,7 @@ TERMINATING = {
 
 
 @pytest.mark.parametrize("proxy", list(TERMINATING))
-async def test_a_proxy_with_tls_before_a_port_that_needs_it_sends_nobody_in_a_circle(
-    proxy: str, tmp_path: Path
-) -> None:
+async def test_tls_terminating_proxy_causes_no_redirect_loop(proxy: str, tmp_path: Path) -> None:
     files = server_files(tmp_path)
     pem = tmp_path / "all.pem"
     pem.write_bytes(files.chain.read_bytes() + files.key.read_bytes())
@@ -155,13 +153,13 @@ async def test_a_proxy_with_tls_before_a_port_that_needs_it_sends_nobody_in_a_ci
 
 
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
-async def test_people_and_programs_reach_the_node_that_is_up_through_a_proxy(proxy: str, tmp_path: Path) -> None:
+async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
     files, at = server_files(tmp_path), f"{LOOPBACK}:{free_port()}"
     pem = tmp_path / "all.pem"
     pem.write_bytes(files.chain.read_bytes() + files.key.read_bytes())
     flags = Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key))
     async with open_server(flags=flags) as server:
-        known = {
+        replacements = {
             "10.0.0.1:8989": server.address,
             "10.0.0.2:8989": f"{LOOPBACK}:{free_port()}",
             "10.0.0.3:8989": f"{LOOPBACK}:{free_port()}",
@@ -172,7 +170,7 @@ async def test_people_and_programs_reach_the_node_that_is_up_through_a_proxy(pro
             "/etc/haproxy/acme.example.com.pem": str(pem),
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
-        lines = in_the_manual("docs/installation/reverse-proxies.md", proxy, known)
+        lines = in_the_manual("docs/installation/reverse-proxies.md", proxy, replacements)
         if proxy == "apache":
             lines = f"SSLEngine on\nSSLCertificateFile {pem}\n{lines}"
         lines = f"{DEBIAN.get(proxy, '')}{lines}"
@@ -198,7 +196,7 @@ async def test_people_and_programs_reach_the_node_that_is_up_through_a_proxy(pro
 
 
 @pytest.mark.parametrize("proxy", list(COMPRESSING))
-async def test_a_version_that_was_read_through_a_proxy_that_compresses_is_known(proxy: str, tmp_path: Path) -> None:
+async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Path) -> None:
     at = f"{LOOPBACK}:{free_port()}"
     async with open_server() as server:
         await server.api.world.certificates.request(ALICE, wish())
@@ -216,7 +214,7 @@ async def test_a_version_that_was_read_through_a_proxy_that_compresses_is_known(
             assert answer.status_code == 200, answer.text
 
 
-async def test_a_proxy_that_passes_tls_on_says_who_its_client_is_if_it_may(tmp_path: Path) -> None:
+async def test_proxy_protocol_is_accepted_only_from_trusted_addresses(tmp_path: Path) -> None:
     files, ports = server_files(tmp_path), (free_port(), free_port())
     recorder, flags = Recorder(), Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key))
 

@@ -1,4 +1,4 @@
-"""Nonsense on every route, over real HTTP: never a 5xx, never silence."""
+"""Fuzzes every route over real HTTP: the server must always respond, and never with a 5xx status."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Served:
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
     """A node in memory behind a real port, in a thread of its own since the fuzzers block."""
-    found: list[Served] = []
+    servers: list[Served] = []
     ready = threading.Event()
     stop: list[Any] = []
 
@@ -69,14 +69,14 @@ def served() -> Iterator[Served]:
                     find_challenge_certificate=no_names,
                 )
             )
-            found.append(Served(url, api.token()))
+            servers.append(Served(url, api.token()))
             ready.set()
 
     thread = threading.Thread(target=trio.run, args=(run,))
     thread.start()
     try:
         assert ready.wait(PATIENCE)
-        yield found[0]
+        yield servers[0]
     finally:
         stop[0]()
         thread.join(PATIENCE)
@@ -84,10 +84,10 @@ def served() -> Iterator[Served]:
 
 
 @pytest.mark.parametrize("mode", list(GenerationMode))
-def test_no_route_fails_on_what_its_description_allows_or_forbids(served: Served, mode: GenerationMode) -> None:
+def test_no_route_fails_on_valid_or_invalid_input(served: Served, mode: GenerationMode) -> None:
     """Each answer's status, type, headers and body are checked against the OpenAPI document too."""
     description = schemathesis.openapi.from_url(f"{served.url}/swagger/doc.json")
-    operations = [found.ok() for found in description.get_all_operations() if isinstance(found, Ok)]
+    operations = [result.ok() for result in description.get_all_operations() if isinstance(result, Ok)]
     assert len(operations) > 15
     for operation in operations:
         if mode is GenerationMode.NEGATIVE and not operation.body and not operation.query:
@@ -119,7 +119,7 @@ _BODIES = st.binary(max_size=200) | st.sampled_from(
     authorization=st.none() | st.binary(max_size=30).map(lambda raw: raw.decode("latin1")),
 )
 @settings(_FUZZ, max_examples=3 * _FUZZ.max_examples)
-def test_no_request_fails_whatever_it_asks(
+def test_arbitrary_requests_cause_no_server_error(
     served: Served, method: str, path: str, query: str, body: bytes, authorization: str | None
 ) -> None:
     answer = _send_raw(served, method, f"/{path}?{query}", body, authorization)
@@ -133,13 +133,13 @@ def test_no_request_fails_whatever_it_asks(
     )
 )
 @_FUZZ
-def test_no_bytes_at_all_take_the_server_down(served: Served, sent: list[bytes]) -> None:
+def test_arbitrary_bytes_do_not_crash_the_server(served: Served, sent: list[bytes]) -> None:
     trio.run(_send_and_hang_up, served.url, b"".join(sent))
     assert httpx.get(f"{served.url}/health", verify=False, trust_env=False, timeout=PATIENCE).status_code == 200
 
 
 def _send_raw(served: Served, method: str, target: str, body: bytes, authorization: str | None) -> bytes:
-    """By hand, since clients clean up what they are given."""
+    """Send a request over a raw socket, since HTTP clients normalize their input."""
     value = served.bearer["Authorization"] if authorization is None else "".join(c for c in authorization if c >= " ")
     head = (
         f"{method} {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: {value}\r\n"

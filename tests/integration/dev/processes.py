@@ -1,4 +1,4 @@
-"""Processes by their ids, on Linux."""
+"""Inspects Linux processes by ID."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.parts.program import PATIENCE
 
 
 def alive(pid: int) -> bool:
-    """Whether it runs; one that has ended and waits to be reaped does not."""
+    """Return True if the process runs. A zombie does not count."""
     try:
         os.kill(pid, 0)
         return "Z" not in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
@@ -20,13 +20,13 @@ def alive(pid: int) -> bool:
 
 
 def children(pid: int) -> list[int]:
-    """Its children, whichever of its threads started them."""
+    """Return the children that any thread of the process has started."""
     files = Path(f"/proc/{pid}/task").glob("*/children")
     return [int(child) for file in files for child in file.read_text().split()]
 
 
 async def until_gone(*pids: int) -> None:
-    """Wait until none of them runs."""
+    """Wait until all of the processes have exited."""
     with trio.fail_after(PATIENCE):
-        while any(map(alive, pids)):  # noqa: ASYNC110 nobody tells us
+        while any(map(alive, pids)):  # noqa: ASYNC110 there is no event to wait for
             await trio.sleep(0.02)

@@ -23,13 +23,13 @@ READY = "Press Ctrl-C to stop the server."
 
 
 class DevServer:
-    """A running one, with all that it has said so far."""
+    """A running development server, with its output so far."""
 
     def __init__(self, process: Process, output: trio.lowlevel.FdStream) -> None:
         self.process, self.said, self._output = process, "", output
 
     async def listen(self, *, until: str = "") -> None:
-        """Take in what it says until it has said that, or until it has ended."""
+        """Read output until it contains `until`, or until the process exits."""
         with trio.fail_after(PATIENCE):
             while not until or until not in self.said:
                 chunk = await self._output.receive_some()
@@ -46,7 +46,7 @@ class DevServer:
 
     @property
     def curl_lines(self) -> list[str]:
-        """What it invites people to paste."""
+        """The curl commands that the server has printed."""
         return re.findall(r"^ +(curl .+)$", self.said, re.MULTILINE)
 
     @property
@@ -69,9 +69,9 @@ class DevServer:
 
 @asynccontextmanager
 async def dev_server(tmp: Path, *options: str, command: bool = False) -> AsyncIterator[DevServer]:
-    """Temporary folders go to `tmp`; the environment is one that would lead a careless server astray.
+    """Start a server with temporary files in `tmp`, and with proxy and Vault variables that it must ignore.
 
-    It is forked (tests/parts/zygote.py) unless it is to be started by its `command`.
+    The server is forked (tests/parts/zygote.py) unless `command` is True.
     """
     await trio.Path(tmp).mkdir(exist_ok=True)
     astray = {"HTTP_PROXY": "http://127.0.0.1:9", "https_proxy": "http://127.0.0.1:9", "VAULT_NAMESPACE": "elsewhere"}

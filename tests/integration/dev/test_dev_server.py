@@ -1,4 +1,4 @@
-"""`acme-manager-server -dev` as a person runs it: a process, its output, the curl lines it prints, its end."""
+"""Runs `acme-manager-server -dev` as a user does, and checks its output, the commands that it prints, and its exit."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ async def paste(line: str) -> dict[str, object]:
 
 
 def left_in(folder: Path) -> list[str]:
-    return [one.name for one in folder.iterdir()]
+    return [entry.name for entry in folder.iterdir()]
 
 
-async def test_a_first_certificate_comes_about_and_the_lines_that_it_and_the_manual_show_work(tmp_path: Path) -> None:
+async def test_first_certificate_is_issued_and_printed_and_documented_commands_work(tmp_path: Path) -> None:
     async with dev_server(tmp_path / "tmp", command=True) as server:
         await server.listen(until=READY)
         for word in ("HTTP_PROXY", "VAULT_NAMESPACE", "does not work"):
@@ -59,7 +59,7 @@ async def test_a_first_certificate_comes_about_and_the_lines_that_it_and_the_man
     assert left_in(tmp_path / "tmp") == []
 
 
-async def test_kept_data_keeps_token_certificate_and_addresses_and_survives_when_its_ports_are_taken(
+async def test_data_folder_preserves_state_and_survives_taken_ports(
     tmp_path: Path,
 ) -> None:
     options = ["-dev.data", str(tmp_path / "data")]
@@ -101,7 +101,7 @@ async def hang_up(stream: trio.SocketStream) -> None:
 async def test_a_signal_during_the_start_cleans_up_too(tmp_path: Path) -> None:
     async with dev_server(tmp_path / "tmp") as server:
         with trio.fail_after(PATIENCE):
-            while not list((tmp_path / "tmp").glob("*/storage/log")):  # noqa: ASYNC110 nobody tells us
+            while not list((tmp_path / "tmp").glob("*/storage/log")):  # noqa: ASYNC110 there is no event to wait for
                 await trio.sleep(0.005)
         assert await server.stop() == 0, server.said
     assert left_in(tmp_path / "tmp") == []
@@ -121,7 +121,7 @@ async def test_a_signal_before_it_is_ready_ends_it_quietly(tmp_path: Path) -> No
     assert "Press Ctrl-C" not in server.said
 
 
-async def test_it_starts_with_a_certificate_that_nobody_has_signed_and_without_a_first_one_of_its_own(
+async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
     tmp_path: Path,
 ) -> None:
     certificate, key = self_signed(tmp_path)

@@ -29,7 +29,7 @@ async def test_updates_show_over_both_protocols(over: object) -> None:
             assert answer.answer[0][0].to_text() == '"one"'
 
 
-async def test_garbage_on_either_protocol_disturbs_nobody() -> None:
+async def test_malformed_messages_do_not_affect_the_server() -> None:
     async with run_dev_nameserver(KEY) as (host, port):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp:
             for junk in (b"", b"x", b"\0" * 12, b"\xff" * 2000):
@@ -54,7 +54,7 @@ async def test_one_connection_can_ask_many_times() -> None:
             assert QUESTION.is_response(dns.message.from_wire(answer))
 
 
-async def test_a_wished_port_is_used_when_it_is_free_and_another_when_it_is_not() -> None:
+async def test_preferred_port_is_used_if_free() -> None:
     async with run_dev_nameserver(KEY) as (_, first), run_dev_nameserver(KEY, first) as (_, other):
         assert other != first
     async with run_dev_nameserver(KEY, first) as (_, again):

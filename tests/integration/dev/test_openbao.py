@@ -62,7 +62,7 @@ async def store_of(openbao: RunningOpenBao, state: PersistedDevState) -> AsyncIt
 
 
 def family(parent: int) -> list[int]:
-    """OpenBao with its watcher, which ends it when its parent ends. Other tests' servers read their files by name."""
+    """Return the IDs of OpenBao and of the watcher that stops it. Other tests' servers have different arguments."""
     own = "\0server\0-config=/proc/self/fd/"
     [pid] = [child for child in children(parent) if own in Path(f"/proc/{child}/cmdline").read_text()]
     return [pid, *children(pid)]
@@ -72,7 +72,7 @@ def public_face(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_text() + Path(f"/proc/{pid}/environ").read_text()
 
 
-async def test_it_is_a_store_that_our_role_may_use_and_a_ca(tmp_path: Path) -> None:
+async def test_dev_openbao_provides_storage_and_acme_ca(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (openbao, folder, state), store_of(openbao, state) as store:
         put = await store.post("secret/data/certificates/me/one", json={"data": {"a": "b"}, "options": {"cas": 0}})
         assert put.status_code == 200, put.text
@@ -85,7 +85,7 @@ async def test_it_is_a_store_that_our_role_may_use_and_a_ca(tmp_path: Path) -> N
         assert folder.root_certificate.read_text().startswith("-----BEGIN CERTIFICATE-----")
 
 
-async def test_it_starts_again_on_kept_data_at_another_port(tmp_path: Path) -> None:
+async def test_dev_openbao_restarts_with_its_data_on_another_port(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (openbao, folder, state), store_of(openbao, state) as store:
         await store.post("secret/data/certificates/me/one", json={"data": {"a": "b"}})
         root = folder.root_certificate.read_text()
@@ -93,8 +93,8 @@ async def test_it_starts_again_on_kept_data_at_another_port(tmp_path: Path) -> N
         async with running(tmp_path / "data", openbao.port) as (moved, folder, state):
             assert moved.port != openbao.port
             async with store_of(moved, state) as store:
-                kept = await store.get("secret/data/certificates/me/one")
-                assert kept.json()["data"]["data"] == {"a": "b"}
+                stored = await store.get("secret/data/certificates/me/one")
+                assert stored.json()["data"]["data"] == {"a": "b"}
                 assert (await store.get(moved.acme_directory_url)).json()["newOrder"].startswith(moved.url)
             assert folder.root_certificate.read_text() == root
 
@@ -105,17 +105,17 @@ async def test_the_data_of_earlier_releases_is_taken_over_with_their_ca(tmp_path
     root, files = (tmp_path / "data/root.pem").read_text(), contents(tmp_path / "data/openbao")
     for _ in range(2):
         async with running(tmp_path / "data") as (openbao, folder, state), store_of(openbao, state) as store:
-            found = await store.get("secret/data/certificates/dev/dev/demo.example.test")
-            assert "BEGIN CERTIFICATE" in found.json()["data"]["data"]["cert"]
+            stored = await store.get("secret/data/certificates/dev/dev/demo.example.test")
+            assert "BEGIN CERTIFICATE" in stored.json()["data"]["data"]["cert"]
             assert folder.root_certificate.read_text().strip() == root.strip()
     assert contents(tmp_path / "data/openbao") == files
 
 
 def contents(folder: Path) -> dict[str, bytes]:
-    return {one.name: one.read_bytes() for one in folder.iterdir()}
+    return {file.name: file.read_bytes() for file in folder.iterdir()}
 
 
-async def test_it_takes_its_old_port_when_that_is_free(tmp_path: Path) -> None:
+async def test_dev_openbao_reuses_its_port_if_free(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (openbao, _, _):
         pass
     async with running(tmp_path / "data", openbao.port) as (again, _, _):
@@ -130,14 +130,14 @@ async def test_no_secret_is_in_its_arguments_or_environment(tmp_path: Path) -> N
         assert "PATH=" not in seen
 
 
-async def test_it_leaves_no_process_behind(tmp_path: Path) -> None:
+async def test_dev_openbao_leaves_no_process_behind(tmp_path: Path) -> None:
     async with running(tmp_path / "data"):
         processes = family(os.getpid())
         assert len(processes) == 2
     await until_gone(*processes)
 
 
-async def test_it_comes_back_after_it_was_killed(tmp_path: Path) -> None:
+async def test_dev_openbao_restarts_after_sigkill(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (openbao, _, state):
         os.kill(family(os.getpid())[0], signal.SIGKILL)
         with trio.fail_after(PATIENCE):
@@ -149,7 +149,7 @@ async def test_it_comes_back_after_it_was_killed(tmp_path: Path) -> None:
                     await trio.sleep(0.05)
 
 
-async def test_what_keeps_it_from_starting_is_told(tmp_path: Path) -> None:
+async def test_startup_failure_is_reported(tmp_path: Path) -> None:
     async with running(tmp_path / "data"):
         pass
     (tmp_path / "data" / "unseal.key").write_bytes(b"too short")
@@ -158,7 +158,7 @@ async def test_what_keeps_it_from_starting_is_told(tmp_path: Path) -> None:
             pass
 
 
-async def test_it_does_not_outlive_a_killed_starter_whose_folder_can_be_used_again_at_once(tmp_path: Path) -> None:
+async def test_dev_openbao_exits_with_killed_parent_and_releases_its_folder(tmp_path: Path) -> None:
     command = [sys.executable, "-c", STARTER, str(tmp_path / "data")]
     async with trio.open_nursery() as nursery:
         starter: trio.Process = await nursery.start(

@@ -1,4 +1,4 @@
-"""How our code is set up for a server, and a server whose answers a test writes."""
+"""Settings for a test name server, and a name server with scripted responses."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def config(server: DnsServer) -> DnsConfig:
 
 @attrs.define
 class Impatient:
-    """Observes a solver; ends its wait for a record once each server has answered, and `showing` of them with it."""
+    """Skips the propagation timeout once all servers have responded, `showing` of them with the record."""
 
     clock: MockClock
     showing: int
@@ -51,7 +51,7 @@ class Impatient:
     def on_server_queried(self, name: str, server: Server, result: TxtQueryResult) -> None:
         self.answers[server] = result
         latest = self.answers.values()
-        if NO_RESPONSE_YET not in latest and sum(one.has_all_values for one in latest) == self.showing:
+        if NO_RESPONSE_YET not in latest and sum(response.has_all_values for response in latest) == self.showing:
             self.clock.jump(3600)
 
 
@@ -69,12 +69,12 @@ async def scripted(address: Address, script: Script) -> AsyncIterator[None]:
 
 
 async def _serve(sock: trio.socket.SocketType, script: Script) -> None:
-    asked = 0
+    txt_query_count = 0
     while True:
         wire, source = await sock.recvfrom(65535)
         query = dns.message.from_wire(wire)
-        asked += query.question[0].rdtype == dns.rdatatype.TXT
-        answer = script(asked, query)
+        txt_query_count += query.question[0].rdtype == dns.rdatatype.TXT
+        answer = script(txt_query_count, query)
         if answer is not None:
             await sock.sendto(answer.to_wire(), source)
 
@@ -83,10 +83,10 @@ def reply(
     query: dns.message.Message, *values: str, kind: str = "TXT", rcode: dns.rcode.Rcode = dns.rcode.NOERROR
 ) -> dns.message.Message:
     """An authoritative answer with records of one type, if that is what was asked for."""
-    answer = dns.message.make_response(query)
-    answer.flags |= dns.flags.AA
-    answer.set_rcode(rcode)
-    asked = query.question[0]
-    if values and dns.rdatatype.to_text(asked.rdtype) == kind:
-        answer.answer.append(dns.rrset.from_text(asked.name, 5, "IN", kind, *values))
-    return answer
+    response = dns.message.make_response(query)
+    response.flags |= dns.flags.AA
+    response.set_rcode(rcode)
+    question = query.question[0]
+    if values and dns.rdatatype.to_text(question.rdtype) == kind:
+        response.answer.append(dns.rrset.from_text(question.name, 5, "IN", kind, *values))
+    return response

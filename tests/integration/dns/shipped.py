@@ -31,7 +31,7 @@ def shipped_source() -> ShippedPluginSource:
 
 @asynccontextmanager
 async def in_front_of(dns: DnsServer, name: str, folder: Path) -> AsyncIterator[Mapping[str, str]]:
-    """What a shipped plugin writes a server's zones through, as the plugin's variables."""
+    """Start the API that a shipped plugin writes to, and yield the plugin's variables."""
     async with AsyncExitStack() as stack:
         if name == "cloudflare":
             api, at = await stack.enter_async_context(cloudflare(dns))

@@ -47,11 +47,11 @@ async def server(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
             yield running
 
 
-async def test_the_nearest_set_on_the_way_up_counts(server: DnsServer) -> None:
+async def test_closest_caa_record_set_applies(server: DnsServer) -> None:
     await check_the_nearest_set(DnsLookup(config(server)))
 
 
-async def test_resolvers_are_asked_where_the_authority_is_not(tmp_path: Path) -> None:
+async def test_caa_lookup_works_through_resolvers(tmp_path: Path) -> None:
     async with bind(tmp_path, dict.fromkeys(ZONES, ""), records=RECORDS) as server:
         await check_the_nearest_set(DnsLookup(attrs.evolve(config(server), ask_authoritative=False)))
 
@@ -66,18 +66,18 @@ async def check_the_nearest_set(lookup: DnsLookup) -> None:
         "gone.example.test": "example.test",
         "www.free.test": "",
     }
-    found = await resolve_caa_sets(lookup, [*names, "one.example.test", "www.lame.example.test"])
-    sets = {name: one for name, one in found.items() if isinstance(one, CaaRecordSet)}
-    assert {name: one.at for name, one in sets.items()} == names
+    results = await resolve_caa_sets(lookup, [*names, "one.example.test", "www.lame.example.test"])
+    sets = {name: result for name, result in results.items() if isinstance(result, CaaRecordSet)}
+    assert {name: record_set.at for name, record_set in sets.items()} == names
     assert set(map(str, sets["a.b.example.test"].records)) == APEX
     assert sets["a.strict.example.test"].records == (CaaRecord(flags=128, tag="issue", value=";"),)
     assert sets["www.free.test"].records == ()
-    circle, lame = found["one.example.test"], found["www.lame.example.test"]
+    circle, lame = results["one.example.test"], results["www.lame.example.test"]
     assert isinstance(circle, DnsFailed)
     assert isinstance(lame, DnsFailed)  # and a failure for one name hides nothing about the others
 
 
-async def test_a_look_at_caa_records_teaches_no_wrong_zone(server: DnsServer) -> None:
+async def test_caa_lookup_does_not_cache_a_wrong_zone(server: DnsServer) -> None:
     lookup = DnsLookup(config(server))
     await resolve_caa_sets(lookup, ["www.example.test"])
     assert await lookup.find_zone("_acme-challenge.www.example.test") == "example.test"

@@ -33,10 +33,10 @@ def configured(server: DnsServer, **more: str) -> Config:
     return Config(common=CommonConfig(), issuers={}, vault=VAULT, dns=dns_config(server), environ=variables)
 
 
-async def test_it_says_where_the_record_belongs_who_shows_it_and_that_it_is_gone(bind_server: DnsServer) -> None:
-    said: list[str] = []
-    await check_provider(configured(bind_server), Flags(), "rfc2136:one.example.test", said.append)
-    steps = [line.partition(" s  ")[2] for line in said]
+async def test_check_reports_record_location_propagation_and_removal(bind_server: DnsServer) -> None:
+    lines: list[str] = []
+    await check_provider(configured(bind_server), Flags(), "rfc2136:one.example.test", lines.append)
+    steps = [line.partition(" s  ")[2] for line in lines]
     at = f"({bind_server.address}:{bind_server.port})"
     assert steps[0] == "the record for one.example.test belongs at one.auth.test in the zone auth.test"
     assert steps[1].startswith("written by rfc2136: one.auth.test TXT ")
@@ -50,45 +50,45 @@ async def test_it_says_where_the_record_belongs_who_shows_it_and_that_it_is_gone
 
 
 async def test_no_server_is_asked_about_the_record_of_a_zone_with_a_wait(bind_server: DnsServer) -> None:
-    said: list[str] = []
+    lines: list[str] = []
     config = configured(bind_server)
     zones = {"example.test": DnsZone(name="example.test", wait=0.1)}
     config = attrs.evolve(config, dns=attrs.evolve(config.dns, zones=zones))
-    await check_provider(config, Flags(), "rfc2136:www.example.test", said.append)
-    assert [line.partition(" s  ")[2] for line in said[2:]] == ["propagation is not checked, as configured", "removed"]
+    await check_provider(config, Flags(), "rfc2136:www.example.test", lines.append)
+    assert [line.partition(" s  ")[2] for line in lines[2:]] == ["propagation is not checked, as configured", "removed"]
 
 
-async def test_the_lines_of_the_manual_for_a_name_server_of_ones_own_work(tmp_path: Path) -> None:
+async def test_documented_bind_setup_works(tmp_path: Path) -> None:
     named_conf, variables = (block.text for block in blocks("docs/certificates/dns-01.md") if block.run == "tested")
     key_line, (rights,) = named_conf.splitlines()[0], re.findall(r"grant acme\. (.+?);", named_conf)
     async with bind(tmp_path, {"example.com": rights}) as server:
         (tmp_path / "acme.key").write_text(key_line.replace("...", server.key.secret))
-        shown = dotenv.parse_dotenv(variables.replace("/etc/acme-manager", str(tmp_path)))
-        shown["RFC2136_NAMESERVER"] = f"{server.address}:{server.port}"
-        config = Config(common=CommonConfig(), issuers={}, vault=VAULT, dns=dns_config(server), environ=shown)
-        said: list[str] = []
-        await check_provider(config, Flags(), "rfc2136:www.example.com", said.append)
-        assert any(line.endswith(" removed") for line in said)
+        documented = dotenv.parse_dotenv(variables.replace("/etc/acme-manager", str(tmp_path)))
+        documented["RFC2136_NAMESERVER"] = f"{server.address}:{server.port}"
+        config = Config(common=CommonConfig(), issuers={}, vault=VAULT, dns=dns_config(server), environ=documented)
+        lines: list[str] = []
+        await check_provider(config, Flags(), "rfc2136:www.example.com", lines.append)
+        assert any(line.endswith(" removed") for line in lines)
 
 
-async def test_it_says_that_a_domain_does_not_exist(bind_server: DnsServer) -> None:
-    said: list[str] = []
+async def test_check_reports_nonexistent_domain(bind_server: DnsServer) -> None:
+    lines: list[str] = []
     with pytest.raises(DnsFailed):
-        await check_provider(configured(bind_server), Flags(), "rfc2136:www.exmaple.tset", said.append)
-    assert said[0].endswith("_acme-challenge.www.exmaple.tset, but the domain does not exist in DNS")
+        await check_provider(configured(bind_server), Flags(), "rfc2136:www.exmaple.tset", lines.append)
+    assert lines[0].endswith("_acme-challenge.www.exmaple.tset, but the domain does not exist in DNS")
 
 
-async def test_it_fails_as_an_order_would(bind_server: DnsServer) -> None:
-    wrong = configured(bind_server, RFC2136_TSIG_SECRET="bm90LXRoZS1zZWNyZXQ=")
+async def test_check_fails_like_an_order(bind_server: DnsServer) -> None:
+    wrong_secret = configured(bind_server, RFC2136_TSIG_SECRET="bm90LXRoZS1zZWNyZXQ=")
     with pytest.raises(DnsFailed, match="a different secret or algorithm"):
-        await check_provider(wrong, Flags(), "rfc2136:www.example.test", print)
+        await check_provider(wrong_secret, Flags(), "rfc2136:www.example.test", print)
     mistyped = configured(bind_server, OVH_APPLICATON_KEY="x")
     with pytest.raises(ConfigInvalid, match="OVH_APPLICATON_KEY"):
         await check_provider(mistyped, Flags(), "ovh:www.example.test", print)
 
 
 @pytest.mark.parametrize("text", ["ovh", ":example.com", "ovh:", ""])
-def test_what_is_to_be_checked_has_two_parts(text: str) -> None:
+def test_argument_needs_provider_and_zone(text: str) -> None:
     with pytest.raises(InvalidRequest, match="PROVIDER:ZONE"):
         parse_provider_and_domain(text)
 

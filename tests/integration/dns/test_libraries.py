@@ -1,4 +1,4 @@
-"""lego and lexicon write to servers, and a CA looks at it. PowerDNS and BIND are real; the others write to BIND."""
+"""Pebble validates records that lego and lexicon write. PowerDNS and BIND are real; the other APIs write to BIND."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def challenge(domain: str) -> Challenge:
     return Challenge(parse_identifier(domain), "dns-01", "token", "token.thumbprint")
 
 
-async def test_a_ca_accepts_what_they_wrote_and_nothing_is_left(site: Site) -> None:
+async def test_ca_validates_library_records_and_none_remain(site: Site) -> None:
     lego, lexicon = LegoProviderSource(runner()), LexiconProviderSource(runner())
     seen: dict[str, list[str]] = {"lego": [], "lexicon": []}
     for source, name, more in (
@@ -115,7 +115,7 @@ async def test_lego_follows_an_alias_to_where_the_record_belongs(site: Site) -> 
     assert await site.dns.txt("there.auth.test") == set()
 
 
-async def test_a_record_that_only_its_writer_can_remove_goes_when_an_order_is_given_up(site: Site) -> None:
+async def test_process_bound_record_is_removed_on_cancellation(site: Site) -> None:
     solver = site.solver(LegoProviderSource(runner()), "cloudflare")
     traces = await solver.plan_records([challenge("given-up.example.test")])
     with trio.move_on_after(60) as scope:
@@ -126,13 +126,13 @@ async def test_a_record_that_only_its_writer_can_remove_goes_when_an_order_is_gi
     assert await site.dns.txt("_acme-challenge.given-up.example.test") == set()
 
 
-async def test_a_later_process_says_why_it_can_not_remove_such_a_record(site: Site) -> None:
+async def test_other_process_reports_that_it_cannot_remove_process_bound_record(site: Site) -> None:
     solver = site.solver(LegoProviderSource(runner()), "cloudflare")
     with pytest.raises(DnsFailed, match="only in the process that wrote them"):
         await solver.remove_records(await solver.plan_records([challenge("www.example.test")]))
 
 
-async def test_an_error_of_theirs_says_what_is_wrong_and_shows_no_secret(site: Site) -> None:
+async def test_library_errors_name_the_cause_and_hide_secrets(site: Site) -> None:
     for source, name, secret in (
         (LexiconProviderSource(runner()), "pdns", {"PDNS_API_KEY": "not-the-key"}),
         (LegoProviderSource(runner()), "rfc2136", {"RFC2136_TSIG_SECRET": "bm90LXRoZS1zZWNyZXQ="}),
@@ -147,7 +147,7 @@ async def test_an_error_of_theirs_says_what_is_wrong_and_shows_no_secret(site: S
         assert next(iter(secret.values())) not in str(caught.value)
 
 
-async def test_acme_dns_says_which_alias_it_needs_and_then_writes(site: Site) -> None:
+async def test_acme_dns_reports_required_cname_and_then_writes(site: Site) -> None:
     solver = site.solver(LegoProviderSource(runner()), "acme-dns")
     traces = await solver.plan_records([challenge("aliased.example.test")])
     with pytest.raises(DnsFailed, match=r"_acme-challenge\.aliased\.example\.test\.? CNAME ") as caught:

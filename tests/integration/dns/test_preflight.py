@@ -1,4 +1,4 @@
-"""A look ahead at dns-01 and http-01 on real name servers, which it must leave as they are."""
+"""Preflight checks of dns-01 and http-01 against real name servers, which the checks must not change."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **vari
     dns = DnsSolverFactory(config(server), {**environ(server), **variables}, DnsMetrics(CollectorRegistry()))
     http = BuiltinHttpSolver(SingleNode(), lambda: True)
     issuers = IssuerRegistry({}, http_solver=lambda _name, _store: http, dns_solver=dns.create_solver)
-    wish = CertificateParams(domain=names[0], san=",".join(names[1:]), issuer="ca")
-    by_dns, by_http = attrs.evolve(wish, dns_challenge="rfc2136"), attrs.evolve(wish, http_challenge="kvring")
+    request = CertificateParams(domain=names[0], san=",".join(names[1:]), issuer="ca")
+    by_dns, by_http = attrs.evolve(request, dns_challenge="rfc2136"), attrs.evolve(request, http_challenge="kvring")
     params = by_dns if challenge == "dns-01" else by_http
     question = PreflightRequest.from_params(CALLER, params)
     first, *others = await check_challenge_setup(question.certificate, question.names, issuers, dns)
@@ -37,9 +37,9 @@ async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **vari
     return others
 
 
-async def test_where_records_go_is_shown_and_nothing_is_written_there(server: DnsServer) -> None:
-    found = await look(server, "example.test", "*.example.test", "one.example.test", "a.child.example.test")
-    assert [(one.ok, one.detail) for one in found] == [
+async def test_preflight_reports_record_locations_without_writing(server: DnsServer) -> None:
+    results = await look(server, "example.test", "*.example.test", "one.example.test", "a.child.example.test")
+    assert [(result.ok, result.detail) for result in results] == [
         (
             True,
             "example.test: the _acme-challenge record belongs in zone example.test, which the DNS provider hosts"
@@ -60,50 +60,53 @@ async def test_where_records_go_is_shown_and_nothing_is_written_there(server: Dn
 
 
 async def test_a_key_that_the_server_does_not_accept_is_found_without_writing(server: DnsServer) -> None:
-    (wrong,) = await look(server, "www.example.test", RFC2136_TSIG_SECRET=TsigKey().secret)
-    assert wrong.ok is False
-    assert "has a different secret or algorithm" in wrong.detail
-    assert wrong.remedy == "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
+    (wrong_secret,) = await look(server, "www.example.test", RFC2136_TSIG_SECRET=TsigKey().secret)
+    assert wrong_secret.ok is False
+    assert "has a different secret or algorithm" in wrong_secret.detail
+    assert (
+        wrong_secret.remedy
+        == "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
+    )
     (unknown,) = await look(server, "www.example.test", RFC2136_TSIG_KEY="other.")
     assert unknown.ok is False
     assert "does not know the TSIG key 'other'" in unknown.detail
 
 
-async def test_a_circle_of_cnames_is_an_unknown_of_that_name_only(server: DnsServer) -> None:
+async def test_cname_loop_affects_only_its_own_name(server: DnsServer) -> None:
     circle, good = await look(server, "loop.example.test", "www.example.test")
     assert circle.ok is None
     assert "form a loop" in circle.detail
     assert good.ok is True
 
 
-async def test_name_servers_that_say_nothing_are_named_also_those_of_the_zone_that_a_record_belongs_in(
+async def test_unreachable_name_servers_are_reported_including_delegated_zones(
     bind_server: DnsServer,
 ) -> None:
-    wish = CertificateParams(domain="lag.test", san="away.relay.test,www.example.test", issuer="ca")
+    request = CertificateParams(domain="lag.test", san="away.relay.test,www.example.test", issuer="ca")
     lookup = DnsLookup(config(bind_server))
-    found = await check_name_servers(PreflightRequest.from_params(CALLER, wish), lookup)
-    told = f"name server ns2.lag.test (127.0.0.2:{bind_server.port}) can't be reached: Connection refused"
-    assert [(one.ok, one.detail) for one in found] == [(None, f"lag.test, away.relay.test: {told}")]
+    results = await check_name_servers(PreflightRequest.from_params(CALLER, request), lookup)
+    message = f"name server ns2.lag.test (127.0.0.2:{bind_server.port}) can't be reached: Connection refused"
+    assert [(result.ok, result.detail) for result in results] == [(None, f"lag.test, away.relay.test: {message}")]
 
 
 async def test_a_domain_that_is_not_in_dns_may_be_misspelt(bind_server: DnsServer) -> None:
-    (found,) = await look(bind_server, "www.elsewhere.test")
-    assert (found.ok, found.detail) == (False, "www.elsewhere.test: the domain elsewhere.test does not exist in DNS")
-    assert "check the spelling" in found.remedy
+    (result,) = await look(bind_server, "www.elsewhere.test")
+    assert (result.ok, result.detail) == (False, "www.elsewhere.test: the domain elsewhere.test does not exist in DNS")
+    assert "check the spelling" in result.remedy
 
 
 async def test_http_01_shows_addresses_through_aliases(bind_server: DnsServer) -> None:
-    found = await look(bind_server, "ns2.lag.test", "nothing.example.test", challenge="http-01")
-    assert [(one.ok, one.detail.partition(":")[0]) for one in found] == [
+    results = await look(bind_server, "ns2.lag.test", "nothing.example.test", challenge="http-01")
+    assert [(result.ok, result.detail.partition(":")[0]) for result in results] == [
         (True, "ns2.lag.test"),
         (False, "nothing.example.test"),
     ]
-    assert "the CA connects to 127.0.0.2 on port 80" in found[0].detail
+    assert "the CA connects to 127.0.0.2 on port 80" in results[0].detail
 
 
-async def test_a_challenge_that_would_hide_an_address_from_a_wildcard_is_told(server: DnsServer) -> None:
-    found = await look(server, "shop.apps.example.test", "own.apps.example.test", "*.apps.example.test")
-    (warning,) = [one for one in found if one.ok is None]
+async def test_warns_if_challenge_record_would_shadow_wildcard_address(server: DnsServer) -> None:
+    results = await look(server, "shop.apps.example.test", "own.apps.example.test", "*.apps.example.test")
+    (warning,) = [result for result in results if result.ok is None]
     assert warning.detail.startswith("shop.apps.example.test: the name gets its address from a wildcard DNS record")
     await server.add("example.test", "_acme-challenge.shop.apps.example.test", "TXT", '"v"')
     assert not (await DnsLookup(config(server)).fetch_records("shop.apps.example.test", A)).data

@@ -59,16 +59,16 @@ async def test_every_way_to_give_the_key_works(server: DnsServer, tmp_path: Path
     assert await server.txt(NAME) == {"value"}
 
 
-async def test_a_wrong_secret_is_told_apart(server: DnsServer) -> None:
-    wrong = TsigKey().secret
+async def test_wrong_secret_is_diagnosed(server: DnsServer) -> None:
+    wrong_secret = TsigKey().secret
     with pytest.raises(DnsFailed, match="a different secret or algorithm") as caught:
-        await rfc2136({**environ(server), "RFC2136_TSIG_SECRET": wrong}).put_txt(NAME, "value")
-    assert wrong not in str(caught.value)
+        await rfc2136({**environ(server), "RFC2136_TSIG_SECRET": wrong_secret}).put_txt(NAME, "value")
+    assert wrong_secret not in str(caught.value)
     assert caught.value.server == f"127.0.0.1:{server.port}"
     assert await server.txt(NAME) == set()
 
 
-async def test_an_unknown_key_is_told_apart(server: DnsServer) -> None:
+async def test_unknown_key_is_diagnosed(server: DnsServer) -> None:
     with pytest.raises(DnsFailed, match="does not know the TSIG key 'other' with the algorithm hmac-sha256"):
         await rfc2136({**environ(server), "RFC2136_TSIG_KEY": "other"}).put_txt(NAME, "value")
 
@@ -85,7 +85,7 @@ async def test_an_update_without_a_key_is_refused_with_the_variables_to_set(serv
         await rfc2136(variables).put_txt(NAME, "value")
 
 
-async def test_a_zone_that_the_key_may_not_change_says_so(bind_server: DnsServer) -> None:
+async def test_refused_update_is_reported_with_advice(bind_server: DnsServer) -> None:
     with pytest.raises(
         DnsFailed,
         match=r"in zone locked\.test \(REFUSED\)\. Allow the TSIG key 'acme' .* add the missing CNAME record",
@@ -93,19 +93,19 @@ async def test_a_zone_that_the_key_may_not_change_says_so(bind_server: DnsServer
         await rfc2136(environ(bind_server)).put_txt("_acme-challenge.locked.test", "value")
 
 
-async def test_a_name_in_nobodys_zone_says_so(knot_server: DnsServer) -> None:
+async def test_name_outside_all_zones_is_reported(knot_server: DnsServer) -> None:
     with pytest.raises(
         DnsFailed, match=r"is not authoritative for any zone that contains _acme-challenge\.elsewhere\.invalid"
     ):
         await rfc2136(environ(knot_server)).put_txt("_acme-challenge.elsewhere.invalid", "value")
 
 
-async def test_a_closed_port_says_so() -> None:
+async def test_closed_port_is_reported() -> None:
     with pytest.raises(DnsFailed, match="can't be reached: Connection refused"):
         await rfc2136({"RFC2136_NAMESERVER": f"127.0.0.1:{free_port()}"}).put_txt(NAME, "value")
 
 
-async def test_a_server_that_accepts_and_says_nothing_is_given_up() -> None:
+async def test_silent_server_times_out() -> None:
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
     variables = {"RFC2136_NAMESERVER": f"127.0.0.1:{port}", "RFC2136_DNS_TIMEOUT": "0.2"}
@@ -114,7 +114,7 @@ async def test_a_server_that_accepts_and_says_nothing_is_given_up() -> None:
             await rfc2136(variables).put_txt(NAME, "value")
 
 
-async def test_fifty_changes_at_once_all_arrive(server: DnsServer) -> None:
+async def test_fifty_concurrent_updates_all_arrive(server: DnsServer) -> None:
     provider = rfc2136(environ(server))
     names = [f"_acme-challenge.h{number}.example.test" for number in range(50)]
     async with trio.open_nursery() as nursery:

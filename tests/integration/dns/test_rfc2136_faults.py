@@ -1,4 +1,4 @@
-"""Answers that no good name server gives."""
+"""RFC 2136 updates against a name server that sends faulty responses."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def delegating(query: dns.message.Message) -> dns.message.Message:
         (partial(answer_to, rcode=dns.rcode.NOTIMP), r"did not change .* in zone example\.test \(NOTIMP\)", ""),
     ],
 )
-async def test_a_fault_of_the_server_is_put_in_words(script: Script, words: str, cause: str) -> None:
+async def test_server_faults_have_clear_messages(script: Script, words: str, cause: str) -> None:
     async with answering(script) as variables:
         with pytest.raises(DnsFailed, match=words) as caught:
             await Rfc2136DnsProvider(read_rfc2136_settings(variables)).put_txt(NAME, "value")
@@ -113,11 +113,11 @@ async def test_a_fault_of_the_server_is_put_in_words(script: Script, words: str,
 
 
 async def test_a_zone_that_was_wrong_is_looked_up_again() -> None:
-    asked: list[str] = []
+    opcodes: list[str] = []
 
     def script(query: dns.message.Message) -> dns.message.Message:
-        asked.append(dns.opcode.to_text(query.opcode()))
-        return answer_to(query, dns.rcode.NOTZONE if len(asked) == 3 else dns.rcode.NOERROR)
+        opcodes.append(dns.opcode.to_text(query.opcode()))
+        return answer_to(query, dns.rcode.NOTZONE if len(opcodes) == 3 else dns.rcode.NOERROR)
 
     async with answering(script, signed=False) as variables:
         provider = Rfc2136DnsProvider(read_rfc2136_settings(variables))
@@ -125,7 +125,7 @@ async def test_a_zone_that_was_wrong_is_looked_up_again() -> None:
         with pytest.raises(DnsFailed):
             await provider.remove_txt(NAME, "value")
         await provider.remove_txt(NAME, "value")
-    assert asked == ["QUERY", "UPDATE", "UPDATE", "QUERY", "UPDATE"]
+    assert opcodes == ["QUERY", "UPDATE", "UPDATE", "QUERY", "UPDATE"]
 
 
 @pytest.mark.parametrize(
@@ -135,13 +135,13 @@ async def test_a_zone_that_was_wrong_is_looked_up_again() -> None:
 async def test_a_zone_that_is_known_already_is_tried_before_the_server_is_asked(
     code: dns.rcode.Rcode, messages: list[str]
 ) -> None:
-    asked: list[str] = []
+    opcodes: list[str] = []
 
     def script(query: dns.message.Message) -> dns.message.Message:
-        asked.append(dns.opcode.to_text(query.opcode()))
-        return answer_to(query, code if len(asked) == 1 else dns.rcode.NOERROR)
+        opcodes.append(dns.opcode.to_text(query.opcode()))
+        return answer_to(query, code if len(opcodes) == 1 else dns.rcode.NOERROR)
 
     async with answering(script, signed=False) as variables:
         provider = Rfc2136DnsProvider(read_rfc2136_settings(variables), lambda _name, _server: "example.test")
         await provider.put_txt(NAME, "value")
-    assert asked == messages
+    assert opcodes == messages

@@ -1,4 +1,4 @@
-"""Route 53, whose library reads variables that lego doesn't know, and which says "too fast" with status 400."""
+"""Route 53, whose SDK reads variables that lego doesn't list, and which signals throttling with status 400."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TOO_FAST = (
 )
 
 
-async def test_an_order_outlasts_the_limit_for_requests_with_credentials_from_files(tmp_path: Path) -> None:
+async def test_order_survives_throttling_with_credentials_from_files(tmp_path: Path) -> None:
     files = {"AWS_ACCESS_KEY_ID_FILE": "AKIAEXAMPLE\n", "AWS_SECRET_ACCESS_KEY_FILE": "made-up\n"}
     for name, content in files.items():
         (tmp_path / name).write_text(content)
@@ -52,6 +52,6 @@ async def test_an_order_outlasts_the_limit_for_requests_with_credentials_from_fi
         )
         proxy.plan(Answer(400, ((b"Content-Type", b"text/xml"),), TOO_FAST), on="POST .*rrset", times=4)
         async with solver.present(traces):
-            assert [await aws.txt(one["name"]) for one in traces] == [{one["value"]} for one in traces]
-        assert [await aws.txt(one["name"]) for one in traces] == [set(), set(), set()]
+            assert [await aws.txt(record["name"]) for record in traces] == [{record["value"]} for record in traces]
+        assert [await aws.txt(record["name"]) for record in traces] == [set(), set(), set()]
         assert proxy.count("POST .*rrset") == 4 + 2 * len(names)

@@ -1,4 +1,4 @@
-"""A CA looks at what each of the shipped plugins wrote. PowerDNS is real; the others write to BIND."""
+"""Pebble validates records that each shipped plugin writes. PowerDNS is real; the other APIs write to BIND."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
         yield Site(dns=dns, power=power, issuer=issuer, acme_dns=accounts, httpreq=endpoint, environ=environ)
 
 
-async def test_a_ca_accepts_what_each_of_them_wrote_and_nothing_is_left(site: Site) -> None:
+async def test_ca_validates_each_plugins_records_and_none_remain(site: Site) -> None:
     for name, zone, more in (
         ("pdns", "power.test", {}),
         ("cloudflare", "example.test", {}),
@@ -105,7 +105,7 @@ async def _issue_with_many_names(site: Site) -> None:
         assert await site.power.txt(f"_acme-challenge.{name}") == set()
 
 
-async def test_acme_dns_says_which_alias_it_needs_and_then_issues(site: Site, tmp_path: Path) -> None:
+async def test_acme_dns_reports_required_cname_and_then_issues(site: Site, tmp_path: Path) -> None:
     request = make_request("www.example.test", "*.www.example.test")
     with pytest.raises(
         DnsFailed, match=r"add this to its zone.*: _acme-challenge\.www\.example\.test\. CNAME "
@@ -150,7 +150,7 @@ class OneValue:
 async def test_a_wildcard_and_its_base_are_validated_in_turns_where_a_name_has_one_value(
     site: Site, forward_clock: MockClock
 ) -> None:
-    """An order finds that out in the time that servers may take to show a record. The CA asks a resolver."""
+    """The order detects the limitation within the propagation timeout. The CA queries a resolver."""
     names = ("www.power.test", "*.www.power.test")
     async with httpreq(OneValue(site.power)) as (endpoint, at):
         login = {"HTTPREQ_USERNAME": endpoint.user, "HTTPREQ_PASSWORD": endpoint.password}
@@ -163,5 +163,5 @@ async def test_a_wildcard_and_its_base_are_validated_in_turns_where_a_name_has_o
             )
     assert sorted(map(str, parse_leaf_certificate(issued.chain).names)) == sorted(names)
     assert await site.power.txt("_acme-challenge.www.power.test") == set()
-    changed = [one["value"] for one in endpoint.bodies]
+    changed = [body["value"] for body in endpoint.bodies]
     assert sorted(map(changed.count, {*changed})) == [2, 4]  # the value that was replaced had another turn

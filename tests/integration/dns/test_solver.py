@@ -1,4 +1,4 @@
-"""The whole of dns-01 on real name servers."""
+"""The dns-01 solver against real name servers."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def gone(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
     return [await server.txt(trace["name"]) for trace in traces] == [set()] * len(traces)
 
 
-async def test_a_record_is_visible_inside_and_gone_outside(server: DnsServer) -> None:
+async def test_record_exists_only_during_the_challenge(server: DnsServer) -> None:
     dns01 = solver(server)
     traces = await dns01.plan_records([challenge("www.example.test")])
     assert traces[0]["name"] == "_acme-challenge.www.example.test"
@@ -95,13 +95,13 @@ async def test_cname_delegation_is_followed_through_the_resolvers_too(bind_serve
         assert await shown(bind_server, traces)
 
 
-async def test_no_resolver_is_asked_for_a_record_before_it_is_there_if_our_own_server_can_tell(
+async def test_resolvers_are_not_queried_for_the_record_before_it_is_written(
     bind_server: DnsServer,
 ) -> None:
-    port, asked = bind_server.port, list[str]()
+    port, queries = bind_server.port, list[str]()
 
     def resolver(_count: int, query: dns.message.Message) -> dns.message.Message:
-        asked.append(f"{query.question[0].name} {dns.rdatatype.to_text(query.question[0].rdtype)}")
+        queries.append(f"{query.question[0].name} {dns.rdatatype.to_text(query.question[0].rdtype)}")
         return dns.query.udp(query, bind_server.address, port=port, timeout=PATIENCE)
 
     settings = attrs.evolve(
@@ -110,9 +110,11 @@ async def test_no_resolver_is_asked_for_a_record_before_it_is_there_if_our_own_s
     dns01 = solver(bind_server, settings, RFC2136_POLLING_INTERVAL="0.1")
     async with scripted(("127.0.0.2", port), resolver):
         traces = await dns01.plan_records([challenge("new.auth.test")])
-        assert not [one for one in asked if one.startswith("_acme")]
+        assert not [question for question in queries if question.startswith("_acme")]
         async with dns01.present(traces):
-            assert [one for one in asked if one.startswith("_acme")] == ["_acme-challenge.new.auth.test. TXT"]
+            assert [question for question in queries if question.startswith("_acme")] == [
+                "_acme-challenge.new.auth.test. TXT"
+            ]
         (delegated,) = await dns01.plan_records([challenge("one.example.test")])
         assert delegated["name"] == "one.auth.test"
 
@@ -123,7 +125,7 @@ async def test_following_can_be_switched_off(bind_server: DnsServer) -> None:
     assert traces[0]["name"] == "_acme-challenge.one.example.test"
 
 
-async def test_cnames_in_a_circle_are_an_error_that_shows_the_circle(server: DnsServer) -> None:
+async def test_cname_loop_is_an_error_that_lists_the_loop(server: DnsServer) -> None:
     with pytest.raises(
         DnsFailed, match=r"form a loop: _acme-challenge\.loop\.example\.test -> loop\.relay\.test -> _acme"
     ):
@@ -144,7 +146,7 @@ async def test_a_zone_of_its_own_for_the_challenge_is_found(knot_server: DnsServ
         assert await shown(knot_server, traces)
 
 
-async def test_fifty_records_at_once(server: DnsServer) -> None:
+async def test_fifty_records_are_presented_together(server: DnsServer) -> None:
     dns01 = solver(server)
     traces = await dns01.plan_records([challenge(f"h{number}.example.test") for number in range(50)])
     async with dns01.present(traces):
@@ -186,7 +188,7 @@ async def test_a_zone_that_its_parent_does_not_delegate_is_found_after_the_paren
         for domain in ("example.test", "www.example.test", f"www.{inside}"):
             await shared.create_solver("rfc2136").plan_records([challenge(domain)])
         servers = await shared.lookup.find_authoritative_servers(f"_acme-challenge.www.{inside}")
-        assert [str(one) for one in servers] == [f"ns.{inside} (127.0.0.4:{port})"]
+        assert [str(name_server) for name_server in servers] == [f"ns.{inside} (127.0.0.4:{port})"]
 
 
 async def test_another_process_removes_by_the_traces_alone(server: DnsServer) -> None:
@@ -221,14 +223,14 @@ async def test_a_cancellation_leaves_nothing_behind(server: DnsServer) -> None:
 async def test_a_secondary_that_lags_is_waited_for(bind_server: DnsServer) -> None:
     dns01 = solver(bind_server)
     traces = await dns01.plan_records([challenge("lag.test")])
-    asked: list[int] = []
+    query_counts: list[int] = []
 
     def script(count: int, query: dns.message.Message) -> dns.message.Message:
-        asked.append(count)
+        query_counts.append(count)
         return reply(query, traces[0]["value"]) if count > 3 else reply(query, rcode=dns.rcode.NXDOMAIN)
 
     async with scripted(("127.0.0.2", bind_server.port), script), dns01.present(traces):
-        assert asked == [1, 2, 3, 4]
+        assert query_counts == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize(
@@ -239,7 +241,7 @@ async def test_a_secondary_that_lags_is_waited_for(bind_server: DnsServer) -> No
         ("returns other values: 'stale'", dns.rcode.NOERROR, ("stale",)),
     ],
 )
-async def test_a_secondary_that_never_shows_it_is_named_with_what_it_said(
+async def test_timeout_names_lagging_secondary_and_its_response(
     bind_server: DnsServer,
     forward_clock: MockClock,
     words: str,
@@ -272,7 +274,7 @@ async def test_a_secondary_that_never_shows_it_is_named_with_what_it_said(
         ("can't be reached: Connection refused", "down"),
     ],
 )
-async def test_a_secondary_that_says_nothing_is_not_waited_for_but_named_in_the_log(
+async def test_unresponsive_secondary_is_skipped_and_logged(
     bind_server: DnsServer, forward_clock: MockClock, words: str, rcode: dns.rcode.Rcode | str | None
 ) -> None:
     dns01 = solver(bind_server, RFC2136_PROPAGATION_TIMEOUT="7200")
@@ -291,14 +293,14 @@ async def test_a_secondary_that_says_nothing_is_not_waited_for_but_named_in_the_
         with capture_logs() as logs:
             async with dns01.present(traces):
                 assert await shown(bind_server, traces)
-    ((told,),) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
-    assert re.fullmatch(rf"ns2\.lag\.test \(127\.0\.0\.2:{bind_server.port}\) {words}", told)
+    ((reported,),) = (
+        entry["servers"] for entry in logs if entry["event"].startswith("some name servers did not confirm")
+    )
+    assert re.fullmatch(rf"ns2\.lag\.test \(127\.0\.0\.2:{bind_server.port}\) {words}", reported)
 
 
-async def test_all_servers_saying_nothing_is_an_error_that_names_each(
-    bind_server: DnsServer, forward_clock: MockClock
-) -> None:
-    """They have said where the record belongs, and fall silent then."""
+async def test_error_names_each_server_if_none_responds(bind_server: DnsServer, forward_clock: MockClock) -> None:
+    """The servers answer the queries that locate the record, and then refuse the TXT query."""
     port = bind_server.port
     zone = DnsZone(name="lag.test", servers=(("127.0.0.2", port), ("127.0.0.3", port)))
     dns01 = solver(bind_server, attrs.evolve(config(bind_server), zones={"lag.test": zone}))
@@ -317,10 +319,10 @@ async def test_all_servers_saying_nothing_is_an_error_that_names_each(
 
 
 @pytest.mark.parametrize("resolvers_only", [True, False])
-async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_the_order(
+async def test_negative_caching_does_not_fail_the_order(
     bind_server: DnsServer, forward_clock: MockClock, *, resolvers_only: bool
 ) -> None:
-    """Somebody's query has put it there (RFC 2308). Some routers answer for all name servers so."""
+    """An earlier query has cached NXDOMAIN (RFC 2308). Some routers answer like this in place of all name servers."""
     port, remembered = bind_server.port, dict[dns.name.Name, dns.message.Message]()
     settings = attrs.evolve(
         config(bind_server),
@@ -349,11 +351,11 @@ async def test_a_cache_that_remembers_that_the_record_was_missing_does_not_end_t
         with capture_logs() as logs:
             async with dns01.present(traces):
                 assert await shown(bind_server, traces)
-    (told,) = (one["servers"] for one in logs if one["event"].startswith("some name servers did not confirm"))
-    assert ("possibly from its cache" if resolvers_only else "a DNS cache answers in its place") in told[0]
+    (reported,) = (entry["servers"] for entry in logs if entry["event"].startswith("some name servers did not confirm"))
+    assert ("possibly from its cache" if resolvers_only else "a DNS cache answers in its place") in reported[0]
 
 
-async def test_two_orders_for_one_record_do_not_take_it_from_each_other(server: DnsServer) -> None:
+async def test_shared_record_stays_until_both_orders_finish(server: DnsServer) -> None:
     shared = solvers(server)
     first, second = shared.create_solver("rfc2136"), shared.create_solver("rfc2136")
     traces = await first.plan_records([challenge("www.example.test")])

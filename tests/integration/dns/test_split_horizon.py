@@ -76,7 +76,7 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
                 assert await inside.txt(NAME) == {planned[0]["value"]}
             assert list(notes.answers) == [DnsServer(*inside.at)], recurse
             assert notes.answers[DnsServer(*inside.at)][-1].has_all_values
-            assert [one.name for one in notes.records] == [NAME]
+            assert [record.name for record in notes.records] == [NAME]
             assert await inside.txt(NAME) == set()
 
         unchecked = solvers(DnsZone(name="corp.test", check="none", resolvers=(inside.at,))).create_solver("rfc2136")

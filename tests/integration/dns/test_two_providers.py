@@ -51,7 +51,9 @@ class Site:
         )
         registry = DnsProviderRegistry([BuiltInProviderSource(), shipped_source()])
         metrics = DnsMetrics(CollectorRegistry())
-        return DnsSolverFactory(config(self.bind), {}, metrics, registry, {one.name: one for one in sets})
+        return DnsSolverFactory(
+            config(self.bind), {}, metrics, registry, {credentials.name: credentials for credentials in sets}
+        )
 
     def solver(self, **power: str) -> Dns01Solver:
         return self.solvers(**power).create_solver(AUTO)
@@ -72,31 +74,31 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 async def test_each_provider_gets_the_record_and_any_process_removes_both(site: Site) -> None:
     solver = site.solver()
     traces = await solver.plan_records([WWW])
-    assert [one["credentials"] for one in traces] == ["ours", "theirs"]
+    assert [record["credentials"] for record in traces] == ["ours", "theirs"]
     value = {traces[0]["value"]}
     async with solver.present(traces):
         assert await site.shown() == [value, value]
     assert await site.shown() == [set(), set()]
 
-    for one in traces:  # as by a process that died then
+    for record in traces:  # as by a process that died then
         choice = next(
-            choice for choice in solver.select_provider_bindings(NAME) if choice.credentials == one["credentials"]
+            choice for choice in solver.select_provider_bindings(NAME) if choice.credentials == record["credentials"]
         )
-        await (await solver.get_provider_for_binding(choice, NAME)).put_txt(NAME, one["value"])
+        await (await solver.get_provider_for_binding(choice, NAME)).put_txt(NAME, record["value"])
     assert await site.shown() == [value, value]
-    await site.solver().remove_records([dict(one) for one in traces])
+    await site.solver().remove_records([dict(record) for record in traces])
     assert await site.shown() == [set(), set()]
 
 
-async def test_a_look_ahead_has_a_finding_for_each_provider(site: Site) -> None:
+async def test_preflight_has_a_finding_for_each_provider(site: Site) -> None:
     dns = site.solvers()
     http = BuiltinHttpSolver(SingleNode(), lambda: True)
     issuers = IssuerRegistry({}, http_solver=lambda _name, _store: http, dns_solver=dns.create_solver)
-    wish = CertificateParams(domain="www.both.test", issuer="ca", dns_challenge=AUTO)
-    question = PreflightRequest.from_params(CALLER, wish)
-    _, *found = await check_challenge_setup(question.certificate, question.names, issuers, dns)
+    request = CertificateParams(domain="www.both.test", issuer="ca", dns_challenge=AUTO)
+    question = PreflightRequest.from_params(CALLER, request)
+    _, *results = await check_challenge_setup(question.certificate, question.names, issuers, dns)
     place = "the _acme-challenge record belongs in zone both.test"
-    assert [(one.ok, one.detail) for one in found] == [
+    assert [(result.ok, result.detail) for result in results] == [
         (
             True,
             f"www.both.test: with the DNS credentials 'ours', {place}, which the DNS provider hosts"
@@ -110,9 +112,7 @@ async def test_a_look_ahead_has_a_finding_for_each_provider(site: Site) -> None:
     ]
 
 
-async def test_what_a_provider_has_refused_is_told_with_what_its_servers_lack(
-    site: Site, forward_clock: MockClock
-) -> None:
+async def test_timeout_error_includes_the_providers_failure(site: Site, forward_clock: MockClock) -> None:
     solver = site.solver(PDNS_API_KEY="wrong")
     solver.observer = Impatient(forward_clock, showing=1)
     with pytest.raises(

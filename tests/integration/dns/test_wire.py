@@ -16,7 +16,7 @@ from tests.parts.program import LOOPBACK, free_port
 NAME = "_acme-challenge.www.example.test"
 
 
-async def test_a_question_that_got_lost_is_put_again(forward_clock: MockClock) -> None:
+async def test_lost_query_is_retried(forward_clock: MockClock) -> None:
     port = free_port()
 
     def script(count: int, query: dns.message.Message) -> dns.message.Message | None:
@@ -30,7 +30,7 @@ async def test_a_question_that_got_lost_is_put_again(forward_clock: MockClock) -
     assert answer.answer
 
 
-async def test_a_server_that_drops_packets_of_whom_it_limits_is_asked_over_tcp(forward_clock: MockClock) -> None:
+async def test_falls_back_to_tcp_when_udp_is_dropped(forward_clock: MockClock) -> None:
     port = free_port()
 
     def drop(_count: int, _query: dns.message.Message) -> None:
@@ -47,7 +47,7 @@ async def test_a_server_that_drops_packets_of_whom_it_limits_is_asked_over_tcp(f
         assert (await send_dns_query(DnsServer(LOOPBACK, port), NAME, TXT, timeout=100.0)).answer
 
 
-async def test_an_answer_to_another_question_does_not_count() -> None:
+async def test_response_with_wrong_id_is_ignored() -> None:
     port = free_port()
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message:
@@ -60,6 +60,6 @@ async def test_an_answer_to_another_question_does_not_count() -> None:
             await send_dns_query(DnsServer(LOOPBACK, port), NAME, TXT, timeout=0.2)
 
 
-async def test_a_name_where_an_address_belongs_says_so() -> None:
+async def test_host_name_as_server_address_is_rejected() -> None:
     with pytest.raises(NoDnsResponse, match="not an IP address"):
         await send_dns_query(DnsServer("ns.example.test"), NAME, TXT, timeout=0.2)

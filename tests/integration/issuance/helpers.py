@@ -1,4 +1,4 @@
-"""What the tests of issuance share: solvers that talk to pebble-challtestsrv, and an issuer with short waits."""
+"""Helpers for issuance tests: solvers that use pebble-challtestsrv, and an issuer with short retry delays."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.fakes.storage import MemoryStorage
 from tests.parts.challtestsrv import Challtestsrv
 from tests.parts.program import PATIENCE
 
-ACCOUNT = "certificates/.acme-manager/accounts/ca"  # where storage has it
+ACCOUNT = "certificates/.acme-manager/accounts/ca"  # path in storage
 
 
 @attrs.frozen
@@ -41,16 +41,16 @@ class DnsSolver:
 
     server: Challtestsrv
     lying: bool = False
-    room: int = 100  # for challenges at once
+    room: int = 100  # maximum number of challenges presented together
     type: str = "dns-01"
 
     async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
         return [
             {
-                "host": f"_acme-challenge.{one.identifier.base}",
-                "value": "wrong" if self.lying else _digest(one.key_authorization),
+                "host": f"_acme-challenge.{challenge.identifier.base}",
+                "value": "wrong" if self.lying else _digest(challenge.key_authorization),
             }
-            for one in challenges
+            for challenge in challenges
         ]
 
     @asynccontextmanager
@@ -76,7 +76,7 @@ class HttpSolver:
     type: str = "http-01"
 
     async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
-        return [{"token": one.token, "content": one.key_authorization} for one in challenges]
+        return [{"token": challenge.token, "content": challenge.key_authorization} for challenge in challenges]
 
     @asynccontextmanager
     async def present(self, records: Sequence[ChallengeRecord]) -> AsyncIterator[Sequence[ChallengeRecord]]:
@@ -85,7 +85,7 @@ class HttpSolver:
         yield ()
 
     async def remove_records(self, records: Sequence[ChallengeRecord]) -> None:
-        """Tokens are used once; the server has no harm of old ones."""
+        """Do nothing: tokens are used once, and old ones are harmless."""
 
 
 def _digest(key_authorization: str) -> str:
@@ -94,7 +94,7 @@ def _digest(key_authorization: str) -> str:
 
 @attrs.define
 class Record:
-    """What an order told on its way."""
+    """Records the orders and steps that an issuance reports."""
 
     placed: list[PlacedOrder] = attrs.field(factory=list)
     steps: list[IssuanceStep] = attrs.field(factory=list)
@@ -141,9 +141,9 @@ async def issue(
     record: Record | None = None,
     resume: PlacedOrder | None = None,
 ) -> IssuedChain:
-    kept = Record() if record is None else record
+    recorder = Record() if record is None else record
     with trio.fail_after(PATIENCE):
-        return await obtain(issuer, request, solver, placed=kept.on_placed, step=kept.on_step, resume=resume)
+        return await obtain(issuer, request, solver, placed=recorder.on_placed, step=recorder.on_step, resume=resume)
 
 
 def opened(

@@ -1,4 +1,4 @@
-"""Accounts at a real Pebble: made, found, forgotten by the CA, bound, re-keyed and given up."""
+"""ACME accounts at a real Pebble: registration, lookup, loss at the CA, EAB, key rollover and deactivation."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def test_an_account_is_made_once_and_found_again(tmp_path: Path) -> None:
         assert _url(tmp_path) == first
 
 
-async def test_nodes_that_start_at_once_share_one_account_with_or_without_a_folder(tmp_path: Path) -> None:
+async def test_concurrently_starting_nodes_share_one_account(tmp_path: Path) -> None:
     storage, used = MemoryStorage(SystemClock()), set[str]()
     async with pebble(tmp_path, always_valid=True) as ca:
 
@@ -104,7 +104,7 @@ async def test_a_kind_of_key_that_the_ca_does_not_take_is_named(tmp_path: Path) 
             await issuer.check_account()
 
 
-async def test_a_ca_that_has_forgotten_our_account_gets_it_again_in_the_middle_of_an_issuance(tmp_path: Path) -> None:
+async def test_account_that_the_ca_lost_is_registered_again_during_issuance(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as ca,
@@ -142,7 +142,7 @@ async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: P
     assert parse_leaf_certificate(issued.chain).encryption == "ECDSA-256"
 
 
-async def test_a_changed_contact_is_told_to_the_ca_once(tmp_path: Path) -> None:
+async def test_changed_contact_is_updated_at_the_ca(tmp_path: Path) -> None:
     async with pebble(tmp_path, always_valid=True) as ca:
         for contact in ("a@example.org", "b@example.org", ""):
             async with opened(ca.directory, tmp_path, ca=ca.ca_pem, contact=contact) as issuer:
@@ -153,7 +153,7 @@ async def test_a_changed_contact_is_told_to_the_ca_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("hmac", [EAB_KEY, EAB_KEY + "=="], ids=["bare", "padded"])
-async def test_the_right_binding_is_accepted(tmp_path: Path, hmac: str) -> None:
+async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> None:
     async with (
         pebble(tmp_path, eab={"kid-1": EAB_KEY}) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem, eab=True, kid="kid-1", hmac=hmac) as issuer,
@@ -170,9 +170,7 @@ async def test_the_right_binding_is_accepted(tmp_path: Path, hmac: str) -> None:
         ({"eab": True, "kid": "kid-1", "hmac": "QUJD"}, "'hmac' has 3 bytes"),
     ],
 )
-async def test_a_wrong_binding_is_an_error_that_says_what_to_change(
-    tmp_path: Path, settings: dict[str, Any], message: str
-) -> None:
+async def test_invalid_eab_credentials_fail_with_advice(tmp_path: Path, settings: dict[str, Any], message: str) -> None:
     async with (
         pebble(tmp_path, eab={"kid-1": EAB_KEY}) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem, **settings) as issuer,
@@ -199,27 +197,25 @@ async def test_a_rolled_over_key_is_used_from_then_on_by_other_nodes_too(tmp_pat
         assert _url(tmp_path) == url
 
 
-@pytest.mark.parametrize("told", [False, True], ids=["before the CA heard of it", "after the CA heard of it"])
-async def test_a_roll_over_cut_short_is_sorted_out_by_the_next_who_uses_the_account(
-    tmp_path: Path, *, told: bool
-) -> None:
+@pytest.mark.parametrize("ca_has_new_key", [False, True], ids=["before the CA heard of it", "after the CA heard of it"])
+async def test_interrupted_key_rollover_is_recovered_on_next_use(tmp_path: Path, *, ca_has_new_key: bool) -> None:
     storage = MemoryStorage(SystemClock())
     async with pebble(tmp_path, always_valid=True) as ca, challtestsrv(tmp_path) as world:
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             await issuer.check_account()
             url, old = (await issuer.fetch_metadata()).account, await storage.get(ACCOUNT)
-            if told:
+            if ca_has_new_key:
                 await issuer.accounts.rotate_account_key()
             new = await storage.get(ACCOUNT)
             assert old.value is not None
             assert new.value is not None
-            next_key = new.value["private_key"] if told else generate_account_key()
+            next_key = new.value["private_key"] if ca_has_new_key else generate_account_key()
             await storage.put(ACCOUNT, {**old.value, "next_private_key": next_key}, expected=new.version)
         async with opened(ca.directory, None, ca=ca.ca_pem, storage=storage) as issuer:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
-            found = (await storage.get(ACCOUNT)).value
-            assert found is not None
-            assert ("next_private_key" not in found) is told
+            stored = (await storage.get(ACCOUNT)).value
+            assert stored is not None
+            assert ("next_private_key" not in stored) is ca_has_new_key
             await issuer.accounts.rotate_account_key()
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
             assert (await issuer.fetch_metadata()).account == url
@@ -251,13 +247,13 @@ async def test_unregister_deactivates_and_forgets(tmp_path: Path) -> None:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, unregister=True) as issuer:
             with capture_logs() as logs:
                 await issuer.check_account()
-            assert "account deactivated" in [one["event"] for one in logs]
+            assert "account deactivated" in [entry["event"] for entry in logs]
         assert list(_account(tmp_path).iterdir()) == []
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
 
 
-async def test_a_trial_at_a_test_ca_leaves_the_account_at_the_real_one_as_it_was(tmp_path: Path) -> None:
+async def test_switching_to_a_staging_ca_preserves_the_production_account(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as real,
@@ -274,7 +270,7 @@ async def test_a_trial_at_a_test_ca_leaves_the_account_at_the_real_one_as_it_was
         assert used[0] != used[1]
 
 
-async def test_a_certificate_of_the_ca_before_is_revoked_there_as_long_as_that_answers(tmp_path: Path) -> None:
+async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as before,

@@ -20,7 +20,7 @@ EAB_KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 BINDING: dict[str, Any] = {"eab": True, "kid": "kid-1", "hmac": EAB_KEY}
 
 
-async def test_a_bound_account_serves_every_node_and_hears_when_to_renew(tmp_path: Path) -> None:
+async def test_eab_account_is_shared_by_nodes_and_fetches_renewal_info(tmp_path: Path) -> None:
     storage = MemoryStorage(SystemClock())
     async with (
         challtestsrv(tmp_path) as world,
@@ -35,7 +35,7 @@ async def test_a_bound_account_serves_every_node_and_hears_when_to_renew(tmp_pat
             leaf = parse_leaf_certificate(issued.chain)
             assert leaf.not_before < info.start < info.end <= leaf.not_after
             assert info.start - leaf.not_before > (leaf.not_after - leaf.not_before) / 2
-            assert info.ask_again == MIN_ARI_POLL_SECONDS  # it says 5 s, which is more often than anybody should ask
+            assert info.ask_again == MIN_ARI_POLL_SECONDS  # the CA suggests 5 s, which is below the minimum
             assert await issuer.fetch_renewal_info(compute_ari_certificate_id(make_foreign_leaf())) is None
         async with opened(ca.directory, None, storage=storage) as other:  # found, not bound once more
             assert (await other.fetch_metadata()).account == facts.account
@@ -44,7 +44,7 @@ async def test_a_bound_account_serves_every_node_and_hears_when_to_renew(tmp_pat
             await other.revoke_certificate(issued.chain, 1)
 
 
-async def test_a_ca_that_wants_a_certificate_replaced_at_once_gives_a_window_that_has_begun(tmp_path: Path) -> None:
+async def test_urgent_replacement_window_starts_immediately(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as world, acme2certifier(tmp_path, dns=world.dns, renew_now=True) as ca:
         async with opened(ca.directory, None) as issuer:
             issued = await issue(issuer, make_request("a.example.test"), DnsSolver(world))

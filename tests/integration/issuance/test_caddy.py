@@ -33,11 +33,11 @@ async def test_an_address_is_issued_for_renewed_and_revoked(tmp_path: Path) -> N
         with pytest.raises(IssuanceFailed, match="remove 'days'"):
             await issue(issuer, make_request(ADDRESS, days=4000), HttpSolver(world))
     leaf = parse_leaf_certificate(issued[1].chain)
-    assert [str(one) for one in leaf.names] == [ADDRESS]
+    assert [str(name) for name in leaf.names] == [ADDRESS]
     assert leaf.not_after - leaf.not_before < timedelta(days=1)
 
 
-async def test_a_ca_that_has_lost_its_accounts_gets_ours_again_with_the_next_order_or_check(tmp_path: Path) -> None:
+async def test_lost_account_is_registered_again_by_next_order_or_check(tmp_path: Path) -> None:
     async with caddy(tmp_path) as ca, opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
         await issuer.check_account()
         for checked in (False, True):

@@ -139,13 +139,13 @@ async def open_paths(site):
 def foreign_identities(certificate):
     """Return what a certificate says beyond names in the zone. This is independent of the server's validation."""
     with warnings.catch_warnings(action="ignore"):
-        found = [attribute.value for attribute in certificate.subject]
+        identities = [attribute.value for attribute in certificate.subject]
     for extension in certificate.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName | x509.IssuerAlternativeName):
-            found += [str(name.value) for name in extension.value]
+            identities += [str(name.value) for name in extension.value]
         if isinstance(extension.value, x509.BasicConstraints) and extension.value.ca:
-            found.append("CA")
-    return [text for text in found if not (text.isascii() and text.isprintable() and text.lower().endswith(ZONE))]
+            identities.append("CA")
+    return [text for text in identities if not (text.isascii() and text.isprintable() and text.lower().endswith(ZONE))]
 
 
 @pytest.mark.parametrize(("seed", "count"), [(1, 16), *(pytest.param(n, 100, marks=pytest.mark.long) for n in (2, 3))])

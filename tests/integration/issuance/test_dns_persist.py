@@ -1,4 +1,4 @@
-"""dns-persist-01 at a CA that has it, acme2certifier: a record that stays, and nothing that we write."""
+"""dns-persist-01 at acme2certifier: a persistent record authorizes orders, and the server writes no records."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.parts.acme2certifier import acme2certifier
 from tests.parts.challtestsrv import challtestsrv
 
 
-async def test_a_record_that_stays_is_enough_for_a_name_and_its_wildcard(tmp_path: Path) -> None:
+async def test_persistent_record_authorizes_name_and_wildcard(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         acme2certifier(tmp_path, dns=world.dns, caa_identity="ca.test", persist=True) as ca,

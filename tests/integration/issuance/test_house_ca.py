@@ -1,4 +1,4 @@
-"""The CA of the house in embedded storage: the server makes it, hosts trust it, and what it has revoked is refused."""
+"""The private CA in embedded storage: the server creates it, hosts trust it, and revoked certificates are refused."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ from tests.unit.services.world import MovableClock, open_world
 
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = [*blocks("docs/certificates/private-ca.md"), *blocks("docs/certificates/client-certificates.md")]
-[COMMAND] = (one.text.split() for one in PAGE if "init" in one.text)
-[ROOT] = (one.text for one in PAGE if "openssl req" in one.text)
+[COMMAND] = (block.text.split() for block in PAGE if "init" in block.text)
+[ROOT] = (block.text for block in PAGE if "openssl req" in block.text)
 [FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")
-[TRUST] = (one.text for one in PAGE if "update-ca" in one.text)
-[CALLER] = (yaml.safe_load(one.text) for one in PAGE if "\ncertificate:" in one.text)
-[NGINX] = (one.text for one in PAGE if one.language == "nginx")
+[TRUST] = (block.text for block in PAGE if "update-ca" in block.text)
+[CALLER] = (yaml.safe_load(block.text) for block in PAGE if "\ncertificate:" in block.text)
+[NGINX] = (block.text for block in PAGE if block.language == "nginx")
 [HAPROXY, *APACHE] = re.findall(
     "`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/client-certificates.md"].read_text()
 )
@@ -69,7 +69,7 @@ NAME = CLIENT["domain"]  # DNS does not know it
 SPIFFE_ID = "spiffe://example.com/payments/Worker"
 
 
-async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certificate_is_revoked(tmp_path: Path) -> None:
+async def test_private_ca_authenticates_services_until_revocation(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         [running] = cluster.nodes
         await running.start()
@@ -82,27 +82,31 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
         async with running.client(token) as client:
 
             async def healthy() -> bool:
-                found = (await client.get("/api/v1/issuers")).json()
-                return {one["name"] for one in found if one.get("health", {}).get("ok")} == PURPOSES.keys()
+                issuers = (await client.get("/api/v1/issuers")).json()
+                return {issuer["name"] for issuer in issuers if issuer.get("health", {}).get("ok")} == PURPOSES.keys()
 
             await eventually(healthy)
             await run_blocks([FIRST_CERTIFICATE], tmp_path, {"URL": running.url, "API_KEY": API_KEY})
-            agent, told = agent_of(tmp_path, running.url, token), tmp_path / "told"
-            wanted = [
+            agent, hook_log = agent_of(tmp_path, running.url, token), tmp_path / "told"
+            entries = [
                 {**CLIENT, "issuer": role, "san": f"127.0.0.1,{SPIFFE_ID}", "formats": ["combined"]}
                 for role in PURPOSES
             ]
-            command = f"sh -c 'echo x >> {told}'"
-            wanted[0]["post_cmd_run"] = command
-            agent.configure(*wanted, trust=["private-client"], cmd_enabled=True)
+            command = f"sh -c 'echo x >> {hook_log}'"
+            entries[0]["post_cmd_run"] = command
+            agent.configure(*entries, trust=["private-client"], cmd_enabled=True)
             assert (done := await agent.once()).exit_code == OK, done
             for role, purpose in PURPOSES.items():
                 with case(role):
-                    found = x509.load_pem_x509_certificate((agent.certificates / role / f"{NAME}.crt").read_bytes())
-                    assert list(found.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [purpose]
-                    assert SPIFFE_ID in names({"cert": found.public_bytes(Encoding.PEM).decode()})
+                    certificate = x509.load_pem_x509_certificate(
+                        (agent.certificates / role / f"{NAME}.crt").read_bytes()
+                    )
+                    assert list(certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [
+                        purpose
+                    ]
+                    assert SPIFFE_ID in names({"cert": certificate.public_bytes(Encoding.PEM).decode()})
                     behind = SystemClock().now() - timedelta(minutes=50)
-                    assert found.not_valid_before_utc < behind, "a client whose clock is behind refuses it"
+                    assert certificate.not_valid_before_utc < behind, "a client whose clock is behind refuses it"
             assert await status(agent, "private-client") == httpx.codes.OK
             assert await status(agent, "") == httpx.codes.BAD_REQUEST
             with case("a server's certificate is none for clients"):
@@ -110,7 +114,7 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
             with case("other servers accept it, too"):
                 await for_others(agent)
             await agent.once()
-            assert told.read_text() == "x\n"
+            assert hook_log.read_text() == "x\n"
             with case("all programs of a host without certificates trust a server"):
                 caller = agent_of(tmp_path, running.url, token)
                 caller.configure(**CALLER["common"])
@@ -121,25 +125,25 @@ async def test_services_know_each_other_by_the_ca_of_the_house_until_a_certifica
                 await trio.run_process([*verify, str(own), str(own)], capture_stdout=True)
             with case("revoked"):
                 shutil.copytree(agent.certificates / "private-client", agent.certificates / "stolen")
-                agent.configure(wanted[0], trust=["private-client"])
+                agent.configure(entries[0], trust=["private-client"])
                 (await client.delete(f"/api/v1/certificate/private-client/{NAME}?revoke=true")).raise_for_status()
                 assert (done := await agent.once()).exit_code == OK, done
-                assert told.read_text() == "x\nx\n"
+                assert hook_log.read_text() == "x\nx\n"
                 assert await status(agent, "stolen") == httpx.codes.BAD_REQUEST
 
 
 async def trusting_all(folder: Path, certificates: Path) -> None:
-    """Do what the manual says, in a folder instead of the whole system."""
-    dirs = "".join(f" --{one}dir {folder}" for one in ("certs", "localcerts", "etccerts", "hooks"))
+    """Install the root as the manual describes, but in a folder instead of system-wide."""
+    dirs = "".join(f" --{kind}dir {folder}" for kind in ("certs", "localcerts", "etccerts", "hooks"))
     commands = TRUST.replace(FOLDER, str(certificates)).replace("/usr/local/share/ca-certificates", str(folder))
     commands = commands.replace("\nupdate-ca-certificates", f"\nupdate-ca-certificates{dirs}")
     await trio.run_process(["bash", "-euc", commands], capture_stdout=True, capture_stderr=True)
 
 
 async def status(agent: Agent, role: str) -> int:
-    """What a service with the files of an agent answers to a client with the certificate of a role."""
-    files, house = agent.certificates / "private-server" / NAME, agent.certificates / "private-client" / "CA"
-    context = ssl.create_default_context(cafile=house.with_suffix(".pem"))
+    """Return the status that nginx, using the agent's files, sends to a client with an issuer's certificate."""
+    files, ca_files = agent.certificates / "private-server" / NAME, agent.certificates / "private-client" / "CA"
+    context = ssl.create_default_context(cafile=ca_files.with_suffix(".pem"))
     if role:
         own = agent.certificates / role / NAME
         context.load_cert_chain(f"{own}.crt", f"{own}.key")
@@ -160,34 +164,36 @@ async def status(agent: Agent, role: str) -> int:
 
 
 async def for_others(agent: Agent) -> None:
-    """Show a certificate for clients to HAProxy and Apache with the lines of the manual."""
-    server, house = agent.certificates / "private-server" / NAME, agent.certificates / "private-client"
-    trust, [one, other] = HAPROXY.replace("CA.", f"{house}/CA."), free_ports(2)
+    """Present a client certificate to HAProxy and Apache, configured as in the manual."""
+    server, client_dir = agent.certificates / "private-server" / NAME, agent.certificates / "private-client"
+    trust, [haproxy_port, apache_port] = HAPROXY.replace("CA.", f"{client_dir}/CA."), free_ports(2)
     rules = f"""frontend one
-        bind 127.0.0.1:{one} ssl crt {server}.combined.pem {trust}
+        bind 127.0.0.1:{haproxy_port} ssl crt {server}.combined.pem {trust}
         http-request return status 200"""
     directives = (
         "SSLEngine on",
         f"SSLCertificateFile {server}.combined.pem",
         "SSLVerifyClient require",
-        f"SSLCACertificateFile {house}/CA.pem",
-        f"SSLCARevocationFile {house}/CA.crl",
+        f"SSLCACertificateFile {client_dir}/CA.pem",
+        f"SSLCARevocationFile {client_dir}/CA.crl",
         *APACHE,
         "RedirectMatch 204 /",
     )
-    context = ssl.create_default_context(cafile=house / "CA.pem")
-    context.load_cert_chain(f"{house / NAME}.crt", f"{house / NAME}.key")
+    context = ssl.create_default_context(cafile=client_dir / "CA.pem")
+    context.load_cert_chain(f"{client_dir / NAME}.crt", f"{client_dir / NAME}.key")
     async with (
-        haproxy(agent.folder, rules, one),
-        apache(agent.folder, "\n".join(directives), other),
+        haproxy(agent.folder, rules, haproxy_port),
+        apache(agent.folder, "\n".join(directives), apache_port),
         httpx.AsyncClient(verify=context, timeout=PATIENCE) as caller,
     ):
-        found = [(await caller.get(f"https://127.0.0.1:{port}/")).status_code for port in (one, other)]
-    assert found == [httpx.codes.OK, httpx.codes.NO_CONTENT]
+        statuses = [
+            (await caller.get(f"https://127.0.0.1:{port}/")).status_code for port in (haproxy_port, apache_port)
+        ]
+    assert statuses == [httpx.codes.OK, httpx.codes.NO_CONTENT]
 
 
 def resumes(address: str) -> bool | None:
-    """Whether a server goes on with the session of an earlier connection."""
+    """Return True if the server resumes the TLS session of an earlier connection."""
     context, session, resumed = create_unverified_tls_context(), None, None
     context.maximum_version = ssl.TLSVersion.TLSv1_2  # then there is one after the handshake
     for _ in range(2):
@@ -198,10 +204,10 @@ def resumes(address: str) -> bool | None:
     return resumed
 
 
-async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_storage(  # noqa: PLR0915 one life
+async def test_intermediate_rotates_after_distribution_and_is_restored_from_storage(  # noqa: PLR0915 one long scenario
     tmp_path: Path,
 ) -> None:
-    """The server's clock begins three years ago: by OpenBao's, the first ends in ten days, and signs until then."""
+    """The server's clock starts three years ago. By OpenBao's clock, the first intermediate expires in ten days."""
     clock = MovableClock(SystemClock().now() - timedelta(days=1085))
     config = IssuerConfig(name="house", type=VAULT_PKI, role="clients")
     async with openbao(tmp_path) as bao, open_world(clock=clock) as world:
@@ -211,7 +217,7 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
         settings = world.base.context.settings
         settings.apply_config(attrs.evolve(settings.config, embedded=EmbeddedConfig(), issuers={"house": config}))
         async with open_vault(role, CollectorRegistry()) as vault:
-            house = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
+            maintainer = BuiltinCaMaintainer(world.base, vault.get_pki_engine)
             metrics = IssuanceMetrics.for_registry(CollectorRegistry())
             records = PrivateCaRecords(world.base.storage, world.base.certificate_prefix)
 
@@ -226,8 +232,8 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
                 )
 
             async def signer() -> str:
-                """Who signs after the leader has looked."""
-                await house.run_once()
+                """Run the leader's maintenance, and return the subject of the intermediate that then signs."""
+                await maintainer.run_once()
                 await new_ca().reconcile()
                 issuer = PkiIssuer(config, vault.get_pki_engine("pki"), metrics, clock, new_ca())
                 await issuer.check_account()
@@ -254,29 +260,29 @@ async def test_a_new_intermediate_signs_once_hosts_know_it_and_comes_back_with_s
             clock.at += timedelta(days=8)
             second = await signer()
             assert second != first
-            known = (tmp_path / "revoked").read_text()
-            clock.at = SystemClock().now() + timedelta(days=10)  # of the 14 that a list lasts
+            old_crls = (tmp_path / "revoked").read_text()
+            clock.at = SystemClock().now() + timedelta(days=10)  # a CRL lasts 14 days
             assert await signer() == second
-            assert not set(CRL_PEM_BLOCK.findall(known)) & set(
+            assert not set(CRL_PEM_BLOCK.findall(old_crls)) & set(
                 CRL_PEM_BLOCK.findall((tmp_path / "revoked").read_text())
             )
             stolen = (tmp_path / "chain").read_text()
             issuer = PkiIssuer(config, vault.get_pki_engine("pki"), metrics, clock, new_ca())
             world.base.issuers.replace_all({"house": ConfiguredIssuer(config, issuer)})
-            one = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
-            assert await world.removal.revocations.revoker.revoke(one)
+            stored = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
+            assert await world.removal.revocations.revoker.revoke(stored)
             await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": without_lists(clock.at)})
             assert await signer() == second, "earlier releases have brought some that may not sign lists"
             await bao.api("DELETE", "sys/mounts/pki")
             assert await signer() == second
-            lists = map(
+            crls = map(
                 x509.load_pem_x509_crl, map(str.encode, CRL_PEM_BLOCK.findall((tmp_path / "revoked").read_text()))
             )
             serial = x509.load_pem_x509_certificate(stolen.encode()).serial_number
-            assert any(one.get_revoked_certificate_by_serial_number(serial) for one in lists)
+            assert any(crl.get_revoked_certificate_by_serial_number(serial) for crl in crls)
 
 
 def without_lists(begin: datetime) -> str:
-    """An intermediate with its key and its root, which may not sign lists of what was revoked."""
+    """Return an intermediate that may not sign CRLs, with its key and root."""
     key, request = prepare_intermediate_csr("")
     return key + CRL_PEM_BLOCK.sub("", sign(*new_root(), request, begin, {x509.KeyUsage: None}))

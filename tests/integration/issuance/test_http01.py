@@ -1,4 +1,4 @@
-"""Answers to http-01 where a web server of others finds them: nginx gives them, and Pebble asks."""
+"""http-01 responses in external stores: nginx serves them, and Pebble validates them."""
 
 from __future__ import annotations
 
@@ -30,9 +30,7 @@ def root() -> Iterator[Path]:
         assert [path for path in Path(folder).rglob("*") if path.is_file()] == []
 
 
-async def test_pebble_believes_what_nginx_takes_from_a_folder_from_memcached_and_from_a_bucket(
-    tmp_path: Path, root: Path
-) -> None:
+async def test_pebble_validates_responses_from_webroot_memcached_and_s3(tmp_path: Path, root: Path) -> None:
     async with challtestsrv(tmp_path) as world, memcached(tmp_path) as cache, s3(tmp_path) as bucket:
         servers = {
             "file.example.test": f"root {root};",

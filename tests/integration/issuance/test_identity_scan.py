@@ -35,29 +35,29 @@ def request_for(name, *, hidden=""):
 
 async def alerts(browser):
     """Return the texts of these alerts on the home page, by their titles."""
-    troubles = (await browser.json()).json["troubles"]
-    return {alert["title"]: alert["detail"] for alert in troubles if alert["key"].startswith("identities")}
+    active = (await browser.json()).json["troubles"]
+    return {alert["title"]: alert["detail"] for alert in active if alert["key"].startswith("identities")}
 
 
 async def issue_some(site, headers):
     """Fill storage, and return the certificates with a hidden name by their domain."""
-    wrong = {}
+    misissued = {}
     with as_earlier_release():
         for name in ("current", "earlier", "deleted"):
-            _, wrong[name] = await site.call("POST", "", headers, **request_for(name, hidden=f"admin-{name}"))
+            _, misissued[name] = await site.call("POST", "", headers, **request_for(name, hidden=f"admin-{name}"))
     assert (await site.call("PUT", "", headers, **request_for("earlier")))[0] == 200
     assert (await site.call("DELETE", "/private/deleted", headers))[0] == 204
     # Its earlier version rightly has a name that the record no longer has.
     assert (await site.call("POST", "", headers, issuer="private", domain="edited", san="removed"))[0] == 201
     assert (await site.call("PUT", "", headers, issuer="private", domain="edited"))[0] == 200
-    return wrong
+    return misissued
 
 
 async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, monkeypatch):
     async with open_pki_site(tmp_path) as site:
         world, admin = site.house.world, await administrator(site.api)
         revocations = world.removal.revocations
-        wrong = await issue_some(site, site.api.token())
+        misissued = await issue_some(site, site.api.token())
         scan = IdentityScan(base=world.base, revocations=revocations)
 
         with case("a scan continues after a storage outage"):
@@ -74,12 +74,14 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
                 await scan.run_once()
             with capture_logs() as logs:
                 assert await scan.run_once() == {"findings": 3}
-            assert {line["serial"] for line in logs if "serial" in line} == {it["serial"] for it in wrong.values()}
+            assert {line["serial"] for line in logs if "serial" in line} == {
+                issued["serial"] for issued in misissued.values()
+            }
 
-        shown = await alerts(admin)
-        assert len(shown) == 3
-        for name, issued in wrong.items():
-            detail = shown[get_runbook_entry("identities").format_title(f"alice/private/{name}")]
+        details = await alerts(admin)
+        assert len(details) == 3
+        for name, issued in misissued.items():
+            detail = details[get_runbook_entry("identities").format_title(f"alice/private/{name}")]
             assert f"{issued['serial']} from the issuer private also certifies CN=admin-{name}, DNS:admin" in detail
             assert get_runbook_entry("identities").advice in detail
         assert await alerts(await owner(site.api)) == {}
@@ -90,7 +92,7 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             assert "Unrequested identities in 2 more certificates" in await alerts(admin)
 
         with case("revoked here, or directly in the engine"):
-            await site.bao.api("POST", "pki/revoke", {"certificate": wrong["deleted"]["cert"]})
+            await site.bao.api("POST", "pki/revoke", {"certificate": misissued["deleted"]["cert"]})
             await site.bao.api("GET", "pki/crl/rotate")
             await revocations.revoke_replaced(CertificateId("alice", "private", "earlier"), None)
             assert await scan.run_once() == {"findings": 1}

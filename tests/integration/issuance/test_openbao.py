@@ -47,7 +47,7 @@ async def test_names_wildcards_and_both_kinds_of_key_are_issued_for_and_revoked(
     assert again.url == issued.url
 
 
-async def test_an_account_that_this_ca_still_finds_although_it_was_given_up_can_be_replaced(tmp_path: Path) -> None:
+async def test_deactivated_account_that_the_ca_still_finds_can_be_replaced(tmp_path: Path) -> None:
     key = tmp_path / "accounts/ca/private_key.pem"
     async with challtestsrv(tmp_path) as world, openbao(tmp_path, pki_acme=True, dns_resolver=world.dns) as bao:
         async with opened(bao.directory, tmp_path) as issuer:
@@ -63,7 +63,7 @@ async def test_an_account_that_this_ca_still_finds_although_it_was_given_up_can_
     assert key.read_bytes() != used
 
 
-async def test_a_binding_is_needed_where_it_is_required(tmp_path: Path) -> None:
+async def test_eab_is_needed_where_required(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         openbao(tmp_path, pki_acme=True, dns_resolver=world.dns, eab_policy="always-required") as bao,

@@ -1,4 +1,4 @@
-"""CAs that make their clients wait, as ZeroSSL does: a real Pebble behind a proxy that refuses or changes answers."""
+"""Slow and throttling CAs, such as ZeroSSL: a real Pebble behind a proxy that rejects requests or changes responses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.parts.pebble import pebble
 
 @attrs.define
 class FewPerSecond:
-    """Takes seven requests in a second, and not the eighth of all: a slow machine never sends so many in a second."""
+    """Allows seven requests per second. Also rejects the eighth request, so that a slow machine sees a rejection."""
 
     asked: int = 0
     taken: list[float] = attrs.field(factory=list)
@@ -46,7 +46,7 @@ class AtWork:
         return attrs.evolve(reply, body=json.dumps(order).encode())
 
 
-async def test_a_ca_that_takes_few_requests_gets_one_order_for_many_names(tmp_path: Path) -> None:
+async def test_throttling_ca_gets_one_order_for_many_names(tmp_path: Path) -> None:
     request = make_request(*(f"{name}.example.org" for name in "abcde"))  # cert-manager issue 5867
     async with (
         challtestsrv(tmp_path) as world,

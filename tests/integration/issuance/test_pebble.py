@@ -1,4 +1,4 @@
-"""Issuance against a real Pebble, strict, with pebble-challtestsrv as its view of the world."""
+"""Issuance against a real Pebble in strict mode, which validates through pebble-challtestsrv."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_a_csr_with_the_version_of_an_old_certbot_is_issued_for(tmp_path: 
     assert leaf_matches_csr_key(issued.chain, csr)
 
 
-async def test_an_order_tells_its_steps_and_its_traces_before_anything_is_visible(tmp_path: Path) -> None:
+async def test_order_reports_steps_and_saves_records_before_writing_them(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as ca,
@@ -109,7 +109,7 @@ async def test_http_01_proves_names_and_addresses(tmp_path: Path) -> None:
     assert [str(name) for name in parse_leaf_certificate(alone.chain).names] == ["127.0.0.1"]
 
 
-async def test_ten_names_are_proven_at_once(tmp_path: Path) -> None:
+async def test_ten_names_are_validated_in_one_order(tmp_path: Path) -> None:
     names = [f"n{number}.example.org" for number in range(10)]
     async with (
         challtestsrv(tmp_path) as world,
@@ -120,7 +120,7 @@ async def test_ten_names_are_proven_at_once(tmp_path: Path) -> None:
     assert sorted(str(name) for name in parse_leaf_certificate(issued.chain).names) == names
 
 
-async def test_a_nonce_refused_every_second_time_does_not_matter(tmp_path: Path) -> None:
+async def test_rejected_nonces_are_retried(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns, nonce_reject=50) as ca,
@@ -143,7 +143,7 @@ async def test_authorizations_that_are_valid_already_are_not_proven_again(tmp_pa
     assert record.placed[0].traces == ()
 
 
-async def test_eight_at_once_and_more_wait_for_their_turn(tmp_path: Path) -> None:
+async def test_concurrent_orders_are_limited_to_max_orders(tmp_path: Path) -> None:
     registry = CollectorRegistry()
     async with (
         challtestsrv(tmp_path) as world,
@@ -152,32 +152,32 @@ async def test_eight_at_once_and_more_wait_for_their_turn(tmp_path: Path) -> Non
     ):
         seen: list[float | None] = []
 
-        def look(_step: IssuanceStep) -> None:
+        def sample_in_flight(_step: IssuanceStep) -> None:
             seen.append(registry.get_sample_value("acme_manager_issuer_orders_in_flight", {"issuer": "ca"}))
 
-        async def one(number: int) -> None:
+        async def place_order(number: int) -> None:
             request = make_request(f"n{number}.example.org")
             async with issuer.acquire_order_slot():
-                await obtain(issuer, request, DnsSolver(world), placed=Record().on_placed, step=look)
+                await obtain(issuer, request, DnsSolver(world), placed=Record().on_placed, step=sample_in_flight)
 
         with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 for number in range(20):
-                    nursery.start_soon(one, number)
-    assert max(one for one in seen if one is not None) == 8
+                    nursery.start_soon(place_order, number)
+    assert max(count for count in seen if count is not None) == 8
     issued = {"issuer": "ca", "outcome": "issued"}
     assert registry.get_sample_value("acme_manager_issuer_orders_total", issued) == 20
     assert registry.get_sample_value("acme_manager_issuer_orders_in_flight", {"issuer": "ca"}) == 0
 
 
-async def test_a_failed_validation_says_which_name_and_why(tmp_path: Path) -> None:
+async def test_failed_validation_reports_name_and_reason(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
-        told = r"www\.example\.org: the CA did not receive the challenge response .*Correct value not found"
-        with pytest.raises(IssuanceFailed, match=told) as caught:
+        pattern = r"www\.example\.org: the CA did not receive the challenge response .*Correct value not found"
+        with pytest.raises(IssuanceFailed, match=pattern) as caught:
             await issue(issuer, make_request("www.example.org"), DnsSolver(world, lying=True))
         with pytest.raises(IssuanceFailed) as several:
             await issue(issuer, make_request("a.example.org", "b.example.org"), DnsSolver(world, lying=True))
@@ -228,7 +228,7 @@ async def test_days_and_profile_are_passed_on(tmp_path: Path) -> None:
     assert 6 <= (facts.not_after - facts.not_before).days <= 7
 
 
-async def test_revoking_is_done_once_and_twice(tmp_path: Path) -> None:
+async def test_revocation_is_idempotent(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as ca,
@@ -246,7 +246,7 @@ async def test_revoking_is_done_once_and_twice(tmp_path: Path) -> None:
             await issuer.revoke_certificate("nonsense")
 
 
-async def test_a_ca_that_is_away_is_reported_in_time_and_healed_from(tmp_path: Path) -> None:
+async def test_unreachable_ca_is_reported_and_recovers(tmp_path: Path) -> None:
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         await ca.stop()
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
@@ -257,7 +257,7 @@ async def test_a_ca_that_is_away_is_reported_in_time_and_healed_from(tmp_path: P
             await issue(issuer, make_request("www.example.org"), DnsSolver(world))
 
 
-async def test_a_ca_that_nobody_vouches_for_is_refused_at_once(tmp_path: Path) -> None:
+async def test_untrusted_ca_is_rejected_immediately(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as world,
         pebble(tmp_path, dns=world.dns) as ca,

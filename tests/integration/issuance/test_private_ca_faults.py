@@ -1,4 +1,4 @@
-"""What goes wrong at a real PKI engine is reported as that, and never costs a good certificate."""
+"""Faults of a real PKI engine are reported as CA faults, and never replace a valid certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What has gone wrong elsewhere when many certificates had to be replaced, in the smallest form."""
+"""Bulk replacement, in scenarios modeled on real mass replacement incidents."""
 
 from __future__ import annotations
 
@@ -69,12 +69,12 @@ async def another_type_comes_with_its_key_and_stays(fleet: Fleet) -> None:
 
 async def a_host_that_makes_its_key_is_named_and_follows_its_configuration(fleet: Fleet, folder: Path) -> None:
     agent = agent_of(folder, fleet.site.node.url, fleet.site.node.token)
-    wanted = {"issuer": "pebble", "domain": "host.example.test"}
-    agent.configure({**wanted, "key_type": "rsa2048"})
+    entry = {"issuer": "pebble", "domain": "host.example.test"}
+    agent.configure({**entry, "key_type": "rsa2048"})
     assert (await agent.once()).problems == []
     preview = await fleet.replace(key_types=["rsa2048"], new_key_type="ec256")
-    assert [one["key"] for one in preview["unable"]] == ["alice/pebble/host.example.test"]
-    agent.configure({**wanted, "key_type": "ec256"})
+    assert [item["key"] for item in preview["unable"]] == ["alice/pebble/host.example.test"]
+    agent.configure({**entry, "key_type": "ec256"})
     assert (await agent.once()).problems == []
     files = agent.certificates / "pebble"
     installed = x509.load_pem_x509_certificate((files / "host.example.test.crt").read_bytes())
@@ -102,22 +102,22 @@ async def a_ca_moves_windows_far_from_the_end(fleet: Fleet) -> None:
         async def configured() -> bool:
             return (await fleet.owner.post(PATH, json={"issuer": "ari", "domain": domains[0]})).is_success
 
-        async def known() -> bool:
+        async def has_renewal_info() -> bool:
             listed = (await fleet.owner.get(f"{PATH}/metadata")).json()
-            return sum("ari" in one["renewal"] for one in listed if one["issuer"] == "ari") == MANY
+            return sum("ari" in entry["renewal"] for entry in listed if entry["issuer"] == "ari") == MANY
 
         await eventually(configured)
-        made = [await fleet.get(domains[0], "ari"), *[await fleet.request(one, "ari") for one in domains[1:]]]
-        await eventually(known)
-        windows.doomed |= {compute_ari_certificate_id(one["cert"]) for one in made}
+        made = [await fleet.get(domains[0], "ari"), *[await fleet.request(domain, "ari") for domain in domains[1:]]]
+        await eventually(has_renewal_info)
+        windows.doomed |= {compute_ari_certificate_id(issued["cert"]) for issued in made}
         await fleet.replace(issuers=["ari"], ari=True)
-        now = {leaf(await fleet.get(one, "ari")).serial_number for one in domains}
-        assert not {leaf(one).serial_number for one in made} & now
+        now = {leaf(await fleet.get(domain, "ari")).serial_number for domain in domains}
+        assert not {leaf(issued).serial_number for issued in made} & now
         home = (await fleet.admin.get("/ui/", headers={"Accept": "application/json"})).json()
-        assert get_runbook_entry("windows").format_title("ari") in [one["title"] for one in home["troubles"]]
+        assert get_runbook_entry("windows").format_title("ari") in [alert["title"] for alert in home["troubles"]]
 
 
-async def test_all_that_had_to_be_replaced_are_with_the_keys_that_were_wanted(tmp_path: Path) -> None:
+async def test_bulk_replacement_reissues_selection_with_requested_key_types(tmp_path: Path) -> None:
     async with (
         open_site(tmp_path) as site,
         site.node.client() as owner,

@@ -1,4 +1,4 @@
-"""An order that another process has placed is taken up from wherever it stands, at a real Pebble."""
+"""An order that another process has placed resumes from any step, at a real Pebble."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def _die_at(step: IssuanceStep, issuer: AcmeIssuer, request: OrderRequest,
 
 
 @pytest.mark.parametrize("step", [IssuanceStep.PRESENTED, IssuanceStep.VALIDATED, IssuanceStep.FINALIZED])
-async def test_an_order_goes_on_where_its_process_died(tmp_path: Path, step: IssuanceStep) -> None:
+async def test_order_resumes_after_its_process_died(tmp_path: Path, step: IssuanceStep) -> None:
     request = make_request("a.example.org", "b.example.org")
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
@@ -75,25 +75,25 @@ async def test_a_finished_order_for_another_key_is_replaced(tmp_path: Path) -> N
     assert again.placed[-1].url != record.placed[-1].url
 
 
-@pytest.mark.parametrize("what", ["forgotten", "never was", "failed", "other names"])
-async def test_an_order_of_no_use_is_cleaned_up_after_and_replaced(tmp_path: Path, what: str) -> None:
+@pytest.mark.parametrize("reason", ["forgotten", "never was", "failed", "other names"])
+async def test_unusable_order_is_cleaned_up_and_replaced(tmp_path: Path, reason: str) -> None:
     request, record = make_request("a.example.org"), Record()
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-            placed_for = make_request("b.example.org") if what == "other names" else request
-            left = await _die_at(IssuanceStep.PRESENTED, issuer, placed_for, DnsSolver(world, lying=what == "failed"))
-            if what == "failed":
+            placed_for = make_request("b.example.org") if reason == "other names" else request
+            left = await _die_at(IssuanceStep.PRESENTED, issuer, placed_for, DnsSolver(world, lying=reason == "failed"))
+            if reason == "failed":
                 await _fail(issuer, request, DnsSolver(world, lying=True), left)
-            if what == "forgotten":
+            if reason == "forgotten":
                 await ca.restart()
-            if what == "never was":
+            if reason == "never was":
                 left = PlacedOrder(left.url + "0", left.traces)
             for trace in left.traces:
                 await world.set_txt(trace["host"], trace["value"])
             await issue(issuer, request, DnsSolver(world), record=record, resume=left)
         for trace in left.traces:
             assert await world.txt(trace["host"]) == set()
-            assert trace in record.placed[0].traces or what in {"never was", "other names"}
+            assert trace in record.placed[0].traces or reason in {"never was", "other names"}
     assert record.placed[-1].url != left.url
 
 
@@ -103,7 +103,7 @@ async def _fail(issuer: AcmeIssuer, request: OrderRequest, solver: DnsSolver, le
 
 
 async def test_an_order_of_another_account_is_replaced_by_one_of_ours(tmp_path: Path) -> None:
-    """As after the account was given up: nobody can go on with its order, but with the wish."""
+    """After an account is deactivated, its order can't resume, but the request can be ordered again."""
     request, record = make_request("a.example.org"), Record()
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         for node in ("one", "two"):

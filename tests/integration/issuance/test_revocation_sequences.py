@@ -261,12 +261,12 @@ class Scenario:
     ("seed", "rounds"), [(1, 1), *(pytest.param(seed, 5, marks=pytest.mark.long) for seed in range(4, 8))]
 )
 async def test_revoked_certificates_stay_revoked_and_valid_clients_are_accepted(tmp_path, seed, rounds):
-    chance = random.Random(seed)
-    steps = [step for _ in range(rounds) for step in chance.sample(ROUND, len(ROUND))]
+    rng = random.Random(seed)
+    steps = [step for _ in range(rounds) for step in rng.sample(ROUND, len(ROUND))]
     async with openbao(tmp_path) as bao:
         await set_policy(bao, "built-in-ca", BUILT_IN_POLICY)
         storage = await make_role(bao, token_policies=["shipped", "built-in-ca"])
-        scenario = Scenario(folder=tmp_path, bao=bao, storage=storage, chance=chance)
+        scenario = Scenario(folder=tmp_path, bao=bao, storage=storage, chance=rng)
         for name in ("online", "offline"):
             (tmp_path / name).mkdir()
             Host(folder=tmp_path / name).configure(trust=[CLIENT_ISSUER], look=False)

@@ -1,4 +1,4 @@
-"""What happens on the wire itself: connections that are kept, closed, or full; answers without beginning or end."""
+"""Connection handling of the ACME client: reuse, closing, limits, and malformed or endless responses."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def _server(talk: Talk) -> AsyncIterator[str]:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_answer_without_end_is_cut_off(tmp_path: Path) -> None:
+async def test_endless_response_is_cut_off(tmp_path: Path) -> None:
     async def flood(stream: trio.SocketStream) -> None:
         await stream.receive_some(10_000)
         await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n")
@@ -47,7 +47,7 @@ async def test_an_answer_without_end_is_cut_off(tmp_path: Path) -> None:
             await issuer.check_account()
 
 
-async def test_a_kept_connection_that_the_ca_closes_is_replaced_without_a_pause(tmp_path: Path) -> None:
+async def test_closed_keepalive_connection_is_replaced_without_delay(tmp_path: Path) -> None:
     body = b'{"newOrder": "http://127.0.0.1:1/o", "newAccount": "http://127.0.0.1:1/a"}'
     served = 0
 
@@ -66,7 +66,7 @@ async def test_a_kept_connection_that_the_ca_closes_is_replaced_without_a_pause(
     assert served == 2
 
 
-async def test_a_ca_that_never_answers_is_left_at_the_callers_deadline(tmp_path: Path) -> None:
+async def test_silent_ca_is_abandoned_at_the_callers_deadline(tmp_path: Path) -> None:
     async def silent(stream: trio.SocketStream) -> None:
         await trio.sleep(10)
 
@@ -76,7 +76,7 @@ async def test_a_ca_that_never_answers_is_left_at_the_callers_deadline(tmp_path:
 
 
 @pytest.mark.parametrize("answer", [b"nonsense\r\n\r\n", b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{", b""])
-async def test_what_is_no_http_is_told_after_the_retries(tmp_path: Path, answer: bytes) -> None:
+async def test_malformed_http_is_reported_after_retries(tmp_path: Path, answer: bytes) -> None:
     async def babble(stream: trio.SocketStream) -> None:
         await stream.receive_some(10_000)
         await stream.send_all(answer)
@@ -120,24 +120,24 @@ async def test_a_request_arrives_in_one_piece(tmp_path: Path) -> None:
     assert pieces[0].endswith(b"\r\n\r\na body")
 
 
-async def test_no_more_than_eight_connections_are_open_at_once(tmp_path: Path) -> None:
-    here, most = 0, 0
+async def test_at_most_eight_connections_are_open(tmp_path: Path) -> None:
+    open_count, peak = 0, 0
     full = trio.Event()
 
     async def hold(stream: trio.SocketStream) -> None:
-        nonlocal here, most
-        here += 1
-        most = max(most, here)
-        if here == 8:
+        nonlocal open_count, peak
+        open_count += 1
+        peak = max(peak, open_count)
+        if open_count == 8:
             full.set()
         while await stream.receive_some(10_000):
             await full.wait()
             await stream.send_all(_ANSWER % (0, b"", b""))
-        here -= 1
+        open_count -= 1
 
     async with _server(hold) as url, opened(url, tmp_path) as issuer:
         with trio.fail_after(PATIENCE):
             async with trio.open_nursery() as nursery:
                 for _ in range(20):
                     nursery.start_soon(issuer._client.transport.send_request, "GET", url)
-    assert most == 8
+    assert peak == 8

@@ -1,4 +1,4 @@
-"""docs/certificates/private-ca.md with a Vault of one's own: a role of its PKI engine is an issuer."""
+"""Follows docs/certificates/private-ca.md with an external Vault, where a role of its PKI engine is an issuer."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from tests.parts.zygote import completed
 from tests.unit.domain.test_private_ca import new_root, revoked_by
 
 PAGE = list(blocks("docs/certificates/private-ca.md"))
-SET_UP = next(one.text for one in PAGE if "secrets enable" in one.text)
-ANOTHER_ROOT = next(one.text for one in PAGE if "root/rotate" in one.text)
-ISSUERS = next(yaml.safe_load(one.text)["issuer"] for one in PAGE if one.text.startswith("issuer:"))
+SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
+ANOTHER_ROOT = next(block.text for block in PAGE if "root/rotate" in block.text)
+ISSUERS = next(yaml.safe_load(block.text)["issuer"] for block in PAGE if block.text.startswith("issuer:"))
 GRANTS = ["*", *ISSUERS]  # the issuers of the manual are restricted
 
 
@@ -56,25 +56,25 @@ async def replace_root(client: httpx.AsyncClient, bao: OpenBao, folder: Path, is
     """Have another root sign from now on."""
     await end_with_ca(client)
     await run(ANOTHER_ROOT, bao, folder)
-    wanted = {"issuer": "private-client", "domain": "new.example.com"}
-    newer = (await client.post("/api/v1/certificate", json=wanted)).raise_for_status().json()
+    request = {"issuer": "private-client", "domain": "new.example.com"}
+    newer = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
     assert leaf(newer).issuer != leaf(issued).issuer
 
 
 async def end_with_ca(client: httpx.AsyncClient) -> None:
     """Ask for a certificate that would last a moment longer than the CA."""
-    wanted = {"issuer": "servers", "domain": "long.example.com", "days": 3650}
-    issued = (await client.post("/api/v1/certificate", json=wanted)).raise_for_status().json()
+    request = {"issuer": "servers", "domain": "long.example.com", "days": 3650}
+    issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
     authority = x509.load_pem_x509_certificate(issued["ca_issuer"].encode())
     assert leaf(issued).not_valid_after_utc == authority.not_valid_after_utc
 
 
 def revoked_in(told: Mapping[str, str]) -> list[int]:
-    """The serial numbers in the lists of both roots, and of one elsewhere."""
+    """Return the serial numbers in the CRLs of both roots and of an offline root."""
     assert len(x509.load_pem_x509_certificates(told["roots"].encode())) == 2
-    lists = [x509.load_pem_x509_crl(one.encode()) for one in CRL_PEM_BLOCK.findall(told["revoked"])]
-    assert len(lists) == 3
-    return [one.serial_number for each in lists for one in each]
+    crls = [x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(told["revoked"])]
+    assert len(crls) == 3
+    return [entry.serial_number for crl in crls for entry in crl]
 
 
 async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -> None:
@@ -94,27 +94,27 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
             node(tmp_path, bao=bao, **options) as running,
             running.client(await running.new_token(issuers=GRANTS)) as client,
         ):
-            wanted = {"issuer": "private-client", "domain": "billing.example.com", "days": 2}
+            request = {"issuer": "private-client", "domain": "billing.example.com", "days": 2}
             with case("without the right"):
-                answers = await client.post("/api/v1/certificate", json=wanted), await client.get("/api/v1/issuers")
-                assert all("denies update on pki/sign/clients" in one.text for one in answers)
+                answers = await client.post("/api/v1/certificate", json=request), await client.get("/api/v1/issuers")
+                assert all("denies update on pki/sign/clients" in response.text for response in answers)
             await run(f"vault policy read{policy}", bao, tmp_path)
             with case("issued"):
-                issued = (await client.post("/api/v1/certificate", json=wanted)).raise_for_status().json()
+                issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
                 assert names(issued) == {"billing.example.com"}
                 usage = leaf(issued).extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
                 assert list(usage) == [ExtendedKeyUsageOID.CLIENT_AUTH]
                 assert (leaf(issued).not_valid_after_utc - leaf(issued).not_valid_before_utc).days == 2
             await replace_root(client, bao, tmp_path, issued)
             with case("a name that the role does not allow"):
-                answer = await client.post("/api/v1/certificate", json={**wanted, "domain": "payments-worker"})
+                answer = await client.post("/api/v1/certificate", json={**request, "domain": "payments-worker"})
                 assert "payments-worker not allowed by this role" in answer.text
             with case("another role"):
-                answer = await client.post("/api/v1/certificate", json={**wanted, "issuer": "none"})
+                answer = await client.post("/api/v1/certificate", json={**request, "issuer": "none"})
                 assert "unknown role: none" in answer.text
             with case("a check"):
-                found = (await client.post("/api/v1/certificate/check", json={**wanted, "name": "new"})).json()
-                assert found["ok"], found
+                preflight = (await client.post("/api/v1/certificate/check", json={**request, "name": "new"})).json()
+                assert preflight["ok"], preflight
             with case("a CSR that wants another purpose than the role has"):
                 key, name = ec.generate_private_key(ec.SECP256R1()), "both.example.com"
                 csr = (
@@ -122,27 +122,33 @@ async def test_a_role_of_vault_signs_and_refuses_with_a_reason(tmp_path: Path) -
                     .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
                     .sign(key, SHA256())
                 )
-                asked = {"issuer": "servers", "domain": name, "csr": b64encode(csr.public_bytes(Encoding.PEM)).decode()}
-                unstored = (await client.post("/api/v1/certificate", json=asked)).raise_for_status().json()
+                csr_request = {
+                    "issuer": "servers",
+                    "domain": name,
+                    "csr": b64encode(csr.public_bytes(Encoding.PEM)).decode(),
+                }
+                unstored = (await client.post("/api/v1/certificate", json=csr_request)).raise_for_status().json()
                 assert "without the requested clientAuth" in running.program.log()
             with case("the CRL of a root whose key is elsewhere"):
                 (tmp_path / "root.crl").write_text(crl := revoked_by(*new_root(), SystemClock().now()))
                 done = await completed(("storage", "ca-signed", f"{tmp_path}/root.crl"), folder=running.folder, env={})
                 assert done.returncode == 0, done
             with case("revoked"):
-                told = (await client.get("/api/v1/issuers/private-client/trust")).json()
-                assert revoked_in(told) == []
-                assert told["revoked"].startswith(crl)
-                for gone in ("private-client/billing.example.com", f"servers/{name}"):
-                    (await client.delete(f"/api/v1/certificate/{gone}?revoke=true")).raise_for_status()
-                told = (await client.get("/api/v1/issuers/private-client/trust")).json()
-                assert set(revoked_in(told)) == {leaf(one).serial_number for one in (issued, unstored)}
+                bundle = (await client.get("/api/v1/issuers/private-client/trust")).json()
+                assert revoked_in(bundle) == []
+                assert bundle["revoked"].startswith(crl)
+                for path in ("private-client/billing.example.com", f"servers/{name}"):
+                    (await client.delete(f"/api/v1/certificate/{path}?revoke=true")).raise_for_status()
+                bundle = (await client.get("/api/v1/issuers/private-client/trust")).json()
+                assert set(revoked_in(bundle)) == {
+                    leaf(certificate).serial_number for certificate in (issued, unstored)
+                }
             with case("ACME clients"):  # at the end, since some machines have none
                 await order_with_clients(running, tmp_path)
 
 
 async def order_with_clients(running: Node, folder: Path) -> None:
-    """certbot and lego get certificates of the house, for clients, and prove nothing."""
+    """Check that certbot and lego get client certificates from the private CA without a challenge."""
     root, token = folder / "root.pem", await running.new_token("web", domains=["*.example.com"], issuers=GRANTS)
     async with running.client(token) as client:
         key = (await client.post("/api/v1/token/self/acme-key")).raise_for_status().json()

@@ -1,4 +1,4 @@
-"""Log-in at providers that others have written: OpenBao, and one for tests with a log-in page."""
+"""Login at third-party identity providers: OpenBao, and a mock provider with a login page."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def identify(
     ]
 
 
-async def test_somebody_logs_in_at_a_provider_with_a_page(tmp_path: Path) -> None:
+async def test_login_at_provider_with_login_page(tmp_path: Path) -> None:
     async with oidc_provider(tmp_path) as part:
         config = OidcConfig(issuer_url=part.issuer, client_id="acme", client_secret="any")
         provider, attempt = OidcClient(config, {}, SystemClock()), generate_login_attempt()
@@ -82,45 +82,45 @@ async def prepare(bao: OpenBao) -> dict[str, str]:
 
 
 async def authorize(bao: OpenBao, token: str, url: str) -> dict[str, Any]:
-    """What OpenBao's page does once alice has logged in there. Its API takes the same query as its page."""
+    """Authorize as OpenBao's page does after alice has logged in. The API takes the same query as the page."""
     query = dict(parse_qsl(urlsplit(url).query))
     path = f"{bao.url}/v1/identity/oidc/provider/people/authorize"
     async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
         answer = await client.get(path, params=query, headers={"X-Vault-Token": token})
-    found: dict[str, Any] = answer.raise_for_status().json()
-    return found
+    body: dict[str, Any] = answer.raise_for_status().json()
+    return body
 
 
-async def test_somebody_logs_in_at_openbao(tmp_path: Path) -> None:
+async def test_login_at_openbao(tmp_path: Path) -> None:
     async with openbao(tmp_path) as bao:
-        known = await prepare(bao)
+        credentials = await prepare(bao)
         issuer = f"{bao.url}/v1/identity/oidc/provider/people"
-        config = OidcConfig(issuer_url=issuer, client_id=known["id"], client_secret=known["secret"])
+        config = OidcConfig(issuer_url=issuer, client_id=credentials["id"], client_secret=credentials["secret"])
         provider = OidcClient(config, {}, SystemClock())
 
         attempt = generate_login_attempt()
-        answer = await authorize(bao, known["token"], await link(provider, attempt))
+        answer = await authorize(bao, credentials["token"], await link(provider, attempt))
         alice = await identify(provider, attempt, answer)
         assert (alice.username, alice.groups) == ("alice", ("web-team",))
 
-        with pytest.raises(LoginFailed, match="its page was loaded twice"):  # a code is good for once
+        with pytest.raises(LoginFailed, match="its page was loaded twice"):  # a code works only once
             await identify(provider, attempt, answer)
 
         other = generate_login_attempt()
-        answer = await authorize(bao, known["token"], await link(provider, other))
-        with pytest.raises(LoginFailed, match="invalid_grant"):  # and for who has asked for it
+        answer = await authorize(bao, credentials["token"], await link(provider, other))
+        with pytest.raises(LoginFailed, match="invalid_grant"):  # and only with its own verifier
             await identify(provider, other, answer, verifier=attempt.verifier)
 
-        answer = await authorize(bao, known["token"], await link(provider, other))
+        answer = await authorize(bao, credentials["token"], await link(provider, other))
         with pytest.raises(LoginFailed, match="belongs to a different login"):
             await provider.exchange_code_for_identity(answer["code"], other.verifier, REDIRECT_URI, attempt.nonce)
 
         await bao.api("POST", "identity/oidc/key/default/rotate", {})  # the new key is fetched when it is first seen
-        answer = await authorize(bao, known["token"], await link(provider, other))
+        answer = await authorize(bao, credentials["token"], await link(provider, other))
         assert (await identify(provider, other, answer)).username == "alice"
 
         stranger = OidcClient(attrs.evolve(config, client_secret="wrong"), {}, SystemClock())
-        answer = await authorize(bao, known["token"], await link(stranger, other))
+        answer = await authorize(bao, credentials["token"], await link(stranger, other))
         with pytest.raises(LoginFailed, match=r"check ui\.oidc\.client_id and ui\.oidc\.client_secret"):
             await identify(stranger, other, answer)
 

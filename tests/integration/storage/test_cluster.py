@@ -1,4 +1,4 @@
-"""Storage on a Raft cluster of OpenBao, whose standbys answer reads themselves, and late."""
+"""Storage on an OpenBao Raft cluster, whose standbys serve reads themselves, possibly stale."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ def setting(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Setting]:
 
 @pytest.fixture
 async def cluster(setting: Setting) -> OpenBaoCluster:
-    """Whole, whatever the test before has done to it, and wherever that has failed."""
+    """A healthy cluster, repaired after whatever the previous test did to it."""
     await setting.cluster.mend()
     return setting.cluster
 
 
 @pytest.fixture
 async def config(cluster: OpenBaoCluster, setting: Setting) -> VaultConfig:
-    """It leads to the standby that is furthest behind."""
+    """A configuration that points to the standby that is furthest behind."""
     return attrs.evolve(setting.role, url=(await cluster.standby()).url)
 
 
@@ -85,7 +85,7 @@ async def storage(config: VaultConfig) -> AsyncIterator[VaultStorage]:
 
 
 @pytest.mark.parametrize("redirecting", [False, True])
-async def test_behind_a_balancer_over_all_servers_nothing_is_missing(
+async def test_reads_are_consistent_behind_a_load_balancer(
     cluster: OpenBaoCluster, config: VaultConfig, folder: str, *, redirecting: bool
 ) -> None:
     urls = [server.url for server in cluster.servers]
@@ -106,7 +106,7 @@ async def test_behind_a_balancer_over_all_servers_nothing_is_missing(
             assert await storage.list(folder) == []
 
 
-async def test_what_another_node_has_written_is_found_and_can_be_replaced_through_a_standby(
+async def test_standby_sees_and_replaces_writes_of_another_node(
     cluster: OpenBaoCluster, config: VaultConfig, storage: VaultStorage, folder: str
 ) -> None:
     active = await cluster.active()
@@ -122,7 +122,7 @@ async def test_what_another_node_has_written_is_found_and_can_be_replaced_throug
                 await storage.put(key, {}, expected=2)
 
 
-async def test_while_the_active_server_hangs_reads_go_on_and_nothing_passes_for_writable(
+async def test_frozen_active_server_allows_reads_and_fails_the_write_check(
     cluster: OpenBaoCluster, config: VaultConfig, folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not product().standbys_read:
@@ -165,7 +165,7 @@ async def test_writes_outlive_the_active_server(
             assert await storage.get(f"{folder}/a") == VersionedValue({"n": n}, n + 1)
 
 
-async def test_a_restored_snapshot_shows_at_once_and_can_be_written(
+async def test_restored_snapshot_is_immediately_readable_and_writable(
     cluster: OpenBaoCluster, storage: VaultStorage, folder: str, tmp_path: Path
 ) -> None:
     active = await cluster.active()

@@ -1,4 +1,4 @@
-"""Storage that comes with the server, with a real OpenBao."""
+"""Embedded storage, with a real OpenBao."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ async def opened(config: Config) -> AsyncIterator[VaultStorage]:
 def openbao() -> int:
     """The process id of the OpenBao that we have started."""
     ours = b"\0server\0-config=/proc/"  # others may be kept from test to test
-    [pid] = [one for one in children(os.getpid()) if ours in Path(f"/proc/{one}/cmdline").read_bytes()]
+    [pid] = [child for child in children(os.getpid()) if ours in Path(f"/proc/{child}/cmdline").read_bytes()]
     return pid
 
 
-async def test_a_folder_and_a_secret_are_all_it_needs(tmp_path: Path) -> None:
+async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path) -> None:
     folder = tmp_path / ("a long name that no socket's address could have " * 3)
     config = configured(folder, StorageSecret(bytes(32)), free_port())
     async with opened(config) as storage:
@@ -80,7 +80,7 @@ def public_face(pid: int) -> bytes:
     return b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ", "limits"))
 
 
-async def test_a_copy_of_the_folder_has_nothing_that_opens_it(tmp_path: Path) -> None:
+async def test_storage_folder_contains_no_key_material(tmp_path: Path) -> None:
     new, old = StorageSecret(bytes(range(32))), StorageSecret(bytes(range(32, 64)))
     config = configured(tmp_path, new, free_port())
     assert config.embedded is not None
@@ -112,14 +112,16 @@ async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_t
                 await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
             await storage.get_pki_engine("pki").send_request(
                 "POST", "config/crl", {"expiry": "72h"}
-            )  # for a CA of the house
+            )  # for the private CA
     (folder / "data/open-copies").unlink()
     async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor:
         assert supervisor is not None
         assert "storage copies" not in await supervisor.check_health()
 
 
-async def test_a_node_whose_certificate_is_refused_learns_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_peer_query_reports_why_a_certificate_was_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     secret, port = StorageSecret(bytes(32)), free_port()
     own, strange = (
         issue_node_certificate(secret.derive_key("ca"), "127.0.0.9"),
@@ -130,15 +132,15 @@ async def test_a_node_whose_certificate_is_refused_learns_why(tmp_path: Path, mo
     monkeypatch.undo()
     place = StorageNodeAddress(host="127.0.0.9", port=port, members=("127.0.0.1", "127.0.0.9"))
     async with opened(configured(tmp_path, secret, port)):
-        for shown, expected in (
+        for presented, expected in (
             (own, PeerDataState.DATA),
             (strange, PeerDataState.OTHER_SECRET),
             (expired, PeerDataState.OTHER_TIME),
         ):
-            certificate = NodeCertificate(authority=own.authority, certificate=shown.certificate)
-            found = await StoragePeerClient(place, AppRole("keeper", "x"), certificate).query_peers()
-            assert found["127.0.0.1"].data_state is expected
-            assert abs(found["127.0.0.1"].ahead) < 5
+            certificate = NodeCertificate(authority=own.authority, certificate=presented.certificate)
+            peers = await StoragePeerClient(place, AppRole("keeper", "x"), certificate).query_peers()
+            assert peers["127.0.0.1"].data_state is expected
+            assert abs(peers["127.0.0.1"].ahead) < 5
 
 
 async def test_another_secret_leaves_the_data_as_it_is(tmp_path: Path) -> None:
@@ -163,9 +165,7 @@ async def test_another_secret_leaves_the_data_as_it_is(tmp_path: Path) -> None:
         b'HTTP/1.1 500 x\r\nContent-Length: 46\r\n\r\n{"errors": ["active cluster node not found"]}\n',
     ],
 )
-async def test_a_standby_without_a_leader_is_asked_again_instead_of_following_it_to_the_last_one(
-    tmp_path: Path, answer: bytes
-) -> None:
+async def test_standby_without_leader_is_a_transient_error(tmp_path: Path, answer: bytes) -> None:
     async def refer(stream: trio.SocketStream) -> None:
         await stream.receive_some()
         await stream.send_all(answer)
@@ -185,7 +185,7 @@ async def test_a_standby_without_a_leader_is_asked_again_instead_of_following_it
     await transport.close()
 
 
-async def test_without_a_secret_it_says_how_to_get_one(tmp_path: Path) -> None:
+async def test_missing_secret_error_explains_how_to_create_one(tmp_path: Path) -> None:
     config = configured(tmp_path, StorageSecret(bytes(32)), free_port())
     assert config.embedded is not None
     lacking = attrs.evolve(config, embedded=attrs.evolve(config.embedded, secret=None))

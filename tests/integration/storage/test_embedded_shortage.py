@@ -1,4 +1,4 @@
-"""Embedded storage on a machine that is short of something, with a real OpenBao."""
+"""Embedded storage with a real OpenBao, when disk space or file descriptors run out."""
 
 from __future__ import annotations
 
@@ -86,9 +86,9 @@ async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> Non
             await eventually(follows)
             await until_written(first)
             async with first.anonymous() as client:
-                told = (await client.get("/ready")).json()["parts"]["storage disk"]
+                readiness = (await client.get("/ready")).json()["parts"]["storage disk"]
                 metrics = (await client.get("/metrics")).text
-            assert "a node with more free space leads" in told
+            assert "a node with more free space leads" in readiness
             assert re.search(r'embedded_storage_handovers_total\{.*reason="disk"\} 1.0', metrics)
             await first.program.stop()
 
@@ -97,7 +97,7 @@ async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> Non
 def no_more_files() -> Iterator[None]:
     """This process can't open any file or connection while the block runs."""
     usual = resource.getrlimit(resource.RLIMIT_NOFILE)
-    highest = max(int(one.name) for one in Path("/proc/self/fd").iterdir())
+    highest = max(int(descriptor.name) for descriptor in Path("/proc/self/fd").iterdir())
     with ExitStack() as stack:
         resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 1, usual[1]))
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, usual)
@@ -113,10 +113,10 @@ async def test_too_many_open_files_in_this_process_do_not_end_openbao(tmp_path: 
         assert supervisor is not None
         pid = openbao()
 
-        async def told(words: str) -> bool:
+        async def health_contains(words: str) -> bool:
             return words in str((await supervisor.check_health()).get("storage program"))
 
         with no_more_files():
-            await eventually(partial(told, "Too many open files"))
-        await eventually(partial(told, "None"))
+            await eventually(partial(health_contains, "Too many open files"))
+        await eventually(partial(health_contains, "None"))
         assert openbao() == pid

@@ -1,4 +1,4 @@
-"""Engines that administrators set up in other ways than our documentation, at a real OpenBao."""
+"""KV engines that are set up differently from the manual, at a real OpenBao."""
 
 from __future__ import annotations
 
@@ -75,9 +75,9 @@ async def test_engines_that_differ_from_the_documentation(bao: OpenBao) -> None:
             await storage.put(KEY, {"n": 1}, expected=0)
             assert "delete records that are in use" in str(await storage.deletions.check_auto_deletion())
             await storage.put(KEY, {"n": 2}, expected=1)
-            assert [one.deleted for one in await storage.list_versions(KEY)] == [False, False]
+            assert [version.deleted for version in await storage.list_versions(KEY)] == [False, False]
             await storage.delete(KEY)
-            assert [one.deleted for one in await storage.list_versions(KEY)] == [False, True]
+            assert [version.deleted for version in await storage.list_versions(KEY)] == [False, True]
         assert registry.get_sample_value("acme_manager_vault_expiring_records_total") == 2
 
     with case("an engine that requires check-and-set gets it"):

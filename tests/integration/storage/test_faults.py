@@ -26,7 +26,7 @@ KEY = "certificates/o/le/example.com"
 BRIEF = 0.5  # seconds that a transport waits where nothing answers; a busy server may also take longer
 
 
-async def test_while_sealed_operations_say_so_quickly_and_recover_by_themselves(
+async def test_operations_fail_fast_while_sealed_and_recover(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     async with open_vault(config, registry) as storage:
@@ -36,7 +36,9 @@ async def test_while_sealed_operations_say_so_quickly_and_recover_by_themselves(
             for _ in range(3):
                 with pytest.raises(StorageUnavailable, match="sealed"):
                     await storage.get(KEY)
-        assert [one["event"] for one in events if one["log_level"] == "warning"] == ["storage request will be retried"]
+        assert [event["event"] for event in events if event["log_level"] == "warning"] == [
+            "storage request will be retried"
+        ]
         tried = registry.get_sample_value("acme_manager_vault_request_retries_total")
         assert tried == config.retry_max
         with pytest.raises(StorageUnavailable, match="sealed"):
@@ -48,9 +50,7 @@ async def test_while_sealed_operations_say_so_quickly_and_recover_by_themselves(
         assert await storage.check_health() is None
 
 
-async def test_a_probe_that_meets_a_hiccup_does_not_stop_others_from_trying_again(
-    config: VaultConfig, registry: CollectorRegistry
-) -> None:
+async def test_failed_health_check_does_not_disable_retries(config: VaultConfig, registry: CollectorRegistry) -> None:
     async with relay_to(config.url) as relay, open_vault(attrs.evolve(config, url=relay.url), registry) as storage:
         await storage.get(KEY)
         relay.swallow = 2
@@ -59,7 +59,7 @@ async def test_a_probe_that_meets_a_hiccup_does_not_stop_others_from_trying_agai
         assert relay.swallow == 0
 
 
-async def test_a_record_with_too_many_strings_is_refused_for_good_until_all_nodes_read_the_form_in_which_it_fits(
+async def test_record_with_too_many_strings_is_rejected_unless_packed(
     config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     if not product().counts_strings:
@@ -79,8 +79,8 @@ async def test_a_record_with_too_many_strings_is_refused_for_good_until_all_node
 async def test_a_server_that_is_killed_and_started_again_loses_no_write(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
-    patient = attrs.evolve(config, retry_max=100)
-    async with open_vault(patient, registry) as storage:
+    many_retries = attrs.evolve(config, retry_max=100)
+    async with open_vault(many_retries, registry) as storage:
         done, halfway = 0, trio.Event()
 
         async def write() -> None:
@@ -101,7 +101,7 @@ async def test_a_server_that_is_killed_and_started_again_loses_no_write(
         assert (registry.get_sample_value("acme_manager_vault_request_retries_total") or 0) > 0
 
 
-async def test_it_starts_while_the_server_is_away_and_works_once_it_is_there(
+async def test_storage_opens_while_vault_is_down_and_recovers(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     await bao.stop(signal.SIGKILL)
@@ -113,31 +113,29 @@ async def test_it_starts_while_the_server_is_away_and_works_once_it_is_there(
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
 
 
-async def test_a_frozen_server_costs_the_transports_timeout_and_a_cancelled_read_nothing(
+async def test_frozen_server_times_out_and_reads_can_be_cancelled(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     config = attrs.evolve(config, retry_max=0)
     async with (
         open_vault(config, registry, io_timeout=BRIEF) as storage,
-        open_vault(config, CollectorRegistry(), io_timeout=10 * PATIENCE) as patient,
+        open_vault(config, CollectorRegistry(), io_timeout=10 * PATIENCE) as long_timeout_storage,
     ):
-        await patient.put(KEY, {"n": 1}, expected=0)
+        await long_timeout_storage.put(KEY, {"n": 1}, expected=0)
         await eventually(partial(reads, storage))
         bao.freeze()
         try:
             with trio.fail_after(PATIENCE), pytest.raises(StorageUnavailable, match="does not respond"):
                 await storage.get(KEY)
             with trio.fail_after(PATIENCE), trio.move_on_after(0.05) as scope:
-                await patient.get(KEY)
+                await long_timeout_storage.get(KEY)
             assert scope.cancelled_caught
         finally:
             bao.thaw()
         await eventually(partial(reads, storage))
 
 
-async def test_a_cancelled_write_is_waited_for_so_that_none_goes_on_unseen(
-    bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
-) -> None:
+async def test_cancelled_write_is_awaited(bao: OpenBao, config: VaultConfig, registry: CollectorRegistry) -> None:
     async with open_vault(attrs.evolve(config, retry_max=0), registry, io_timeout=BRIEF) as storage:
         await bao.write(KEY, {"n": 1})
         await eventually(partial(reads, storage))
@@ -151,7 +149,7 @@ async def test_a_cancelled_write_is_waited_for_so_that_none_goes_on_unseen(
             bao.thaw()
 
 
-async def test_pauses_between_attempts_can_be_cancelled_and_do_not_outlast_the_callers_timeout(
+async def test_retry_backoff_is_cancellable_and_respects_the_callers_timeout(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     slow = attrs.evolve(config, retry_wait_min=300.0, retry_wait_max=300.0)
@@ -176,7 +174,7 @@ async def test_a_write_whose_answer_got_lost_is_recognized_as_done(
         relay.swallow = 1
         assert await storage.put(KEY, {"n": 2, "names": ("a", "b")}, expected=1) == 2
         assert relay.swallow == 0
-        assert [one.version for one in await storage.list_versions(KEY)] == [1, 2]
+        assert [version.version for version in await storage.list_versions(KEY)] == [1, 2]
 
 
 async def test_a_lost_answer_does_not_make_a_conflict_a_success(
@@ -192,7 +190,7 @@ async def test_a_lost_answer_does_not_make_a_conflict_a_success(
 
 
 async def reads(storage: VaultStorage) -> bool:
-    """Whether it gets the first version, and in time."""
+    """Return True if the first version can be read within the timeout."""
     try:
         return await storage.get(KEY) == VersionedValue({"n": 1}, 1)
     except StorageUnavailable:

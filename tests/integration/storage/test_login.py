@@ -1,4 +1,4 @@
-"""Staying logged in at a real OpenBao."""
+"""Login and token renewal at a real OpenBao."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await trio.sleep(0.05)
 
 
-async def test_a_token_is_renewed_before_it_ends(
+async def test_token_is_renewed_before_expiry(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
     async with open_vault(config, registry) as storage:
@@ -61,7 +61,7 @@ async def test_a_token_is_renewed_before_it_ends(
         assert logins(registry) == 1
 
 
-async def test_near_max_ttl_a_new_login_replaces_the_token_and_nobody_notices(
+async def test_token_near_max_ttl_is_replaced_without_errors(
     bao: OpenBao, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
     role = await make_role(bao, "ending", token_max_ttl="1h")
@@ -89,37 +89,35 @@ async def test_a_token_that_can_not_be_renewed_is_replaced(
         assert await storage.check_health() is None
 
 
-async def test_a_revoked_token_costs_one_login_for_all_that_notice(
+async def test_revoked_token_causes_one_shared_login(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     async with open_vault(config, registry) as storage:
         await storage.put(KEY, {"n": 1}, expected=0)
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
-        found: list[VersionedValue] = []
+        values: list[VersionedValue] = []
 
         async def read() -> None:
-            found.append(await storage.get(KEY))
+            values.append(await storage.get(KEY))
 
         async with trio.open_nursery() as nursery:
             for _ in range(20):
                 nursery.start_soon(read)
-        assert found == [VersionedValue({"n": 1}, 1)] * 20
+        assert values == [VersionedValue({"n": 1}, 1)] * 20
         assert logins(registry) == 2
 
 
-async def test_a_role_whose_tokens_are_soon_used_up_is_named_and_not_taken_for_one_without_rights(
-    bao: OpenBao, registry: CollectorRegistry
-) -> None:
+async def test_token_use_limit_is_diagnosed(bao: OpenBao, registry: CollectorRegistry) -> None:
     with capture_logs() as events:
         async with open_vault(await make_role(bao, token_num_uses=10), registry) as storage:
             await storage.get(KEY)
             await map_concurrently(storage.get, [f"{KEY}-{number}" for number in range(24)], max_concurrency=24)
-    (told,) = [one for one in events if "remedy" in one]
-    assert told["requests"] == 10
-    assert "token_num_uses=0" in told["remedy"]
+    (warning,) = [event for event in events if "remedy" in event]
+    assert warning["requests"] == 10
+    assert "token_num_uses=0" in warning["remedy"]
 
 
-async def test_tasks_that_find_no_answer_share_one_login_too(
+async def test_tasks_share_one_login_that_times_out(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     bao.freeze()
@@ -142,7 +140,7 @@ async def test_tasks_that_find_no_answer_share_one_login_too(
     assert logins(registry, "failed") == 1
 
 
-async def test_a_wrong_secret_id_is_named_and_not_tried_again_at_once(
+async def test_wrong_secret_id_is_reported_and_not_retried_immediately(
     config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     async with open_vault(attrs.evolve(config, secret_id="planted-wrong-secret"), registry) as storage:
@@ -154,7 +152,7 @@ async def test_a_wrong_secret_id_is_named_and_not_tried_again_at_once(
         assert logins(registry, "failed") == 1
 
 
-async def test_while_the_role_id_is_locked_that_is_said_and_correct_credentials_work_as_soon_as_it_ends(
+async def test_locked_role_id_is_reported_and_recovers_after_unlock(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
     wrong = attrs.evolve(config, secret_id="wrong")
@@ -174,7 +172,7 @@ async def test_while_the_role_id_is_locked_that_is_said_and_correct_credentials_
 async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
-    path, known = "auth/approle/role/test/secret-id", VaultCredentialCache()
+    path, cache = "auth/approle/role/test/secret-id", VaultCredentialCache()
     async with httpx.AsyncClient(timeout=PATIENCE) as administrator:
         headers = {"X-Vault-Token": bao.root_token, "X-Vault-Wrap-TTL": "60s"}
         made = await administrator.post(f"{bao.url}/v1/{path}", headers=headers)
@@ -186,12 +184,12 @@ async def test_a_wrapped_secret_id_is_unwrapped_once_and_used_from_then_on(
         assert f"was created at '{path}', not at" in (await storage.check_health() or "")
 
     wrapped = attrs.evolve(wrapped, secret_id_response_wrapping_path=path)
-    async with open_vault(wrapped, registry, credential_cache=known) as storage:
+    async with open_vault(wrapped, registry, credential_cache=cache) as storage:
         assert await storage.check_health() is None
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
         assert await storage.get(KEY) == VersionedValue(None, 0)
         assert logins(registry) == 2
-    async with open_vault(wrapped, CollectorRegistry(), credential_cache=known) as storage:
+    async with open_vault(wrapped, CollectorRegistry(), credential_cache=cache) as storage:
         assert await storage.check_health() is None
     async with open_vault(wrapped, CollectorRegistry()) as storage:
         assert "put a new one in secret_id" in (await storage.check_health() or "")
@@ -212,26 +210,24 @@ async def test_the_token_is_revoked_at_the_end(bao: OpenBao, config: VaultConfig
         await look_up(bao, token)
 
 
-async def test_it_is_known_how_long_the_secret_id_works_if_the_policy_lets_us_ask(
-    bao: OpenBao, registry: CollectorRegistry
-) -> None:
+async def test_secret_id_validity_is_fetched_if_the_policy_allows(bao: OpenBao, registry: CollectorRegistry) -> None:
     config = await make_role(bao, "acme-manager", secret_id_ttl="240h")
     async with open_vault(config, registry) as storage:
         await storage.get(KEY)
-        life = await storage.fetch_secret_id_validity()
-        assert life is not None
-        assert life.period is not None
-        assert life.period[1] - life.period[0] == timedelta(days=10)
+        validity = await storage.fetch_secret_id_validity()
+        assert validity is not None
+        assert validity.period is not None
+        assert validity.period[1] - validity.period[0] == timedelta(days=10)
         await bao.api("POST", "auth/approle/role/acme-manager/secret-id/destroy", {"secret_id": config.secret_id})
-        assert await storage.fetch_secret_id_validity() == SecretIdValidity(life.period, 0)
+        assert await storage.fetch_secret_id_validity() == SecretIdValidity(validity.period, 0)
     limited = await make_role(bao, "acme-manager", secret_id_ttl="0", secret_id_num_uses=2)
     unlimited, silent = await make_role(bao, "acme-manager", secret_id_num_uses=0), await make_role(bao, "another")
-    for one, known in (
+    for role, expected in (
         (limited, SecretIdValidity(logins_left=1)),
         (limited, SecretIdValidity(logins_left=0)),
         (unlimited, SecretIdValidity()),
         (silent, None),
     ):
-        async with open_vault(one, CollectorRegistry()) as storage:
+        async with open_vault(role, CollectorRegistry()) as storage:
             await storage.get(KEY)
-            assert await storage.fetch_secret_id_validity() == known
+            assert await storage.fetch_secret_id_validity() == expected

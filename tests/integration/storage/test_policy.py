@@ -27,7 +27,9 @@ path "secret/data/tokens/*" {
 """
 
 
-async def test_a_policy_that_is_too_small_is_told_what_it_lacks(bao: OpenBao, registry: CollectorRegistry) -> None:
+async def test_insufficient_policy_error_names_the_missing_capability(
+    bao: OpenBao, registry: CollectorRegistry
+) -> None:
     await set_policy(bao, "small", TOO_SMALL)
     async with open_vault(await make_role(bao, "small", token_policies=["small"]), registry) as storage:
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
@@ -48,11 +50,11 @@ async def test_a_policy_that_is_too_small_is_told_what_it_lacks(bao: OpenBao, re
         assert registry.get_sample_value("acme_manager_vault_login_success_total") == 2
 
 
-async def test_a_role_for_others_is_told_from_a_policy_that_is_too_small(bao: OpenBao) -> None:
-    for wrong in ({"token_bound_cidrs": ["192.0.2.0/24"]}, {"token_policies": ["default"], "token_bound_cidrs": []}):
-        async with open_vault(await make_role(bao, **wrong), CollectorRegistry()) as storage:
+async def test_misconfigured_role_is_distinguished_from_insufficient_policy(bao: OpenBao) -> None:
+    for settings in ({"token_bound_cidrs": ["192.0.2.0/24"]}, {"token_policies": ["default"], "token_bound_cidrs": []}):
+        async with open_vault(await make_role(bao, **settings), CollectorRegistry()) as storage:
             for _ in range(2):
-                with pytest.raises(StorageDenied, match=f"check .*{next(iter(wrong))}.* of the AppRole"):
+                with pytest.raises(StorageDenied, match=f"check .*{next(iter(settings))}.* of the AppRole"):
                     await storage.get(KEY)
 
 

@@ -1,4 +1,4 @@
-"""Another login takes the place of the one in use, at a real OpenBao."""
+"""Replacing the storage credentials at runtime, at a real OpenBao."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def tokens(bao: OpenBao) -> int:
     return len((await bao.api("LIST", "auth/token/accessors"))["data"]["keys"])
 
 
-async def test_a_new_secret_id_counts_at_once_and_the_old_token_is_revoked(
+async def test_new_secret_id_applies_immediately_and_old_token_is_revoked(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     role = "auth/approle/role/test"
@@ -43,18 +43,18 @@ async def test_a_new_secret_id_counts_at_once_and_the_old_token_is_revoked(
         assert logins(registry) == 3
 
 
-async def test_a_login_that_fails_or_is_not_wanted_after_all_leaves_nothing_behind(
+async def test_failed_or_abandoned_reconfiguration_leaves_no_token(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
 ) -> None:
     async with open_vault(config, registry) as storage:
         await storage.get(KEY)
         first, before = token_of(storage), await tokens(bao)
-        wrong = attrs.evolve(config, secret_id="wrong")
+        wrong_secret = attrs.evolve(config, secret_id="wrong")
         for _ in range(3):
             with pytest.raises(
                 ConfigInvalid, match=r"storage\.vault: the login with .* fails: .*Check role_id, secret_id"
             ):
-                await change(storage, config, wrong)
+                await change(storage, config, wrong_secret)
         assert logins(registry, "failed") == 1  # a role is locked after five that are refused
         fresh = (await bao.api("POST", "auth/approle/role/test/secret-id"))["data"]["secret_id"]
         await change(storage, config, attrs.evolve(config, secret_id=fresh), go=False)
@@ -67,7 +67,9 @@ async def test_a_login_that_fails_or_is_not_wanted_after_all_leaves_nothing_behi
         assert token_of(storage) == first
 
 
-async def test_other_pauses_need_no_login(bao: OpenBao, config: VaultConfig, registry: CollectorRegistry) -> None:
+async def test_changing_retry_settings_needs_no_login(
+    bao: OpenBao, config: VaultConfig, registry: CollectorRegistry
+) -> None:
     async with open_vault(config, registry) as storage:
         await storage.get(KEY)
         await change(storage, config, attrs.evolve(config, retry_max=0))

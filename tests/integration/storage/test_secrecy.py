@@ -23,11 +23,11 @@ KEY = "certificates/o/le/example.com"
 PLANTED = "planted-private-key"
 
 
-async def test_no_secret_and_no_token_is_ever_said(
+async def test_secrets_never_appear_in_logs_errors_or_metrics(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    said: list[str] = []
+    texts: list[str] = []
     tokens: list[str] = []
     value = {"private_key": PLANTED}
     with structlog.testing.capture_logs() as events:
@@ -40,15 +40,15 @@ async def test_no_secret_and_no_token_is_ever_said(
             await storage.get(KEY)
             tokens.append(storage._transport.adapter.token or "")
             await set_policy(bao, "shipped", 'path "x" { capabilities = ["read"] }')
-            said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.list("certificates"))
+            texts += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.list("certificates"))
             await bao.seal()
-            said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.delete(KEY))
+            texts += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.delete(KEY))
             await bao.stop(signal.SIGKILL)
-            said += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.list_versions(KEY))
-            said.append(repr(config))
-    assert len(said) == 10
+            texts += await failures(storage.get(KEY), storage.put(KEY, value, expected=2), storage.list_versions(KEY))
+            texts.append(repr(config))
+    assert len(texts) == 10
     assert any(event["event"] == "storage request will be retried" for event in events)
-    everything = "\n".join([*said, str(events), caplog.text, generate_latest(registry).decode()])
+    everything = "\n".join([*texts, str(events), caplog.text, generate_latest(registry).decode()])
     assert caplog.text
     assert len(set(tokens)) == 2
     for secret in (PLANTED, config.secret_id, config.role_id, *tokens):

@@ -60,17 +60,17 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Worl
 
 
 def names(number: int, size: int) -> list[str]:
-    """Names with that size in all, of random letters."""
-    longest = size // number - 1
-    return [f"{secrets.token_hex(longest)[: longest - 5]}.test" for _ in range(number)]
+    """Return `number` random names that total `size` bytes."""
+    name_length = size // number - 1
+    return [f"{secrets.token_hex(name_length)[: name_length - 5]}.test" for _ in range(number)]
 
 
 def order_of(certificate: Certificate) -> OrderRecord:
     """An order at another CA, with all that dns-01 leaves behind."""
     traces = tuple(
-        {"type": "dns-01", "provider": "rfc2136", "name": f"_acme-challenge.{one}", "domain": one.value}
+        {"type": "dns-01", "provider": "rfc2136", "name": f"_acme-challenge.{identifier}", "domain": identifier.value}
         | {"value": secrets.token_urlsafe(32), "key_authorization": f"{secrets.token_urlsafe(32)}.{'k' * 43}"}
-        for one in certificate.identifiers
+        for identifier in certificate.identifiers
     )
     return OrderRecord(
         certificate=certificate,

@@ -83,7 +83,7 @@ def folder() -> Iterator[Path]:
         yield Path(made)
 
 
-async def test_they_leave_nothing_that_the_server_can_not_use_and_write_to_folders_of_root(folder: Path) -> None:
+async def test_root_commands_leave_storage_owned_by_the_server_user(folder: Path) -> None:
     program, flags, own = server(), installed(folder), folder / "own"
     own.mkdir(mode=0o700)
     key = pyrage.x25519.Identity.generate()
@@ -94,12 +94,12 @@ async def test_they_leave_nothing_that_the_server_can_not_use_and_write_to_folde
             done = await trio.run_process(
                 [*program, *words, *flags], env=ENVIRONMENT, capture_stdout=True, capture_stderr=True, check=False
             )
-        said = (done.stdout + done.stderr).decode()
-        assert done.returncode == 0, said
-        return said
+        output = (done.stdout + done.stderr).decode()
+        assert done.returncode == 0, output
+        return output
 
     def of_others() -> list[Path]:
-        return [one for one in (folder / "state").rglob("*") if one.lstat().st_uid != USER]
+        return [path for path in (folder / "state").rglob("*") if path.lstat().st_uid != USER]
 
     async def works() -> bool:
         with suppress(httpx.TransportError):
@@ -124,7 +124,7 @@ async def test_they_leave_nothing_that_the_server_can_not_use_and_write_to_folde
         shutil.rmtree(folder / "state" / "storage")
         await command("restore", str(own / "backup"), f"-backup.identity-file={own}/key")
         assert of_others() == []
-        assert {one.stat().st_uid for one in own.iterdir()} == {0}
+        assert {file.stat().st_uid for file in own.iterdir()} == {0}
         for left in ("without", "tmp"):  # by commands of earlier releases
             shutil.rmtree(folder / "state" / "storage" / left, ignore_errors=True)
             (folder / "state" / "storage" / left).unlink(missing_ok=True)

@@ -1,4 +1,4 @@
-"""What goes over the wire, seen by a stand-in for Vault."""
+"""The HTTP requests of the storage client, as a fake Vault sees them."""
 
 from __future__ import annotations
 
@@ -33,22 +33,22 @@ async def test_namespace_token_and_check_and_set_are_sent(registry: CollectorReg
         fake.replies.append(Reply(200, {"data": {"version": 8}}))
         assert await storage.put(KEY, {"n": 1}, expected=7) == 8
     login, put, goodbye = fake.requests
-    assert {one.headers["x-vault-namespace"] for one in (login, put, goodbye)} == {"team/a"}
+    assert {request.headers["x-vault-namespace"] for request in (login, put, goodbye)} == {"team/a"}
     assert "x-vault-token" not in login.headers
     assert login.body == {"role_id": "role", "secret_id": "secret"}
     assert put.headers["x-vault-token"] == goodbye.headers["x-vault-token"] == "s.fake-token-1"
     assert put.body == {"options": {"cas": 7}, "data": {"n": 1}}
 
 
-async def test_tasks_that_are_refused_at_once_share_one_login(registry: CollectorRegistry) -> None:
-    found: list[VersionedValue] = []
+async def test_concurrently_rejected_tasks_share_one_login(registry: CollectorRegistry) -> None:
+    values: list[VersionedValue] = []
     async with fake_vault() as fake, open_vault(fake.config(), registry, max_connections=5) as storage:
         await storage.get(KEY)
         fake.logins_open = trio.Event()
         fake.replies += [Reply(403, {"errors": ["permission denied"]})] * 4 + [FOUND] * 4
 
         async def read() -> None:
-            found.append(await storage.get(KEY))
+            values.append(await storage.get(KEY))
 
         async with trio.open_nursery() as nursery:
             for _ in range(4):
@@ -57,7 +57,7 @@ async def test_tasks_that_are_refused_at_once_share_one_login(registry: Collecto
                 await trio.sleep(0.005)
             await trio.testing.wait_all_tasks_blocked(0.1)
             fake.logins_open.set()
-        assert found == [VersionedValue({"n": 1}, 4)] * 4
+        assert values == [VersionedValue({"n": 1}, 4)] * 4
         assert len(fake.asked("/v1/auth/approle/login")) == 2
         assert fake.asked("/v1/secret")[-1].headers["x-vault-token"] == "s.fake-token-2"
 
@@ -71,7 +71,7 @@ async def test_a_renewal_that_gives_less_than_a_login_leads_to_a_login(registry:
                 while len(fake.asked("/v1/auth/approle/login")) < 2:  # noqa: ASYNC110
                     await trio.sleep(0.02)
             await storage.get(KEY)
-    assert [one.target for one in fake.requests[:3]] == [
+    assert [request.target for request in fake.requests[:3]] == [
         "/v1/auth/approle/login",
         "/v1/auth/token/renew-self",
         "/v1/auth/approle/login",
@@ -131,7 +131,7 @@ async def test_retry_after_is_honoured_but_not_without_bound(
 
 
 @pytest.mark.parametrize("status", [400, 405, 501])
-async def test_what_can_not_pass_is_not_repeated(registry: CollectorRegistry, status: int) -> None:
+async def test_permanent_errors_are_not_retried(registry: CollectorRegistry, status: int) -> None:
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
         fake.replies.append(Reply(status, {"errors": ["no way"]}))
         with pytest.raises(StorageUnavailable, match="no way"):
@@ -149,7 +149,7 @@ async def test_a_standby_node_may_redirect(registry: CollectorRegistry) -> None:
         assert active.requests[0].headers["x-vault-token"] == "s.fake-token-1"
 
 
-async def test_what_does_not_speak_vaults_language_is_called_that(registry: CollectorRegistry) -> None:
+async def test_non_vault_responses_are_diagnosed(registry: CollectorRegistry) -> None:
     async with fake_vault() as fake, open_vault(fake.config(retry_max=0), registry) as storage:
         fake.replies += [Reply(200, b"<html>welcome</html>"), Reply(200, []), Reply(404, b"<html>nope</html>")]
         for _ in range(3):
@@ -164,7 +164,7 @@ async def test_what_does_not_speak_vaults_language_is_called_that(registry: Coll
                 await storage.get(KEY)
 
 
-async def test_a_response_that_is_too_large_is_called_that_and_not_asked_for_again(
+async def test_oversized_response_is_reported_and_not_retried(
     registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("acme_manager.storage.transport._MAX_RESPONSE_BYTES", 2**20)
@@ -204,16 +204,14 @@ async def test_https_trusts_the_ca_file_and_never_leaves_tls(registry: Collector
                 await storage.get(KEY)
 
 
-async def test_https_with_an_unknown_ca_fails_before_anything_is_said(registry: CollectorRegistry, tls: Tls) -> None:
+async def test_untrusted_ca_fails_before_any_request(registry: CollectorRegistry, tls: Tls) -> None:
     async with fake_vault(tls.server) as fake, open_vault(fake.config("https", retry_max=0), registry) as storage:
         with pytest.raises(StorageUnavailable, match=r"not trusted \(.* or a TLS proxy, .*ca_file \(restart if"):
             await storage.get(KEY)
         assert fake.requests == []
 
 
-async def test_a_certificate_for_another_name_is_refused_in_words_that_everybody_may_read(
-    registry: CollectorRegistry, tls: Tls
-) -> None:
+async def test_hostname_mismatch_error_reveals_no_address(registry: CollectorRegistry, tls: Tls) -> None:
     async with fake_vault(tls.server) as fake:
         config = fake.config(url=f"https://localhost:{fake.port}", ca_file=tls.ca_file, retry_max=0)
         async with open_vault(config, registry) as storage:
@@ -282,9 +280,9 @@ async def test_a_performance_standby_that_is_behind_is_asked_again_until_it_is_n
         ]
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
         assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
-        asked = fake.asked("/v1/secret/data")[1:]
-        assert [one.headers["x-vault-index"] for one in asked] == 4 * [index["X-Vault-Index"]]
-        assert ["x-vault-inconsistent" in one.headers for one in asked] == [True, False, False, False]
+        reads = fake.asked("/v1/secret/data")[1:]
+        assert [request.headers["x-vault-index"] for request in reads] == 4 * [index["X-Vault-Index"]]
+        assert ["x-vault-inconsistent" in request.headers for request in reads] == [True, False, False, False]
 
 
 async def test_a_quota_is_waited_for_longer_than_a_server_that_fails(registry: CollectorRegistry) -> None:
@@ -300,7 +298,7 @@ async def test_standbys_that_answer_late_and_know_no_index_are_avoided(registry:
         active.replies.append(FOUND)
         async with open_vault(standby.config(), registry) as storage:
             assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
-        assert [one.target for one in standby.requests] == ["/v1/sys/leader"]
+        assert [request.target for request in standby.requests] == ["/v1/sys/leader"]
 
 
 async def test_a_policy_without_destroy_costs_one_login_and_no_read(registry: CollectorRegistry) -> None:
@@ -312,7 +310,7 @@ async def test_a_policy_without_destroy_costs_one_login_and_no_read(registry: Co
         assert [len(fake.asked(path)) for path in ("/v1/auth/approle/login", "/v1/secret/destroy")] == [2, 2]
 
 
-async def test_a_write_since_then_saves_another_one_that_shows_what_was_the_newest_version(
+async def test_recent_write_replaces_the_consistency_barrier(
     registry: CollectorRegistry,
 ) -> None:
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
@@ -326,7 +324,7 @@ async def test_a_write_since_then_saves_another_one_that_shows_what_was_the_newe
 
 
 @pytest.mark.parametrize(
-    ("health", "told"),
+    ("health", "warning_count"),
     [
         ({"version": "2.0.1", "enterprise": False}, 1),
         ({"version": "1.13.2"}, 1),
@@ -334,18 +332,18 @@ async def test_a_write_since_then_saves_another_one_that_shows_what_was_the_newe
         ({"version": "2.7.2"}, 0),  # OpenBao
     ],
 )
-async def test_a_namespace_that_the_server_ignores_is_told_once(
-    health: dict[str, object], told: int, registry: CollectorRegistry
+async def test_ignored_namespace_is_logged_once(
+    health: dict[str, object], warning_count: int, registry: CollectorRegistry
 ) -> None:
     with capture_logs() as events:
         async with fake_vault() as fake, open_vault(fake.config(namespace="team"), registry) as storage:
             fake.health = health
             for _ in range(3):
                 await storage.get(KEY)
-    assert len([one for one in events if "has no namespaces" in one["event"]]) == told
+    assert len([event for event in events if "has no namespaces" in event["event"]]) == warning_count
 
 
-async def test_a_refused_login_says_nothing_about_the_policy(registry: CollectorRegistry) -> None:
+async def test_refused_login_is_not_mistaken_for_a_missing_capability(registry: CollectorRegistry) -> None:
     async with fake_vault() as fake:
         fake.login = Reply(400, {"errors": ["invalid role or secret ID"]})
         async with open_vault(fake.config(), registry) as storage:

@@ -1,4 +1,4 @@
-"""Things to put in Vault's place, or between it and us."""
+"""A fake Vault, and a TCP relay that can drop Vault's responses."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Reply:
 
 @attrs.define
 class FakeVault:
-    """Answers logins, then what it is told to, then 404; remembers every request but that for the engine's version."""
+    """Answers logins, then the queued replies, then 404. Records all requests except mount and health lookups."""
 
     port: int
     replies: list[Reply] = attrs.field(factory=list)
@@ -56,7 +56,7 @@ class FakeVault:
         return attrs.evolve(config, **changes)
 
     def asked(self, start: str) -> list[Request]:
-        return [one for one in self.requests if urlsplit(one.target).path.startswith(start)]
+        return [request for request in self.requests if urlsplit(request.target).path.startswith(start)]
 
     async def handle(self, stream: trio.abc.Stream) -> None:
         """Serve one connection until the client hangs up."""
