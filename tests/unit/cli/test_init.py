@@ -362,4 +362,4 @@ def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None
     run(*VAULT, "-contact=me@example.com")
     code, output = run("-house-ca")
     assert code == 1
-    assert "client-certificates" in output
+    assert "certificates/private-ca.md" in output

@@ -37,12 +37,13 @@ def test_non_unicode_locale_works(name: str, flag: str, shown: str) -> None:
 
 @pytest.mark.parametrize("name", ["server", "client"])
 def test_an_interrupt_while_the_program_is_imported_ends_it_quietly(name: str) -> None:
+    program_module = "agent" if name == "client" else name
     body = f"""if True:
         import signal, sys
         from acme_manager.cli.start import {name}
         class Interrupting:
             def find_spec(self, module, *_):
-                if module == "acme_manager.cli.{name}":
+                if module == "acme_manager.cli.{program_module}":
                     signal.raise_signal(signal.SIGINT)
         sys.meta_path.insert(0, Interrupting())
         sys.exit({name}())
