@@ -89,29 +89,29 @@ class Store(MemoryStorage):
     """In-memory storage with the extra methods that nodes need. Lists keys in small steps, like a real server."""
 
     deletions = AutoDeletionMonitor(Counter("deletions", "Never any", registry=None))
-    shown = bytes  # without TLS
+    get_server_certificate = bytes  # without TLS
 
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int, **_: object) -> int:
         """Accept the options of Vault's adapter; records are never packed."""
         return await super().put(key, value, expected=expected)
 
-    async def health(self) -> None:
+    async def check_health(self) -> None:
         """Do nothing: this storage is always available."""
 
-    def denial(self) -> None:
+    def get_last_denial(self) -> None:
         """Access is never denied."""
 
-    async def look_at_rights(self) -> dict[str, None]:
+    async def check_permissions(self) -> dict[str, None]:
         """Report no missing permissions."""
         return {}
 
-    async def life_of_secret_id(self) -> None:
+    async def fetch_secret_id_validity(self) -> None:
         """Report no secret ID lifetime."""
 
-    def clock(self, _within: float) -> None:
+    def estimate_server_time(self, _within: float) -> None:
         """Report no storage time."""
 
-    def pki(self, _path: str) -> None:
+    def get_pki_engine(self, _path: str) -> None:
         """Return no PKI engine: no issuer uses one."""
 
     async def list(self, prefix: str, *, skip: str = "") -> Sequence[str]:
