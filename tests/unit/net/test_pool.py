@@ -167,7 +167,7 @@ async def test_a_server_may_refuse_a_long_request_before_it_has_read_it() -> Non
             assert (await client.post(url, content=bytes(16 * 1024 * 1024))).status_code == 413
 
 
-async def test_a_request_that_could_not_be_sent_says_why() -> None:
+async def test_write_error_includes_its_cause() -> None:
     async with saying(b"") as url, connections({}) as client:
         with pytest.raises(httpx.WriteError, match=r"Connection reset by peer|Broken pipe"):
             await client.post(url, content=bytes(16 * 1024 * 1024))
