@@ -34,6 +34,7 @@ POLICY = {
     "frame-ancestors": "'none'",
     "base-uri": "'none'",
 }
+MANUAL_PAGE = re.compile(r"manual/([\w-]+/)*[\w-]+\.html(#[\w-]+)?")
 OURS = re.compile(
     r"(\./|[a-z][a-z0-9-]*|static/[a-z.]+|\.\./swagger/index\.html|\.\./api/v1/issuers/[\w-]+/root\.crt)?"
     r"(\?[^#\s]*)?(#[\w-]+)?"
@@ -78,7 +79,7 @@ def check_link(one: Element, to: str) -> None:
         assert to.startswith(("https://", "http://")), to
         assert {"noopener", "noreferrer"} <= set(one["rel"].split())
         return
-    assert OURS.fullmatch(to), to
+    assert OURS.fullmatch(to) or MANUAL_PAGE.fullmatch(to), to
 
 
 def check_file(page: Page) -> None:
