@@ -199,7 +199,7 @@ def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
     virtually(scenario)
 
 
-OLD = {"reads": formats.FIRST}
+OLD = {"max_readable_format": formats.FIRST}
 
 
 async def all_write(world: World, format: int, within: float) -> None:
