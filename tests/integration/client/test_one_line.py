@@ -34,7 +34,7 @@ CLIENT = Path(sys.executable).with_name("acme-manager-client")
 ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
 """Where nothing else has port 443."""
 IMPORTS = f"""
-from acme_manager.cli import client, setup_host
+from acme_manager.cli import agent, setup_host
 from acme_manager.agent import run, subcommands
 from acme_manager.agent.verification import listeners
 
