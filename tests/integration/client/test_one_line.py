@@ -38,8 +38,8 @@ from acme_manager.cli import agent, setup_host
 from acme_manager.agent import run, subcommands
 from acme_manager.agent.verification import listeners
 
-everybody = listeners._sockets
-listeners._sockets = lambda process: (one for one in everybody(process) if one[1][0] == {ADDRESS!r})
+read_all = listeners._read_listening_sockets
+listeners._read_listening_sockets = lambda process: (row for row in read_all(process) if row[1][0] == {ADDRESS!r})
 """
 """The agent sees what the test has started, and none of the other services on this machine."""
 PLAIN = f"""\
