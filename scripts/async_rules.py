@@ -21,18 +21,18 @@ from flake8_async.visitors.flake8asyncvisitor import Flake8AsyncVisitor
 def run(plugin: flake8_async.Plugin) -> Iterable[Error]:
     """Yield the errors in one file, except for errors that a `noqa` comment suppresses."""
     tree = plugin._tree  # noqa: SLF001 this function replaces a method of Plugin
-    for error in Runner.run(tree, plugin.options):
+    for error in FastAsyncRuleRunner.run(tree, plugin.options):
         if error.code not in linecache.getline(plugin.filename, error.line).partition("noqa:")[2]:
             yield error
 
 
-class Runner(Flake8AsyncRunner):
+class FastAsyncRuleRunner(Flake8AsyncRunner):
     """Visits a tree with all rules at once."""
 
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self._all = (*self.utility_visitors, *self.visitors)
-        self._looking: dict[type[ast.AST], list[Flake8AsyncVisitor]] = {}
+        self._visitors_by_node_type: dict[type[ast.AST], list[Flake8AsyncVisitor]] = {}
 
     def visit(self, node: ast.AST) -> None:
         """Pass the node and its descendants to the rules.
@@ -41,12 +41,14 @@ class Runner(Flake8AsyncRunner):
         """
         kind = type(node)
         method = f"visit_{kind.__name__}"
-        if kind not in self._looking:
+        if kind not in self._visitors_by_node_type:
             default_method = getattr(ast.NodeVisitor, method, None)
-            self._looking[kind] = [
+            self._visitors_by_node_type[kind] = [
                 rule for rule in self._all if getattr(type(rule), method, default_method) is not default_method
             ]
-        active_rules = [rule for rule in self._looking[kind] if rule in self.visitors or rule in self.utility_visitors]
+        active_rules = [
+            rule for rule in self._visitors_by_node_type[kind] if rule in self.visitors or rule in self.utility_visitors
+        ]
         for rule in active_rules:
             getattr(rule, method)(node)
         self_traversing = {rule for rule in active_rules if rule.novisit}

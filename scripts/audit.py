@@ -20,13 +20,13 @@ from acme_manager.net.errors import describe_connection_error
 from acme_manager.util.clock import SystemClock
 
 _CONFIG = Path(__file__).parents[1] / "config"
-_SHIPPED = ("agent", "embedded", "lego")  # together, these list every library that users get
-_WEAKNESSES = "https://api.osv.dev/v1/querybatch"
+_SHIPPED_LOCK_FILES = ("agent", "embedded", "lego")  # together, these list every library that users get
+_OSV_QUERY_URL = "https://api.osv.dev/v1/querybatch"
 _PYPI = "https://pypi.org/simple"
 _JSON = "application/vnd.pypi.simple.v1+json"
-_LONGEST_SILENCE = timedelta(days=730)
-_PATIENCE = 120.0  # for each of the two checks
-_GIVEN_UP = {"archived", "deprecated", "quarantined"}  # project status markers (PEP 792)
+_MAX_RELEASE_AGE = timedelta(days=730)
+_CHECK_TIMEOUT_SECONDS = 120.0  # for each of the two checks
+_ABANDONED_STATUSES = {"archived", "deprecated", "quarantined"}  # project status markers (PEP 792)
 
 ACCEPTED = {
     "blinker": "complete, and Flask's maintainers care for it",
@@ -46,20 +46,20 @@ ACCEPTED = {
 """Libraries that may be without releases, and why."""
 
 
-def shipped() -> dict[str, set[str]]:
+def read_shipped_libraries() -> dict[str, set[str]]:
     """Return the libraries in our packages and images, with their versions."""
     versions: dict[str, set[str]] = {}
-    for file in _SHIPPED:
+    for file in _SHIPPED_LOCK_FILES:
         for name, version in re.findall(r"^([\w.-]+)==([\w.]+)", (_CONFIG / f"{file}.lock").read_text(), re.MULTILINE):
             versions.setdefault(name, set()).add(version)
     return versions
 
 
-async def weaknesses(client: httpx.AsyncClient, libraries: Mapping[str, set[str]]) -> list[str]:
+async def find_vulnerabilities(client: httpx.AsyncClient, libraries: Mapping[str, set[str]]) -> list[str]:
     """Return a line for each library version with known vulnerabilities. Sends a single request."""
     releases = [(name, version) for name in sorted(libraries) for version in sorted(libraries[name])]
     queries = [{"package": {"ecosystem": "PyPI", "name": name}, "version": version} for name, version in releases]
-    results = _content(await client.post(_WEAKNESSES, json={"queries": queries}))["results"]
+    results = _content(await client.post(_OSV_QUERY_URL, json={"queries": queries}))["results"]
     return [
         f"{name} {version}: " + ", ".join(f"https://osv.dev/{vulnerability['id']}" for vulnerability in result["vulns"])
         for (name, version), result in zip(releases, results, strict=True)
@@ -67,7 +67,9 @@ async def weaknesses(client: httpx.AsyncClient, libraries: Mapping[str, set[str]
     ]
 
 
-async def abandoned(client: httpx.AsyncClient, index: str, names: Iterable[str], now: datetime) -> list[str]:
+async def find_abandoned_libraries(
+    client: httpx.AsyncClient, index: str, names: Iterable[str], now: datetime
+) -> list[str]:
     """Return a line for each library that has had no release for two years, or is marked as abandoned."""
     lines = []
     undated = []
@@ -76,11 +78,11 @@ async def abandoned(client: httpx.AsyncClient, index: str, names: Iterable[str],
         project = _content(response) if response.status_code != httpx.codes.NOT_FOUND else {"files": []}
         status = project.get("project-status", {}).get("status")
         times = [datetime.fromisoformat(file["upload-time"]) for file in project["files"] if "upload-time" in file]
-        if status in _GIVEN_UP:
+        if status in _ABANDONED_STATUSES:
             lines.append(f"{name}: {status}")
         elif not times:
             undated.append(name)
-        elif now - max(times) > _LONGEST_SILENCE:
+        elif now - max(times) > _MAX_RELEASE_AGE:
             lines.append(f"{name}: no release since {max(times):%Y-%m-%d}")
     return [*lines, f"no time of a release in the index: {', '.join(undated)}"] if undated else lines
 
@@ -94,17 +96,17 @@ def _content(response: httpx.Response) -> dict:
     return response.json()
 
 
-async def audit(client: httpx.AsyncClient, index: str, now: datetime) -> int:
+async def audit_libraries(client: httpx.AsyncClient, index: str, now: datetime) -> int:
     """Print the findings. Return 1 if there are any, 2 if a source could not be queried, and 0 otherwise."""
-    libraries = shipped()
+    libraries = read_shipped_libraries()
     checks: tuple[tuple[str, str, Callable[[], Awaitable[list[str]]]], ...] = (
-        ("known weaknesses", "api.osv.dev", lambda: weaknesses(client, libraries)),
-        ("abandoned libraries", "the index of pip", lambda: abandoned(client, index, libraries, now)),
+        ("known weaknesses", "api.osv.dev", lambda: find_vulnerabilities(client, libraries)),
+        ("abandoned libraries", "the index of pip", lambda: find_abandoned_libraries(client, index, libraries, now)),
     )
     status = 0
     for subject, source, run_check in checks:
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_CHECK_TIMEOUT_SECONDS):
                 lines = await run_check()
         except (httpx.HTTPError, trio.TooSlowError, ValueError, KeyError) as error:
             timed_out = isinstance(error, httpx.TimeoutException | trio.TooSlowError)
@@ -120,7 +122,7 @@ async def audit(client: httpx.AsyncClient, index: str, now: datetime) -> int:
     return status
 
 
-def configured_index() -> str:
+def read_pip_index_url() -> str:
     """Return the address of the index that pip uses."""
     pip = [sys.executable, "-m", "pip", "config", "list"]
     settings = subprocess.run(pip, capture_output=True, text=True, timeout=60, check=True).stdout
@@ -130,7 +132,7 @@ def configured_index() -> str:
 
 async def _main() -> int:
     async with httpx.AsyncClient(verify=ssl.create_default_context(), timeout=20, follow_redirects=True) as client:
-        return await audit(client, configured_index(), SystemClock().now())
+        return await audit_libraries(client, read_pip_index_url(), SystemClock().now())
 
 
 if __name__ == "__main__":

@@ -34,7 +34,7 @@ _CODE_OR_LINK = re.compile(
 )
 
 
-class BuildFailed(Exception):
+class ManualBuildError(Exception):
     """The manual has a broken link, or its navigation doesn't match its pages."""
 
 
@@ -43,20 +43,20 @@ def build() -> Path:
 
     Raises ManualBuildError. wheel_hook.py looks this function up by name.
     """
-    files = _prepared_files()
+    files = _prepare_source_files()
     fingerprint = hashlib.sha256(repr((version("zensical"), CONFIG.read_bytes(), files)).encode()).hexdigest()
     stamp = OUTPUT / "fingerprint"
     OUTPUT.parent.mkdir(exist_ok=True)
     with OUTPUT.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # checks and tests run at the same time, and share one build
         if not stamp.exists() or stamp.read_text() != fingerprint:
-            _generate(files)
+            _run_zensical(files)
             _check_navigation(files)
             stamp.write_text(fingerprint)
     return OUTPUT
 
 
-def _prepared_files() -> dict[str, bytes]:
+def _prepare_source_files() -> dict[str, bytes]:
     """Return the content of each source file of the website, by its path there."""
     sources = sorted(path for path in (ROOT / "docs").rglob("[!.]*") if path.is_file())
     places = {path.relative_to(ROOT).as_posix(): path.relative_to(ROOT / "docs").as_posix() for path in sources}
@@ -93,14 +93,14 @@ def prepare_page(text: str, source: str, places: Mapping[str, str]) -> str:
 
 def github_slugify() -> Callable[[str, str], str]:
     """Return a function that derives anchors as GitHub does, so that a link works both there and on the website."""
-    return _anchor  # Zensical pickles its configuration, so this can't be a lambda
+    return _slugify_heading  # Zensical pickles its configuration, so this can't be a lambda
 
 
-def _anchor(heading: str, separator: str) -> str:
+def _slugify_heading(heading: str, separator: str) -> str:
     return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", separator)
 
 
-def _generate(files: Mapping[str, bytes]) -> None:
+def _run_zensical(files: Mapping[str, bytes]) -> None:
     shutil.rmtree(OUTPUT, ignore_errors=True)
     for place, content in files.items():
         path = OUTPUT / "docs" / place
@@ -113,30 +113,30 @@ def _generate(files: Mapping[str, bytes]) -> None:
     result = subprocess.run(command, cwd=OUTPUT, env=environ, capture_output=True, text=True, check=False)
     if result.returncode != 0:
         report = _TERMINAL_COLOR.sub("", result.stdout + result.stderr)
-        raise BuildFailed(f"Zensical could not build the manual:\n{report}")
+        raise ManualBuildError(f"Zensical could not build the manual:\n{report}")
     (OUTPUT / "site/404.html").unlink()  # its links assume that the website is at the root of a host
 
 
 def _check_navigation(files: Mapping[str, bytes]) -> None:
-    listed = set(_pages_in(tomllib.loads(CONFIG.read_text(encoding="utf-8"))["project"]["nav"]))
+    listed = set(_walk_navigation_pages(tomllib.loads(CONFIG.read_text(encoding="utf-8"))["project"]["nav"]))
     pages = {place for place in files if place.endswith(".md")}
     errors = [f"add {page} to `nav` in config/manual.toml" for page in sorted(pages - listed)]
     errors += [f"config/manual.toml lists {page}, which is not in docs/" for page in sorted(listed - pages)]
     if errors:
-        raise BuildFailed("\n".join(errors))
+        raise ManualBuildError("\n".join(errors))
 
 
-def _pages_in(navigation: list) -> Iterator[str]:
+def _walk_navigation_pages(navigation: list) -> Iterator[str]:
     for entry in navigation:
         if isinstance(entry, str):
             yield entry
         else:
             for section in entry.values():
-                yield from _pages_in(section)
+                yield from _walk_navigation_pages(section)
 
 
 if __name__ == "__main__":
     try:
         build()
-    except BuildFailed as error:
+    except ManualBuildError as error:
         sys.exit(str(error))

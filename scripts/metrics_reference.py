@@ -45,7 +45,7 @@ _CUSTOM_AGENT_LABELS = {
 """The labels of the agent's metrics that come from custom collectors, which declare no labels."""
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """A metric, as the comments of a scrape describe it."""
 
     name: str
@@ -53,44 +53,46 @@ class Family(NamedTuple):
     type: str
 
 
-def metrics_page(server_scrape: str) -> str:
+def render_metrics_page(server_scrape: str) -> str:
     """Return the text of the page, given the response of a node's `/metrics`."""
     introduction = (ROOT / "scripts/introductions/metrics.md").read_text(encoding="utf-8").rstrip()
-    return "\n\n".join([introduction, *_server_section(server_scrape), *_agent_section()]) + "\n"
+    return "\n\n".join([introduction, *_render_server_section(server_scrape), *_render_agent_section()]) + "\n"
 
 
-def _server_section(scrape: str) -> Iterator[str]:
+def _render_server_section(scrape: str) -> Iterator[str]:
     labels = {}
     for line in (ROOT / "tests/data/metrics.txt").read_text(encoding="utf-8").splitlines():
         program, name, _type, *names = line.split()
         if program == "acme-manager-server":
             labels[name] = names
-    families = _families(scrape)
+    families = _parse_metric_families(scrape)
     yield "## Server metrics"
     for topic in _TOPICS:
         yield f"### {topic}"
-        yield _table([family for family in families if _topic_of(family) == topic], labels)
+        yield _render_metric_table([family for family in families if _get_metric_topic(family) == topic], labels)
 
 
-def _topic_of(family: Family) -> str:
+def _get_metric_topic(family: MetricFamily) -> str:
     name = family.name.removeprefix(f"{METRIC_PREFIX}_")
     return next((topic for topic, beginnings in _TOPICS.items() if name.startswith(beginnings)), _OTHER_TOPIC)
 
 
-def _agent_section() -> Iterator[str]:
+def _render_agent_section() -> Iterator[str]:
     registry = create_metrics_registry("client")
     AgentMetrics(registry, SystemClock().now)
     collectors = registry._names_to_collectors  # noqa: SLF001 the library has no public access to declared labels
     labels = {name: getattr(collector, "_labelnames", ()) for name, collector in collectors.items()}
     yield "## Agent metrics"
-    yield _table(_families(generate_latest(registry).decode()), labels | _CUSTOM_AGENT_LABELS)
+    yield _render_metric_table(
+        _parse_metric_families(generate_latest(registry).decode()), labels | _CUSTOM_AGENT_LABELS
+    )
 
 
-def _families(scrape: str) -> list[Family]:
-    return sorted(Family(*fields) for fields in _FAMILY.findall(scrape))
+def _parse_metric_families(scrape: str) -> list[MetricFamily]:
+    return sorted(MetricFamily(*fields) for fields in _FAMILY.findall(scrape))
 
 
-def _table(families: Sequence[Family], labels: Mapping[str, Sequence[str]]) -> str:
+def _render_metric_table(families: Sequence[MetricFamily], labels: Mapping[str, Sequence[str]]) -> str:
     rows = [["Metric", "Type", "Labels", "Description"]]
     for family in families:
         names = ", ".join(f"`{label}`" for label in sorted(labels[family.name]))
@@ -117,4 +119,4 @@ def _scrape_development_server() -> str:
 
 
 if __name__ == "__main__":
-    (ROOT / PAGE).write_text(metrics_page(_scrape_development_server()), encoding="utf-8")
+    (ROOT / PAGE).write_text(render_metrics_page(_scrape_development_server()), encoding="utf-8")

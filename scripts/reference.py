@@ -51,17 +51,17 @@ from scripts.manual import ROOT, Rows, Table, escape_cell, with_tables
 
 _DURATION = re.compile(r"([0-9.]+[a-z]+)+")
 _LIBRARIES = ("lego", "lexicon")
-KNOWN = {
+POPULAR_PROVIDERS = {
     *("alidns", "azuredns", "desec", "digitalocean", "dnsimple", "duckdns", "exoscale", "gandiv5", "gcloud", "godaddy"),
     *("hetzner", "infoblox", "infomaniak", "inwx", "ionos", "linode", "namecheap", "netcup", "ovh", "porkbun"),
     *("route53", "scaleway", "tencentcloud", "transip", "vultr"),
 }
 """The providers of libraries whose variables are in the manual: those that most people have."""
-UNWRITTEN = "?"
+MISSING_DESCRIPTION = "?"
 """Stands where somebody has to write what a new key means."""
 
 
-def _keys(section: type[attrs.AttrsInstance]) -> Table:
+def _make_config_table_builder(section: type[attrs.AttrsInstance]) -> Table:
     """Return the table builder for a section's keys. The page's text stays where the code has no default to show."""
 
     def build_rows(present: Rows) -> Rows:
@@ -70,17 +70,17 @@ def _keys(section: type[attrs.AttrsInstance]) -> Table:
         column = head.index("Default")
         fields = attrs.fields_dict(section)
         new_rows = [
-            list(rows_by_key.get(f"`{name}`", [f"`{name}`", *[UNWRITTEN] * (len(head) - 1)]))
+            list(rows_by_key.get(f"`{name}`", [f"`{name}`", *[MISSING_DESCRIPTION] * (len(head) - 1)]))
             for name in list_section_keys(section)
         ]
         for name, row in zip(list_section_keys(section), new_rows, strict=True):
-            row[column] = _default(fields[name], row[column])
+            row[column] = _format_default_value(fields[name], row[column])
         return [head, *new_rows]
 
     return build_rows
 
 
-def _default(field: attrs.Attribute[Any], shown: str) -> str:
+def _format_default_value(field: attrs.Attribute[Any], shown: str) -> str:
     match field.default:
         case attrs.NOTHING:
             return "required"
@@ -93,21 +93,21 @@ def _default(field: attrs.Attribute[Any], shown: str) -> str:
         case str() | Path() as value if value not in {"", "none"}:
             return f"`{value}`"
         case _:
-            return "" if shown == UNWRITTEN else shown
+            return "" if shown == MISSING_DESCRIPTION else shown
 
 
-def _errors(_present: Rows) -> Rows:
+def _build_error_rows(_present: Rows) -> Rows:
     kinds = sorted(ALL_PROBLEM_KINDS, key=lambda kind: (kind.status, kind.slug))
     rows = [[str(kind.status), f"`{kind.slug}`", kind.title] for kind in kinds]
     return [["Status", "Type", "Meaning"], *rows]
 
 
-def _events(_present: Rows) -> Rows:
+def _build_audit_event_rows(_present: Rows) -> Rows:
     rows = [[f"`{name}`", event.label, event.object, event.detail] for name, event in AUDIT_ACTIONS.items()]
     return [["`action`", "Meaning", "`object`", "`detail`"], *rows]
 
 
-def _all_providers() -> list[DnsProviderInfo]:
+def _list_dns_providers() -> list[DnsProviderInfo]:
     """Return every provider without its other names, by title, as if both libraries were installed."""
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     libraries = (LegoProviderSource(runner, installed=True), LexiconProviderSource(runner, installed=True))
@@ -119,29 +119,33 @@ def _all_providers() -> list[DnsProviderInfo]:
     )
 
 
-def _own_providers(_present: Rows) -> Rows:
+def _build_builtin_provider_rows(_present: Rows) -> Rows:
     rows = [
         [
             provider.summary,
             f"[`{provider.name}`](#{provider.name})",
             "" if provider.tier is ProviderSupportTier.MAPPED else provider.tier,
         ]
-        for provider in _all_providers()
+        for provider in _list_dns_providers()
         if provider.source not in _LIBRARIES
     ]
     return [["Provider", "`dns_challenge`", "Tested"], *rows]
 
 
-def _known_providers(_present: Rows) -> Rows:
+def _build_popular_provider_rows(_present: Rows) -> Rows:
     rows = [
-        [provider.summary, f"`{provider.name}`", ", ".join(f"`{name}`" for name in _usual_variables(provider.name))]
-        for provider in _all_providers()
-        if provider.name in KNOWN
+        [
+            provider.summary,
+            f"`{provider.name}`",
+            ", ".join(f"`{name}`" for name in _list_usual_variables(provider.name)),
+        ]
+        for provider in _list_dns_providers()
+        if provider.name in POPULAR_PROVIDERS
     ]
     return [["Provider", "`dns_challenge`", "Usual variables"], *rows]
 
 
-def _usual_variables(name: str) -> Iterable[str]:
+def _list_usual_variables(name: str) -> Iterable[str]:
     """Return the first variable for each option that lexicon needs: most people set no others."""
     options = load_lexicon_providers()[name].options
     variables: dict[str, str] = {}
@@ -150,25 +154,25 @@ def _usual_variables(name: str) -> Iterable[str]:
     return variables.values()
 
 
-def _other_providers(_present: Rows) -> Rows:
+def _build_other_provider_rows(_present: Rows) -> Rows:
     """Return a row for each letter: the providers that lexicon has, too, and those that only lego has."""
     cells: dict[str, tuple[list[str], list[str]]] = {}
-    for provider in sorted(_all_providers(), key=lambda provider: provider.name):
-        if provider.source in _LIBRARIES and provider.name not in KNOWN:
+    for provider in sorted(_list_dns_providers(), key=lambda provider: provider.name):
+        if provider.source in _LIBRARIES and provider.name not in POPULAR_PROVIDERS:
             cells.setdefault(provider.name[0], ([], []))[provider.name not in load_lexicon_providers()].append(
-                _in_short(provider)
+                _format_provider_label(provider)
             )
     rows = [[letter.upper(), ", ".join(both), ", ".join(lego)] for letter, (both, lego) in cells.items()]
     return [["Letter", "Included with lexicon", "Requires lego"], *rows]
 
 
-def _in_short(provider: DnsProviderInfo) -> str:
+def _format_provider_label(provider: DnsProviderInfo) -> str:
     """Return the provider's name, plus its display name if that starts differently."""
     same = re.sub(r"\W", "", provider.summary.casefold()).startswith(provider.name)
     return provider.name if same else f"{provider.name} ({escape_cell(provider.summary)})"
 
 
-def _programs(_present: Rows) -> Rows:
+def _build_destination_program_rows(_present: Rows) -> Rows:
     """Return the devices that have a destination program of their own."""
     rows = [
         [device.name, device.test_status, f"[`{device.program}`](destinations.md#{device.program})", device.limitations]
@@ -178,23 +182,29 @@ def _programs(_present: Rows) -> Rows:
     return [["Device", "Tested", "`program`", "Limits"], *rows]
 
 
-def _scripts(_present: Rows) -> Rows:
+def _build_deploy_hook_rows(_present: Rows) -> Rows:
     """Return the devices that a deploy hook of acme.sh delivers to."""
     rows = [
-        [device.name, device.test_status, f"`{device.hook}`", _variables(device), _limits(device)]
+        [
+            device.name,
+            device.test_status,
+            f"`{device.hook}`",
+            _format_device_variables(device),
+            _format_device_limits(device),
+        ]
         for device in DEVICES
         if device.hook
     ]
     return [["Device", "Tested", "`ACMESH_HOOK`", "Variables", "Limits"], *rows]
 
 
-def _limits(device: DeviceType) -> str:
+def _format_device_limits(device: DeviceType) -> str:
     return ", ".join(
         filter(None, (device.limitations, device.key_type_prefix and f"{device.key_type_prefix.upper()} keys"))
     )
 
 
-def _variables(device: DeviceType) -> str:
+def _format_device_variables(device: DeviceType) -> str:
     """Return the required and the commonly used variables; those with a suggested value come last."""
     variables = sorted((*device.required_variables, *device.common_variables), key=lambda variable: ":" in variable)
     return ", ".join(f"`{variable}`" for variable in variables)
@@ -228,18 +238,21 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
 """The parts of both configuration files, by page and heading."""
 
 TABLES: Mapping[str, Mapping[str, Table]] = {
-    **{page: {heading: _keys(section) for heading, section in parts.items()} for page, parts in SECTIONS.items()},
+    **{
+        page: {heading: _make_config_table_builder(section) for heading, section in parts.items()}
+        for page, parts in SECTIONS.items()
+    },
     "docs/reference/dns-providers.md": {
-        "Built-in providers": _own_providers,
-        "Popular providers": _known_providers,
-        "Other providers": _other_providers,
+        "Built-in providers": _build_builtin_provider_rows,
+        "Popular providers": _build_popular_provider_rows,
+        "Other providers": _build_other_provider_rows,
     },
     "docs/deployment/devices.md": {
-        "Devices with a destination program": _programs,
-        "Devices with an acme.sh deploy hook": _scripts,
+        "Devices with a destination program": _build_destination_program_rows,
+        "Devices with an acme.sh deploy hook": _build_deploy_hook_rows,
     },
-    "docs/reference/api-errors.md": {"Error types": _errors},
-    "docs/reference/audit-events.md": {"Events": _events},
+    "docs/reference/api-errors.md": {"Error types": _build_error_rows},
+    "docs/reference/audit-events.md": {"Events": _build_audit_event_rows},
     **architecture.TABLES,
 }
 """By page, and by the heading above the table."""
@@ -256,7 +269,7 @@ SHIPPED_FILES: Mapping[str, Mapping[str, str]] = {
 PAGES = (*TABLES, *SHIPPED_FILES)
 
 
-def updated(page: str) -> str:
+def render_updated_page(page: str) -> str:
     """Return the text of a page with current tables and current copies of shipped files."""
     text = with_tables((ROOT / page).read_text(encoding="utf-8"), TABLES.get(page, {}))
     for heading, path in SHIPPED_FILES.get(page, {}).items():
@@ -268,4 +281,4 @@ def updated(page: str) -> str:
 
 if __name__ == "__main__":
     for name in PAGES:
-        (ROOT / name).write_text(updated(name), encoding="utf-8")
+        (ROOT / name).write_text(render_updated_page(name), encoding="utf-8")

@@ -50,26 +50,26 @@ class RuleGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rules: Sequence[AlertRule]
 
 
-def rule_groups() -> Sequence[RuleGroup]:
+def load_rule_groups() -> Sequence[RuleGroup]:
     """Return the groups in alert_rules.toml."""
     content = Path(__file__).with_name("alert_rules.toml").read_bytes()
     return msgspec.toml.decode(content, type=dict[str, list[RuleGroup]])["groups"]
 
 
-def _introduction(name: str) -> str:
+def _read_introduction(name: str) -> str:
     return (Path(__file__).with_name("introductions") / name).read_text(encoding="utf-8").rstrip()
 
 
 def alert_rules() -> str:
     """Return the text of config/alerts.yml."""
     groups = []
-    for group in rule_groups():
-        rules = "\n".join(textwrap.indent(_rule_yaml(rule), " " * 6) for rule in group.rules)
+    for group in load_rule_groups():
+        rules = "\n".join(textwrap.indent(_render_rule_yaml(rule), " " * 6) for rule in group.rules)
         groups.append(f"  - name: {group.name}\n    interval: 30s\n    rules:\n{rules}")
-    return _introduction("alerts.yml") + "\ngroups:\n" + "\n".join(groups)
+    return _read_introduction("alerts.yml") + "\ngroups:\n" + "\n".join(groups)
 
 
-def _rule_yaml(rule: AlertRule) -> str:
+def _render_rule_yaml(rule: AlertRule) -> str:
     entry = load_runbook_entries()[rule.runbook]
     description = f"{rule.description} {entry.advice}"
     lines = [
@@ -88,21 +88,21 @@ def _rule_yaml(rule: AlertRule) -> str:
     return "\n".join(lines) + "\n"
 
 
-def troubleshooting_page() -> str:
+def render_troubleshooting_page() -> str:
     """Return the text of docs/operations/alert-runbooks.md."""
-    rules = [rule for group in rule_groups() for rule in group.rules]
-    paragraphs = [_introduction("troubles.md")]
+    rules = [rule for group in load_rule_groups() for rule in group.rules]
+    paragraphs = [_read_introduction("troubles.md")]
     for section in load_runbook_sections():
         paragraphs.append(f"## {section.title}")
         for key, entry in section.entries.items():
             alerts = [rule.alert for rule in rules if rule.runbook == key]
-            paragraphs += _entry_paragraphs(key, entry, alerts)
+            paragraphs += _render_entry_paragraphs(key, entry, alerts)
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
+def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield _wrap(entry.alert_advice)
+    yield _wrap_paragraph(entry.alert_advice)
     facts = []
     if entry.user_advice:
         facts.append(f"If you are not an administrator: {entry.user_advice}")
@@ -113,10 +113,10 @@ def _entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> I
     facts.append(f"Key: `{key}`")
     if entry.see:
         facts.append(f"See also: {entry.see}")
-    yield "\n".join(_wrap(f"- {fact}", indent="  ") for fact in facts)
+    yield "\n".join(_wrap_paragraph(f"- {fact}", indent="  ") for fact in facts)
 
 
-def _wrap(paragraph: str, indent: str = "") -> str:
+def _wrap_paragraph(paragraph: str, indent: str = "") -> str:
     """Break a paragraph into lines, but not inside a code span or a link, which readers search for and copy."""
     protected = _UNBREAKABLE.sub(lambda span: span[0].replace(" ", "\0"), paragraph)
     lines = textwrap.wrap(
@@ -125,15 +125,15 @@ def _wrap(paragraph: str, indent: str = "") -> str:
     return "\n".join(lines).replace("\0", " ")
 
 
-def acme_clients_page() -> str:
+def render_acme_clients_page() -> str:
     """Return the text of docs/deployment/acme-clients.md."""
-    paragraphs = [_introduction("acme-clients.md")]
+    paragraphs = [_read_introduction("acme-clients.md")]
     for guide in load_acme_client_guides():
-        paragraphs += _guide_paragraphs(guide)
+        paragraphs += _render_guide_paragraphs(guide)
     return "\n\n".join(paragraphs) + "\n"
 
 
-def _guide_paragraphs(guide: AcmeClientGuide) -> Iterator[str]:
+def _render_guide_paragraphs(guide: AcmeClientGuide) -> Iterator[str]:
     yield f"## {guide.name}"
     for step in guide.steps:
         is_file_name = "/" in step.where or "." in step.where
@@ -146,8 +146,8 @@ def _guide_paragraphs(guide: AcmeClientGuide) -> Iterator[str]:
 
 GENERATED: Mapping[str, Callable[[], str]] = {
     "config/alerts.yml": alert_rules,
-    "docs/deployment/acme-clients.md": acme_clients_page,
-    "docs/operations/alert-runbooks.md": troubleshooting_page,
+    "docs/deployment/acme-clients.md": render_acme_clients_page,
+    "docs/operations/alert-runbooks.md": render_troubleshooting_page,
 }
 """The function that returns each file's text, by the file's path."""
 

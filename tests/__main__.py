@@ -76,8 +76,8 @@ _ON_VAULT_TOO = (
 )
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
-_LACKS = re.compile(r"(\S+) is not installed: ([^;]+)")
-_GRACE = 20.0  # for runs to stop their child processes after an interrupt
+_NOT_INSTALLED_PATTERN = re.compile(r"(\S+) is not installed: ([^;]+)")
+_SHUTDOWN_GRACE_SECONDS = 20.0  # for runs to stop their child processes after an interrupt
 
 
 @attrs.define(eq=False)
@@ -87,7 +87,7 @@ class Run:
     process: subprocess.Popen[bytes]
     said: IO[bytes]
     vault: str = ""  # the program that it uses instead of OpenBao
-    _shown: int = 0
+    _printed_bytes: int = 0
 
     def follow(self) -> None:
         """Print the output as it appears, until the process exits."""
@@ -97,8 +97,10 @@ class Run:
 
     def show(self) -> None:
         """Print the output that is new since the last call."""
-        while text := os.pread(self.said.fileno(), 1 << 16, self._shown):  # a seek would move the writer's position
-            self._shown += len(text)
+        while text := os.pread(
+            self.said.fileno(), 1 << 16, self._printed_bytes
+        ):  # a seek would move the writer's position
+            self._printed_bytes += len(text)
             sys.stdout.buffer.write(text)
         sys.stdout.flush()
 
@@ -107,10 +109,10 @@ class Run:
         self.said.seek(0)
         for line in self.said.read().decode().splitlines():
             if skipped := _SKIPPED.match(line):
-                for program, how in _LACKS.findall(line):
+                for program, how in _NOT_INSTALLED_PATTERN.findall(line):
                     yield int(skipped[1]), program, how
 
-    def closing(self) -> str:
+    def read_summary_line(self) -> str:
         """Return pytest's final summary line."""
         self.said.seek(0)
         return next((line.decode() for line in reversed(self.said.readlines()) if b"===" in line), "")
@@ -131,7 +133,7 @@ def main() -> int:
         runs[0].follow()
         statuses = [run.process.wait() for run in runs]
     except KeyboardInterrupt:
-        end(runs)
+        stop_runs(runs)
         statuses = [signal.SIGINT]
     for run in runs:
         run.show()
@@ -144,7 +146,7 @@ def main() -> int:
         if run.vault:
             print("On HashiCorp ", end="", flush=True)
             subprocess.run([run.vault, "version"], check=False)
-        print(run.closing(), end="")
+        print(run.read_summary_line(), end="")
     return int(any(statuses))
 
 
@@ -178,11 +180,11 @@ def interrupt(number: int, frame: FrameType | None) -> NoReturn:
     raise KeyboardInterrupt
 
 
-def end(runs: list[Run]) -> None:
+def stop_runs(runs: list[Run]) -> None:
     """Interrupt each run once: runs have their own process groups, so a terminal's signals don't reach them."""
     for run in runs:
         run.process.send_signal(signal.SIGINT)
-    until = time.monotonic() + _GRACE
+    until = time.monotonic() + _SHUTDOWN_GRACE_SECONDS
     for run in runs:
         try:
             run.process.wait(max(0.0, until - time.monotonic()))

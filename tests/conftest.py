@@ -27,17 +27,17 @@ from tests.parts.private_network import enter_private_network
 from tests.parts.program import PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import forked_servers
 
-_LONGEST_FOLDER = 32  # a socket path can have at most 107 bytes
+_MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
 os.environ["PATH"] = PATH
 # Tests use their folders unquoted in commands, and create sockets there, whose paths must be short.
-if " " in tempfile.gettempdir() or len(tempfile.gettempdir()) > _LONGEST_FOLDER:
+if " " in tempfile.gettempdir() or len(tempfile.gettempdir()) > _MAX_TEMP_DIR_LENGTH:
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"
 
 # Variables that the product, its libraries or the test servers would inherit from the caller.
-_FOREIGN = (
+_INHERITED_VARIABLE_PREFIXES = (
     "ACME_MANAGER_",
     "VAULT_",
     "BAO_",
@@ -74,13 +74,13 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup; child proc
 
 
 @pytest.fixture(scope="session", autouse=True)
-def silent_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Remove variables that affect the product, and replace the system's CAs, which each TLS context loads."""
     one_ca = tmp_path_factory.mktemp("system") / "ca.pem"
     trustme.CA().cert_pem.write_to_path(one_ca)
     with pytest.MonkeyPatch.context() as environment:
         for name in os.environ:
-            if name.startswith(_FOREIGN) or name.upper() in _PROXIES:
+            if name.startswith(_INHERITED_VARIABLE_PREFIXES) or name.upper() in _PROXIES:
                 environment.delenv(name)
         environment.setenv("SSL_CERT_FILE", str(one_ca))
         yield
@@ -96,7 +96,7 @@ def no_services_of_the_machine() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def same_chances(request: pytest.FixtureRequest) -> None:
+def seeded_randomness(request: pytest.FixtureRequest) -> None:
     """Seed `random` and Trio's scheduler from the test name, except in long runs."""
     if not request.config.getoption("--long"):
         for generator in (random, scheduler._r):
@@ -122,7 +122,7 @@ def forward_clock() -> MockClock:
 
 
 @pytest.fixture(autouse=True)
-def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def restored_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Restore the logging configuration after each test, and keep loggers from caching it."""
     configure, before = structlog.configure, structlog.get_config()
     root = logging.getLogger()
@@ -163,7 +163,7 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def quick_starts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def shared_server_processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Fork the product's programs from a preloaded process, and reuse test servers between tests."""
     with forked_servers(), kept_servers(tmp_path_factory.mktemp("kept")):
         yield
@@ -179,21 +179,21 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector, call: pytest
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Generator[None, object, object]:
     """Skip a test whose fixtures need a program that is not installed."""
-    return (yield from _skipping())
+    return (yield from _skip_if_program_missing())
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, object, object]:
     """Skip a test that needs a program which is not installed."""
-    return (yield from _skipping())
+    return (yield from _skip_if_program_missing())
 
 
-def _skipping() -> Generator[None, object, object]:
+def _skip_if_program_missing() -> Generator[None, object, object]:
     """Turn a missing program into a skip, and keep the reason of skips that pytest-trio would drop from a group."""
     try:
         return (yield)
     except (Exception, pytest.skip.Exception) as error:
-        for cause in _inner(error):
+        for cause in _flatten_errors(error):
             if isinstance(cause, FileNotFoundError) and cause.filename in PACKAGES:
                 pytest.skip(str(NotInstalled(cause.filename)))
             if isinstance(cause, NotInstalled):
@@ -203,14 +203,14 @@ def _skipping() -> Generator[None, object, object]:
         raise
 
 
-def _inner(error: BaseException | None) -> Iterator[BaseException]:
+def _flatten_errors(error: BaseException | None) -> Iterator[BaseException]:
     """Yield all errors in a group, or in the context of a pytest-trio skip, innermost first."""
     if isinstance(error, BaseExceptionGroup):
         for member in error.exceptions:
-            yield from _inner(member)
+            yield from _flatten_errors(member)
     elif error is not None:
         if isinstance(error, pytest.skip.Exception):
-            yield from _inner(error.__context__)
+            yield from _flatten_errors(error.__context__)
         yield error
 
 

@@ -15,12 +15,12 @@ from tempfile import TemporaryDirectory
 
 from scripts.manual import blocks
 from scripts.packages import check_programs, check_restore, images
-from scripts.packages.release import say
-from scripts.packages.system import Failed, System, booted
+from scripts.packages.release import print_build_step
+from scripts.packages.system import DebianContainer, Failed, boot_container
 
 ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
-TOOLS = Path(sys.prefix, "bin")
+VENV_BIN_DIR = Path(sys.prefix, "bin")
 SUITES = ("bookworm", "trixie")
 INCLUDED = "python3,systemd,dbus,ca-certificates,openssl,pebble,curl,nginx-light"
 
@@ -40,20 +40,20 @@ END
 done
 """
 # Replacements for the CAs that the manual names.
-_CAS = {
+_CA_REPLACEMENTS = {
     "-ca=letsencrypt-staging": "-ca=https://localhost:14000/dir -ca-bundle=/srv/ca.pem",
     "-ca=letsencrypt": "-ca=https://localhost:14100/dir -ca-bundle=/srv/ca.pem",
 }
 # Answers to the prompts of `init`: the contact address, then the defaults.
-ANSWERS = ("me@example.test", "", "", "", "", "")
-_MOST_TYPED = 6  # from an empty host to a working HTTPS site
+INIT_ANSWERS = ("me@example.test", "", "", "", "", "")
+_MAX_TYPED_COMMANDS = 6  # from an empty host to a working HTTPS site
 _PAGE = "docs/getting-started/lets-encrypt-nginx.md"
 _VISIT = (
     "curl -fsk https://127.0.0.1:{ca}/roots/0 >/srv/ca-root && curl -fsS --cacert /srv/ca-root https://www.example.com/"
 )
 
 # Holds the dpkg lock, as a new system does while it installs updates.
-_BUSY = """
+_HOLD_DPKG_LOCK_SCRIPT = """
 import fcntl, time
 with open("/var/lib/dpkg/lock-frontend", "w") as file:
     fcntl.lockf(file, fcntl.LOCK_EX)
@@ -61,7 +61,7 @@ with open("/var/lib/dpkg/lock-frontend", "w") as file:
 """
 
 # Simulates a user of the web UI: logs in, requests a certificate, gets the install command, waits and renews.
-_PAGES = r"""
+_WEB_UI_SCRIPT = r"""
 import html, http.cookiejar, re, ssl, sys, time, urllib.parse, urllib.request
 key, step, certificate = sys.argv[1], sys.argv[2], "me/public/www.example.com"
 cookies = urllib.request.HTTPCookieProcessor(http.cookiejar.CookieJar())
@@ -123,28 +123,30 @@ def main() -> None:
     parser.add_argument("suite", nargs="*", default=["bookworm"], help=f"{' or '.join(SUITES)}; default: the first")
     suites = parser.parse_args().suite
     config = ROOT / "config"
-    subprocess.run([TOOLS / "hadolint", config / "containers/Containerfile"], check=True)
-    subprocess.run([TOOLS / "kubernetes-validate", "--strict", "--quiet", *config.glob("kubernetes/*")], check=True)
+    subprocess.run([VENV_BIN_DIR / "hadolint", config / "containers/Containerfile"], check=True)
+    subprocess.run(
+        [VENV_BIN_DIR / "kubernetes-validate", "--strict", "--quiet", *config.glob("kubernetes/*")], check=True
+    )
     with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
         roots = [Path(folder, suite, "root") for suite in suites]
-        bootstraps = [pool.submit(make, suite, root) for suite, root in zip(suites, roots, strict=True)]
+        bootstraps = [pool.submit(bootstrap_debian, suite, root) for suite, root in zip(suites, roots, strict=True)]
         try:
-            say("run the image")
+            print_build_step("run the image")
             check_image(Path(folder))
-            say("install the wheel")
+            print_build_step("install the wheel")
             check_wheel(Path(folder, "venv"))
             for root, ready in zip(roots, bootstraps, strict=True):
-                say(f"make a fresh {root.parent.name}")
+                print_build_step(f"make a fresh {root.parent.name}")
                 ready.result()
-                check(root)
-            say("lose nodes, and restore a backup")
-            check_restore.check(Path(folder), DIST)
+                check_package_lifecycle(root)
+            print_build_step("lose nodes, and restore a backup")
+            check_restore.check_disaster_recovery(Path(folder), DIST)
         except Failed as error:
             sys.exit(f"failed: {error}")
-    say("all is well")
+    print_build_step("all is well")
 
 
-def make(suite: str, root: Path) -> None:
+def bootstrap_debian(suite: str, root: Path) -> None:
     """Make a fresh Debian."""
     root.parent.mkdir()
     command = ["mmdebstrap", "--quiet", "--variant=minbase", "--format=directory"]
@@ -155,10 +157,10 @@ def make(suite: str, root: Path) -> None:
 def check_image(folder: Path) -> None:
     """Run the image with OpenBao. Raises Failed."""
     (archive,) = DIST.glob("acme-manager-with-openbao_*.oci.tar")
-    images.extract(archive, folder)
+    images.extract_image(archive, folder)
     root = folder / "root"
     root.mkdir()
-    for layer in images.layers(folder):
+    for layer in images.list_layer_paths(folder):
         subprocess.run(["tar", "--extract", "--gzip", f"--file={layer}", f"--directory={root}"], check=True)
     if shells := [name for name in ("sh", "bash", "dash", "apt", "dpkg") if (root / "usr/bin" / name).exists()]:
         raise Failed(f"the image has {shells}")
@@ -171,46 +173,46 @@ def check_image(folder: Path) -> None:
 
 def check_wheel(venv: Path) -> None:
     """Install the wheel with the libraries of a lock file, and start its programs."""
-    install = [TOOLS / "uv", "pip", "install", "--quiet", "--no-config", "--no-deps", f"--python={venv}"]
-    subprocess.run([TOOLS / "uv", "venv", "--quiet", "--no-config", venv], check=True)
+    install = [VENV_BIN_DIR / "uv", "pip", "install", "--quiet", "--no-config", "--no-deps", f"--python={venv}"]
+    subprocess.run([VENV_BIN_DIR / "uv", "venv", "--quiet", "--no-config", venv], check=True)
     subprocess.run([*install, "--require-hashes", f"--requirements={ROOT / 'config/lexicon.lock'}"], check=True)
     subprocess.run([*install, *DIST.glob("*.whl")], check=True)
     for kind in ("dns", "destinations"):
         subprocess.run([venv / "bin/python", "-I", check_programs.START, kind], check=True, stdout=subprocess.DEVNULL)
 
 
-def check(root: Path) -> None:
+def check_package_lifecycle(root: Path) -> None:
     """Install, configure, upgrade, remove and purge. Raises Failed."""
     shutil.copytree(DIST, root / "srv/release")
     (root / "etc/apt/sources.list.d/acme-manager.list").write_text("deb [trusted=yes] file:/srv/release ./\n")
     (root / "etc/hosts").write_text("127.0.0.1 localhost www.example.com\n::1 www.example.com\n")
     (root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
-    install, init, *production_ca_commands = production()
-    with booted(root) as system:
-        say("install")
+    install, init, *production_ca_commands = read_tutorial_commands()
+    with boot_container(root) as system:
+        print_build_step("install")
         if init.partition(" -")[0] not in system.type(install, ""):
             raise Failed("a new installation does not say what comes next")
-        installed(system, "acme-manager-server", "acme-manager")
-        say("configure")
-        key = configured(system, init, production_ca_commands)
-        say("use the programs that ship with it")
-        check_programs.check_programs(system, f"python3 -c {shlex.quote(_PAGES)} {key}")
-        say("upgrade")
+        check_fresh_installation(system, "acme-manager-server", "acme-manager")
+        print_build_step("configure")
+        key = check_initial_setup(system, init, production_ca_commands)
+        print_build_step("use the programs that ship with it")
+        check_programs.check_shipped_plugins(system, f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key}")
+        print_build_step("upgrade")
         system.run("apt-get update -o Dir::Etc::sourcelist=sources.list.d/acme-manager.list -o Dir::Etc::sourceparts=-")
-        upgraded(system)
-        say("remove and purge")
-        removed(system)
+        check_upgrade(system)
+        print_build_step("remove and purge")
+        check_removal(system)
 
 
-def production() -> Sequence[str]:
+def read_tutorial_commands() -> Sequence[str]:
     """Return the tutorial's commands: install, set up, and switch to a production CA."""
     text = "".join(block.text for block in blocks(_PAGE) if (block.language, block.run) == ("bash", "tested"))
-    for documented, replacement in {"_amd64": f"_{images.native()}", **_CAS}.items():
+    for documented, replacement in {"_amd64": f"_{images.get_native_architecture()}", **_CA_REPLACEMENTS}.items():
         text = text.replace(documented, replacement)
     return text.splitlines()
 
 
-def installed(system: System, program: str, unit: str) -> None:
+def check_fresh_installation(system: DebianContainer, program: str, unit: str) -> None:
     """Check that all files are installed, and that nothing runs or fails before there is a configuration."""
     system.expect(f"{program} -version", f"{program}, version ", "revision: ")
     system.run(f"{program} -version | grep 'revision: unknown'", fails=True)
@@ -226,7 +228,7 @@ def installed(system: System, program: str, unit: str) -> None:
     system.run(f"systemd-analyze verify {unit}.service acme-manager-backup.timer")
 
 
-def configured(system: System, init: str, real: Sequence[str]) -> str:
+def check_initial_setup(system: DebianContainer, init: str, real: Sequence[str]) -> str:
     """Follow the tutorial from `init` to a working HTTPS site, and return the API key.
 
     Also checks that an invalid configuration fails the start with a reason.
@@ -242,21 +244,21 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     system.run("systemctl reload nginx")
     probe_command = "curl -s http://www.example.com/.well-known/acme-challenge/x"  # nginx may still use its old config
     system.run(f"timeout 60 sh -c 'until {probe_command} | grep 502; do sleep 0.2; done'")
-    output = system.type(init, *ANSWERS)
+    output = system.type(init, *INIT_ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None or "The server is running." not in output:
         raise Failed(f"init does not end with a running server and its API key:\n{output}")
     system.expect("acme-manager-server -health", "healthy")
-    line = system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} line").strip()
-    system.run(f"systemd-run --quiet python3 -c {shlex.quote(_BUSY)}")
+    line = system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} line").strip()
+    system.run(f"systemd-run --quiet python3 -c {shlex.quote(_HOLD_DPKG_LOCK_SCRIPT)}")
     system.type(line.replace("sudo ", ""), "")  # confirms the prompt to change nginx's files
     system.expect(_VISIT.format(ca=15000), "Welcome to nginx")
-    system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} wait")
+    system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} wait")
     for command in real:
         system.type(command)
-    if len(system.typed) > _MOST_TYPED:
+    if len(system.typed) > _MAX_TYPED_COMMANDS:
         raise Failed(f"that are too many commands: {system.typed}")
-    system.run(f"python3 -c {shlex.quote(_PAGES)} {key[1]} renew")
+    system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} renew")
     system.run(f"for _ in $(seq 900); do {_VISIT.format(ca=15100)} && exit; sleep 0.2; done; exit 1")
     system.expect("acme-manager-client status", "www.example.com")  # commands find the files of their package
     system.run("acme-manager-server storage status")
@@ -267,10 +269,10 @@ def configured(system: System, init: str, real: Sequence[str]) -> str:
     return key[1]
 
 
-def upgraded(system: System) -> None:
+def check_upgrade(system: DebianContainer) -> None:
     """Check that an upgrade restarts the server, and preserves edited files and disabled or stopped units."""
     system.run("echo '# mine' >>/etc/default/acme-manager; systemctl disable acme-manager-client")
-    restarted_once(
+    check_single_restart(
         system, "apt-get install -y --reinstall acme-manager-server acme-manager-openbao acme-manager-client"
     )
     system.expect("acme-manager-server -health", "healthy")
@@ -283,7 +285,7 @@ def upgraded(system: System) -> None:
     system.run("test -z \"$(dpkg-query --show --showformat='${Conffiles}' 'acme-manager-*')\"")
 
 
-def restarted_once(system: System, upgrade: str) -> None:
+def check_single_restart(system: DebianContainer, upgrade: str) -> None:
     """Run a command that restarts the server. Raises Failed if that happens twice, as each time interrupts a node."""
     stops = "journalctl --unit=acme-manager --output=cat | grep -c ^Stopped || true"
     before = int(system.run(stops))
@@ -292,7 +294,7 @@ def restarted_once(system: System, upgrade: str) -> None:
         raise Failed(f"the server was restarted {times} times by: {upgrade}")
 
 
-def removed(system: System) -> None:
+def check_removal(system: DebianContainer) -> None:
     """Check that removing and purging delete everything except certificates, keys and the configuration."""
     system.run("systemctl enable --now acme-manager-backup.timer; apt-get remove -y 'acme-manager-*'")
     system.run('test -z "$(systemctl --failed --no-legend)"')

@@ -10,7 +10,7 @@ from pathlib import Path
 import yaml
 
 from scripts.manual import blocks
-from scripts.packages.system import System
+from scripts.packages.system import DebianContainer
 
 START = Path(__file__).with_name("start_programs.py")
 INCLUDED = "bind9,bind9-dnsutils,openssh-client,openssh-server"
@@ -71,14 +71,14 @@ dig +short TXT _acme-challenge.lego.example.com | grep -F "$value"
 """
 
 
-def start_programs(system: System) -> None:
+def start_programs(system: DebianContainer) -> None:
     """Start all programs for DNS and for destinations. Raises Failed."""
     shutil.copy(START, system.root / "srv")
     for program, kind in (("server", "dns"), ("client", "destinations")):
         system.run(f"/usr/lib/acme-manager-{program}/bin/python3 -I /srv/{START.name} {kind}")
 
 
-def check_programs(system: System, pages: str) -> None:
+def check_shipped_plugins(system: DebianContainer, pages: str) -> None:
     """Start every plugin, issue a wildcard certificate through a plugin, and deploy with `ssh`.
 
     Raises PackageCheckError on failure.
@@ -87,16 +87,16 @@ def check_programs(system: System, pages: str) -> None:
     system.run("for command in init invite join api-key storage; do acme-manager-server $command -help; done")
     system.run("acme-manager-client list; acme-manager-client get www.example.com; acme-manager-client setup -help")
     system.run(_DNS)
-    _allow_our_names(system)
+    _install_pre_issuance_hook(system)
     system.type(f"acme-manager-server init {_CA} -challenge=exec -domain=example.com {_VARIABLES}")
     system.run("systemctl reload acme-manager")
     system.run(f"{pages} wildcard")
     system.expect("curl -sk https://127.0.0.1:8989/metrics", 'plugin="exec"', 'plugin="allowed"')
-    _deliver(system)
+    _check_ssh_deployment(system)
     system.run(_LEGO)
 
 
-def _allow_our_names(system: System) -> None:
+def _install_pre_issuance_hook(system: DebianContainer) -> None:
     """Set up the hook in the manual."""
     (hook,) = (
         block.text
@@ -111,7 +111,7 @@ def _allow_our_names(system: System) -> None:
     config.write_text(config.read_text().replace("common:\n", f"common:\n  plugins: [{plugin}]\n", 1))
 
 
-def _deliver(system: System) -> None:
+def _check_ssh_deployment(system: DebianContainer) -> None:
     """Add the manual's destination to the agent's certificate, then check automatic and manual deployment."""
     system.run(_NAS)
     manual = next(block.text for block in blocks("docs/deployment/destinations.md") if block.language == "yaml")

@@ -16,7 +16,7 @@ import attrs
 
 from scripts.manual import blocks
 from scripts.packages import images
-from scripts.packages.system import Failed, System, booted
+from scripts.packages.system import DebianContainer, Failed, boot_container
 
 _BACKUP_PAGE = "docs/operations/backup.md"
 _RECOVERY_PAGE = "docs/operations/disaster-recovery.md"
@@ -30,7 +30,7 @@ _PEBBLE = {
     "certificate": "/srv/ca.pem",
     "privateKey": "/srv/ca.key",
 }
-_PATIENCE = 60  # joining normally takes 12 seconds
+_JOIN_TIMEOUT_SECONDS = 60  # joining normally takes 12 seconds
 _MAKE_CA = (
     "openssl req -x509 -newkey rsa:2048 -nodes -keyout /srv/ca.key -out /srv/ca.pem -subj /CN=ca "
     f"-addext subjectAltName=IP:{_CA} 2>/dev/null"
@@ -50,7 +50,7 @@ _CERTIFICATE = "/api/v1/certificate/test/www.example.com"
 class Host:
     """A booted host with the packages, at an address in the network."""
 
-    system: System
+    system: DebianContainer
     address: str
 
     def ask(self, path: str, *header: str, body: object = None) -> Any:
@@ -65,11 +65,11 @@ class Host:
         output = node.system.run(f"acme-manager-server invite {self.address}")
         command, code = re.findall(r"(?m)^    (\S.*)$", output)
         start = self.system.run(f"echo {code} | {command}").splitlines()[-1]
-        self.system.run(f"timeout {_PATIENCE} {start}")
+        self.system.run(f"timeout {_JOIN_TIMEOUT_SECONDS} {start}")
 
 
 @attrs.define
-class Network:
+class ContainerNetwork:
     """Fresh hosts on a switch, which is in a namespace of this process."""
 
     folder: Path
@@ -84,18 +84,20 @@ class Network:
         name = f"host{self.number}"
         address = f"10.0.0.{self.number}"
         root = self.folder / name / "root"
-        subprocess.run(["cp", "--archive", "--reflink=auto", "-T", self.base, _made(root)], check=True)
+        subprocess.run(
+            ["cp", "--archive", "--reflink=auto", "-T", self.base, _ensure_parent_directory(root)], check=True
+        )
         (root / "etc/hostname").write_text(f"{name}\n")
-        with booted(root) as system:
+        with boot_container(root) as system:
             ends = f"link add {name} type veth peer name eth0 netns {system.leader}"
             for words in (ends, f"link set {name} master switch up"):
-                _ip(self.switch, words)
+                _run_ip_command(self.switch, words)
             for words in (f"address add {address}/24 dev eth0", "link set eth0 up"):
-                _ip(system.leader, words)
+                _run_ip_command(system.leader, words)
             yield Host(system, address)
         shutil.rmtree(root.parent)
 
-    def seen_from_outside(self, *nodes: Host) -> str:
+    def run_external_health_check(self, *nodes: Host) -> str:
         """Return what the manual's line for cron prints on another host in the network."""
         (line,) = (block.text for block in blocks("docs/operations/notifications.md") if block.language == "cron")
         command = line.split(maxsplit=5)[5].replace("10.0.0.1 10.0.0.2", " ".join(node.address for node in nodes))
@@ -104,7 +106,7 @@ class Network:
 
 
 @contextmanager
-def opened_network(folder: Path, base: Path) -> Iterator[Network]:
+def open_container_network(folder: Path, base: Path) -> Iterator[ContainerNetwork]:
     """Open a network with a CA that accepts every challenge. Both outlive all hosts."""
     switch = subprocess.Popen(["unshare", "--net", "sh", "-ec", _SWITCH], stdout=subprocess.PIPE)
     try:
@@ -116,7 +118,7 @@ def opened_network(folder: Path, base: Path) -> Iterator[Network]:
         with (folder / "ca.log").open("wb") as log:
             ca = subprocess.Popen([*inside, "pebble", "-config=/srv/pebble.json"], env=environ, stdout=log, stderr=log)
         try:
-            yield Network(folder, base, switch.pid)
+            yield ContainerNetwork(folder, base, switch.pid)
         finally:
             ca.terminate()
             ca.wait()
@@ -125,46 +127,46 @@ def opened_network(folder: Path, base: Path) -> Iterator[Network]:
         switch.wait()
 
 
-def _ip(process: int, words: str) -> None:
+def _run_ip_command(process: int, words: str) -> None:
     subprocess.run(["nsenter", f"--target={process}", "--net", "ip", *words.split()], check=True)
 
 
-def check(folder: Path, dist: Path, suite: str = "bookworm") -> None:
+def check_disaster_recovery(folder: Path, dist: Path, suite: str = "bookworm") -> None:
     """Build a host image with the packages, and run the recovery scenarios. Raises PackageCheckError."""
-    base = _made(folder / "base")
+    base = _ensure_parent_directory(folder / "base")
     words = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={_INCLUDED}", "--format=directory", suite]
     subprocess.run([*words, base], check=True)
     for name in _PACKAGES:
-        (package,) = dist.glob(f"acme-manager-{name.format(images.native())}.deb")
+        (package,) = dist.glob(f"acme-manager-{name.format(images.get_native_architecture())}.deb")
         shutil.copy(package, base / "srv")
     subprocess.run(["chroot", base, "sh", "-ec", "apt-get install -y /srv/*.deb >/dev/null 2>&1"], check=True)
-    lose(folder, base)
+    run_node_loss_scenarios(folder, base)
 
 
-def lose(folder: Path, base: Path) -> None:
+def run_node_loss_scenarios(folder: Path, base: Path) -> None:
     """Lose one node of two, and then all. Raises Failed."""
     subprocess.run(["chroot", base, "sh", "-ec", _MAKE_CA], check=True)
     backup_dir = folder / "kept"
-    with opened_network(folder, base) as network:
+    with open_container_network(folder, base) as network:
         with network.host() as first:
-            token, serial = set_up(first)
+            token, serial = create_cluster(first)
             with network.host() as lost:
                 lost.join(first)
                 back_up(first.system, backup_dir)
             with network.host() as another:
                 another.join(first)
-                require(token, serial, first, another)
+                assert_cluster_has_certificate(token, serial, first, another)
         with network.host() as first, network.host() as second:
-            restore(first.system, backup_dir)
+            restore_backup(first.system, backup_dir)
             second.join(first)
-            require(token, serial, first, second)
-            if output := network.seen_from_outside(first, second):
+            assert_cluster_has_certificate(token, serial, first, second)
+            if output := network.run_external_health_check(first, second):
                 raise Failed(f"an outside check says of nodes that run: {output}")
-        if "No node" not in network.seen_from_outside(first, second):
+        if "No node" not in network.run_external_health_check(first, second):
             raise Failed("an outside check does not notice that all nodes are off")
 
 
-def require(token: str, serial: str, *hosts: Host) -> None:
+def assert_cluster_has_certificate(token: str, serial: str, *hosts: Host) -> None:
     """Raise Failed unless these hosts are one cluster, with this certificate."""
     for host in hosts:
         if (actual_serial := host.ask(_CERTIFICATE, token)["serial"]) != serial:
@@ -176,7 +178,7 @@ def require(token: str, serial: str, *hosts: Host) -> None:
             raise Failed(f"{host.address} is in a cluster of {nodes}")
 
 
-def set_up(host: Host) -> tuple[str, str]:
+def create_cluster(host: Host) -> tuple[str, str]:
     """Create a cluster with a certificate. Return an authorization header and the certificate's serial number."""
     host.system.run(
         f"acme-manager-server init -contact=me@example.test -ca=https://{_CA}:14000/dir -ca-bundle=/srv/ca.pem "
@@ -189,31 +191,33 @@ def set_up(host: Host) -> tuple[str, str]:
     return header, issued["serial"]
 
 
-def back_up(system: System, kept: Path) -> None:
+def back_up(system: DebianContainer, backup_dir: Path) -> None:
     """Run the manual's commands for scheduled backups, and copy the files that it lists to `backup_dir`."""
     key = system.run("age-keygen -o /srv/backup-key.txt 2>&1").split()[-1]
-    system.run(_documented(_BACKUP_PAGE, "Schedule daily backups", {"age1…": key}))
-    kept.mkdir()
+    system.run(_read_documented_commands(_BACKUP_PAGE, "Schedule daily backups", {"age1…": key}))
+    backup_dir.mkdir()
     for name in ("etc/acme-manager", "var/lib/acme-manager-backup", "srv/backup-key.txt"):
-        subprocess.run(["cp", "--recursive", system.root / name, kept], check=True)
+        subprocess.run(["cp", "--recursive", system.root / name, backup_dir], check=True)
 
 
-def restore(system: System, kept: Path) -> None:
+def restore_backup(system: DebianContainer, backup_dir: Path) -> None:
     """Run the manual's commands for restoring a lost cluster. Files are copied as root."""
-    subprocess.run(["cp", "--recursive", kept, system.root / "root"], check=True)
+    subprocess.run(["cp", "--recursive", backup_dir, system.root / "root"], check=True)
     system.run("cp --recursive /root/kept/acme-manager /etc")
     system.run("sed -i /ring_members/d /etc/acme-manager/config.yml")
-    (file,) = (kept / "acme-manager-backup").iterdir()
-    commands = _documented(_RECOVERY_PAGE, "Restore a lost cluster", {"FILE": f"acme-manager-backup/{file.name}"})
+    (file,) = (backup_dir / "acme-manager-backup").iterdir()
+    commands = _read_documented_commands(
+        _RECOVERY_PAGE, "Restore a lost cluster", {"FILE": f"acme-manager-backup/{file.name}"}
+    )
     system.run(f"cd /root/kept; {commands}")
 
 
-def _documented(page: str, heading: str, values: dict[str, str]) -> str:
+def _read_documented_commands(page: str, heading: str, values: dict[str, str]) -> str:
     """Return the commands in a section, with the values that readers fill in."""
     (text,) = (block.text for block in blocks(page) if (block.heading, block.run) == (heading, "tested"))
     return re.sub("|".join(values), lambda word: values[word[0]], text)
 
 
-def _made(folder: Path) -> Path:
+def _ensure_parent_directory(folder: Path) -> Path:
     folder.parent.mkdir(parents=True, exist_ok=True)
     return folder

@@ -14,10 +14,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from scripts.packages import release
-from scripts.packages.check import ANSWERS, CA, DIST, INCLUDED, production, restarted_once
+from scripts.packages.check import CA, DIST, INCLUDED, INIT_ANSWERS, check_single_restart, read_tutorial_commands
 from scripts.packages.check_programs import start_programs
-from scripts.packages.release import say
-from scripts.packages.system import Failed, System, booted
+from scripts.packages.release import print_build_step
+from scripts.packages.system import DebianContainer, Failed, boot_container
 
 _KEY = "check of ACME Manager"
 _DNF = "dnf --assumeyes --releasever=9"
@@ -70,42 +70,42 @@ def main() -> None:
     with TemporaryDirectory() as folder:
         root = Path(folder, "root")
         command = ["mmdebstrap", "--quiet", "--variant=minbase", f"--include={INCLUDED},dnf,zypper"]
-        say("make a fresh system")
+        print_build_step("make a fresh system")
         subprocess.run([*command, "--format=directory", "bookworm", root], check=True)
         try:
-            check(root)
+            check_rpm_lifecycle(root)
         except Failed as error:
             sys.exit(f"failed: {error}")
-    say("all is well")
+    print_build_step("all is well")
 
 
-def check(root: Path) -> None:
+def check_rpm_lifecycle(root: Path) -> None:
     """Install, configure, upgrade and remove. Raises Failed."""
-    publish(root / "srv/release")
+    create_signed_repository(root / "srv/release")
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     for folder in ("etc/yum.repos.d", "etc/zypp/repos.d"):
         (root / folder).mkdir(parents=True, exist_ok=True)
         (root / folder / "release.repo").write_text(_REPOSITORY)
-    with booted(root) as system:
-        say("install")
+    with boot_container(root) as system:
+        print_build_step("install")
         system.run(f"{_DNF} install acme-manager-client")
         system.run(f"{_ZYPPER} install acme-manager-server acme-manager-openbao")
         system.run("test -s /usr/share/acme-manager-server/agent/repodata/repomd.xml")  # which is only recommended
         system.expect("systemctl is-enabled acme-manager acme-manager-client", "enabled\nenabled")
         system.expect("stat --format='%U:%G %a' /etc/acme-manager", "root:acme-manager 2750")
         start_programs(system)
-        say("configure")
-        configured(system)
-        say("upgrade")
-        upgraded(system)
-        say("remove")
+        print_build_step("configure")
+        check_initial_setup(system)
+        print_build_step("upgrade")
+        check_upgrade(system)
+        print_build_step("remove")
         system.run(f"{_DNF} remove acme-manager-client; {_ZYPPER} remove acme-manager-server")
         system.run("systemctl is-active acme-manager acme-manager-client", fails=True)
         system.run("test ! -e /usr/lib/acme-manager-client && test ! -e /usr/lib/acme-manager-server")
         system.run("openssl pkey -noout -in /var/lib/acme-manager-client/certificates/public/www.example.test.key")
 
 
-def publish(folder: Path) -> None:
+def create_signed_repository(folder: Path) -> None:
     """Copy the release to a folder, as a repository that is signed with a key of its own."""
     shutil.copytree(DIST, folder, ignore=shutil.ignore_patterns("agent", "*.tar"))
     with TemporaryDirectory() as home:
@@ -117,16 +117,16 @@ def publish(folder: Path) -> None:
         try:
             key = ["--passphrase=", "--quick-generate-key", _KEY, "rsa3072", "sign", "never"]
             subprocess.run(["gpg", "--batch", "--quiet", "--pinentry-mode=loopback", *key], check=True)
-            release.publish(folder, release.git("rev-parse", "HEAD"), _KEY)
+            release.create_package_repository(folder, release.run_git("rev-parse", "HEAD"), _KEY)
         finally:
             subprocess.run(["gpgconf", "--kill", "all"], check=True)
 
 
-def configured(system: System) -> None:
+def check_initial_setup(system: DebianContainer) -> None:
     """Check that the agent gets a certificate after `init`."""
     system.run(CA)
-    _, init, *_ = production()
-    output = system.type(init, *ANSWERS)
+    _, init, *_ = read_tutorial_commands()
+    output = system.type(init, *INIT_ANSWERS)
     key = re.search(r"(?m)^ +(\S{43})$", output)
     if key is None:
         raise Failed(f"init shows no API key:\n{output}")
@@ -135,7 +135,7 @@ def configured(system: System) -> None:
     system.expect(_AGENT, "www.example.test")
 
 
-def upgraded(system: System) -> None:
+def check_upgrade(system: DebianContainer) -> None:
     """Check that an upgrade restarts both services, and preserves edited files and a disabled unit."""
     system.run("echo '# mine' >>/etc/default/acme-manager; systemctl disable acme-manager-client")
     pid = "systemctl show --property=MainPID acme-manager-client"
@@ -143,7 +143,7 @@ def upgraded(system: System) -> None:
     system.run(f"{_DNF} reinstall acme-manager-client")
     if system.run(pid) == before:
         raise Failed("the agent was not restarted")
-    restarted_once(system, f"{_ZYPPER} install --force acme-manager-server acme-manager-openbao")
+    check_single_restart(system, f"{_ZYPPER} install --force acme-manager-server acme-manager-openbao")
     system.run("systemctl is-active acme-manager acme-manager-client")
     system.expect("acme-manager-server -health", "healthy")
     system.expect("cat /etc/default/acme-manager", "# mine")

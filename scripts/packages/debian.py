@@ -10,7 +10,7 @@ from pathlib import Path
 from scripts.packages.package import Package
 
 
-def pack(root: Path, package: Package, out: Path) -> None:
+def build_deb(root: Path, package: Package, out: Path) -> None:
     """Write a package with everything in `root`, where `DEBIAN` has its scripts and half of the control file.
 
     `postinst` makes the settings of a service: dpkg would ask about files that programs write, whenever ours change.
@@ -24,7 +24,7 @@ def pack(root: Path, package: Package, out: Path) -> None:
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environ)
 
 
-def content(path: Path) -> str:
+def compute_content_digest(path: Path) -> str:
     """Return a digest of the package's content that does not depend on its compression."""
     parts = (
         subprocess.run(["dpkg-deb", part, path], capture_output=True, check=True).stdout

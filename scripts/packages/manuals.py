@@ -87,59 +87,68 @@ PROGRAMS = (
 )
 
 
-def generate() -> dict[str, str]:
+def render_all_files() -> dict[str, str]:
     """Return the text of each file by its path below /usr/share."""
     return {
         path: text
         for program in PROGRAMS
         for path, text in {
-            f"man/man1/{program.name}.1": manual(program),
-            f"bash-completion/completions/{program.name}": bash(program),
-            f"fish/vendor_completions.d/{program.name}.fish": fish(program),
-            f"zsh/vendor-completions/_{program.name}": zsh(program),
+            f"man/man1/{program.name}.1": render_man_page(program),
+            f"bash-completion/completions/{program.name}": render_bash_completion(program),
+            f"fish/vendor_completions.d/{program.name}.fish": render_fish_completion(program),
+            f"zsh/vendor-completions/_{program.name}": render_zsh_completion(program),
         }.items()
     }
 
 
-def manual(program: Program) -> str:
+def render_man_page(program: Program) -> str:
     """Return the manual page in the macros of man(7)."""
     return "\n".join(
         [
             f'.TH {program.name.upper()} 1 "" "ACME Manager"',
-            *(".SH NAME", f"{_roff(program.name)} \\- {_roff(program.summary)}"),
-            *(".SH SYNOPSIS", f".B {_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
-            *(".SH DESCRIPTION", _roff(program.description)),
-            *(".SH COMMANDS", *_terms(program.commands)),
+            *(".SH NAME", f"{_escape_roff(program.name)} \\- {_escape_roff(program.summary)}"),
+            *(".SH SYNOPSIS", f".B {_escape_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
+            *(".SH DESCRIPTION", _escape_roff(program.description)),
+            *(".SH COMMANDS", *_format_roff_definitions(program.commands)),
             *(".SH OPTIONS", "Write -name=value or -name value. For a boolean flag, write -name or -name=false."),
-            *(line for flag in program.sorted_flags() for line in (".TP", _heading(flag), *_explained(flag))),
-            *(".SH EXIT STATUS", *_terms({str(status): text for status, text in program.statuses.items()})),
-            *(".SH FILES", *_terms(program.files)),
-            *(".SH SEE ALSO", f".BR {_roff(program.see_also)} (1)", ""),
+            *(
+                line
+                for flag in program.sorted_flags()
+                for line in (".TP", _format_flag_heading(flag), *_format_flag_description(flag))
+            ),
+            *(
+                ".SH EXIT STATUS",
+                *_format_roff_definitions({str(status): text for status, text in program.statuses.items()}),
+            ),
+            *(".SH FILES", *_format_roff_definitions(program.files)),
+            *(".SH SEE ALSO", f".BR {_escape_roff(program.see_also)} (1)", ""),
         ]
     )
 
 
-def _terms(texts: Mapping[str, str]) -> list[str]:
-    return [line for term, text in texts.items() for line in (".TP", rf"\fB{_roff(term)}\fR", _roff(text))]
+def _format_roff_definitions(texts: Mapping[str, str]) -> list[str]:
+    return [
+        line for term, text in texts.items() for line in (".TP", rf"\fB{_escape_roff(term)}\fR", _escape_roff(text))
+    ]
 
 
-def _heading(flag: Flag) -> str:
+def _format_flag_heading(flag: Flag) -> str:
     value = "" if flag.kind is FlagType.BOOL else rf" \fI{get_value_placeholder(flag)}\fR"
-    return rf"\fB{_roff(f'-{flag.name}')}\fR{value}"
+    return rf"\fB{_escape_roff(f'-{flag.name}')}\fR{value}"
 
 
-def _explained(flag: Flag) -> list[str]:
+def _format_flag_description(flag: Flag) -> list[str]:
     default = format_flag_value(flag.kind, flag.default)
-    return [_roff(flag.help), *([_roff(f"Default: {default}")] if default not in {"", "false"} else [])]
+    return [_escape_roff(flag.help), *([_escape_roff(f"Default: {default}")] if default not in {"", "false"} else [])]
 
 
-def _roff(text: str) -> str:
+def _escape_roff(text: str) -> str:
     """Escape text, which may not look like a request at the start of a line."""
     text = text.replace("\\", r"\e").replace("-", r"\-")
     return rf"\&{text}" if text.startswith((".", "'")) else text
 
 
-def bash(program: Program) -> str:
+def render_bash_completion(program: Program) -> str:
     """Return the completion for bash."""
     function = f"_{program.name.replace('-', '_')}"
     words = " ".join([*program.commands, *(f"-{flag.name}" for flag in program.sorted_flags())])
@@ -161,37 +170,40 @@ def _takes_a_path(flag: Flag) -> bool:
     return flag.kind is FlagType.STRING and flag.name.endswith(("-path", "-file", "import", "dev.data"))
 
 
-def fish(program: Program) -> str:
+def render_fish_completion(program: Program) -> str:
     """Return the completion for fish."""
     commands = [
-        f"complete -c {program.name} -n __fish_is_first_arg -a {name} -d {_quoted(text)}"
+        f"complete -c {program.name} -n __fish_is_first_arg -a {name} -d {_quote_for_fish(text)}"
         for name, text in program.commands.items()
     ]
     flags = [
-        f"complete -c {program.name} -o {flag.name}{_in_fish(flag)} -d {_quoted(flag.help)}"
+        f"complete -c {program.name} -o {flag.name}{_format_fish_value_option(flag)} -d {_quote_for_fish(flag.help)}"
         for flag in program.sorted_flags()
     ]
     return "\n".join([*commands, *flags, ""])
 
 
-def _in_fish(flag: Flag) -> str:
+def _format_fish_value_option(flag: Flag) -> str:
     if flag.kind is FlagType.BOOL:
         return ""
     return " -r" if _takes_a_path(flag) else " -x"
 
 
-def _quoted(text: str) -> str:
+def _quote_for_fish(text: str) -> str:
     return "'" + text.replace("\\", r"\\").replace("'", r"\'") + "'"
 
 
-def zsh(program: Program) -> str:
+def render_zsh_completion(program: Program) -> str:
     """Return the completion for zsh."""
-    commands = " ".join(f"{name}\\:{_in_zsh(text)}" for name, text in program.commands.items())
+    commands = " ".join(f"{name}\\:{_escape_for_zsh(text)}" for name, text in program.commands.items())
     return "\n".join(
         [
             f"#compdef {program.name}",
             "_arguments \\",
-            *(f"    '-{flag.name}[{_in_zsh(flag.help)}]{_value_in_zsh(flag)}' \\" for flag in program.sorted_flags()),
+            *(
+                f"    '-{flag.name}[{_escape_for_zsh(flag.help)}]{_format_zsh_value_spec(flag)}' \\"
+                for flag in program.sorted_flags()
+            ),
             f"    '1::command:(({commands}))' \\",
             "    '*:file:_files'",
             "",
@@ -199,13 +211,13 @@ def zsh(program: Program) -> str:
     )
 
 
-def _value_in_zsh(flag: Flag) -> str:
+def _format_zsh_value_spec(flag: Flag) -> str:
     if flag.kind is FlagType.BOOL:
         return ""
     return f":{get_value_placeholder(flag)}:{'_files' if _takes_a_path(flag) else ''}"
 
 
-def _in_zsh(text: str) -> str:
+def _escape_for_zsh(text: str) -> str:
     for special in '\\:[]() "':
         text = text.replace(special, f"\\{special}")
     return text.replace("'", r"'\''")
@@ -213,7 +225,7 @@ def _in_zsh(text: str) -> str:
 
 def main() -> None:
     """Write all files."""
-    for path, text in generate().items():
+    for path, text in render_all_files().items():
         (SHARE / path).parent.mkdir(parents=True, exist_ok=True)
         (SHARE / path).write_text(text, encoding="utf-8")
 

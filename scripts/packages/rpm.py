@@ -36,10 +36,19 @@ _SETTINGS = {
     "use_source_date_epoch_as_buildtime": "1",
 }
 # Query options for everything in a package except the files' content, which %{PAYLOADDIGESTALT} covers.
-_HEAD = ("--dump", "--scripts", "--filetriggers", "--requires", "--recommends", "--suggests", "--enhances", "--info")
+_HEADER_QUERY_OPTIONS = (
+    "--dump",
+    "--scripts",
+    "--filetriggers",
+    "--requires",
+    "--recommends",
+    "--suggests",
+    "--enhances",
+    "--info",
+)
 
 
-def pack(root: Path, package: Package, out: Path) -> None:
+def build_rpm(root: Path, package: Package, out: Path) -> None:
     """Write a package with everything in `root`, where `package.spec` has its dependencies and scripts."""
     rest = (root / "package.spec").read_text(encoding="utf-8")
     (root / "package.spec").unlink()
@@ -57,7 +66,14 @@ def pack(root: Path, package: Package, out: Path) -> None:
         spec = Path(folder, f"{package.name}.spec")
         spec.write_text(text, encoding="utf-8")
         settings = {**_SETTINGS, "_topdir": folder, "_rpmdir": out, "_binary_payload": payload}
-        command = ["rpmbuild", "-bb", "--quiet", "--noclean", f"--buildroot={root}", f"--target={machine(package)}"]
+        command = [
+            "rpmbuild",
+            "-bb",
+            "--quiet",
+            "--noclean",
+            f"--buildroot={root}",
+            f"--target={get_rpm_architecture(package)}",
+        ]
         command += [f"--define={name} {value}" for name, value in settings.items()]
         environ = {"PATH": "/usr/bin:/bin", "SOURCE_DATE_EPOCH": str(package.epoch)}
         process = subprocess.run([*command, spec], env=environ, capture_output=True, text=True, check=False)
@@ -66,16 +82,16 @@ def pack(root: Path, package: Package, out: Path) -> None:
             process.check_returncode()
 
 
-def machine(package: Package) -> str:
+def get_rpm_architecture(package: Package) -> str:
     """Return the RPM name of the package's architecture."""
     return MACHINES.get(package.architecture, "noarch")
 
 
-def content(path: Path) -> str:
+def compute_content_digest(path: Path) -> str:
     """Return a digest of the package's content that does not depend on its compression."""
     command = ["rpm", "--query", "--package", "--nosignature", path]
     digest = subprocess.run([*command, "--queryformat=%{PAYLOADDIGESTALT}"], capture_output=True, check=True).stdout
-    head = subprocess.run([*command, *_HEAD], capture_output=True, check=True).stdout
+    head = subprocess.run([*command, *_HEADER_QUERY_OPTIONS], capture_output=True, check=True).stdout
     lines = (line for line in head.splitlines() if not line.startswith(b"rpmlib("))  # one names the compression
     return hashlib.sha256(b"\n".join((digest, *lines))).hexdigest()
 

@@ -27,7 +27,7 @@ from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, PluginMetrics
 from acme_manager.util.clock import SystemClock
 
 
-async def start(kind: str) -> None:
+async def check_plugins_start(kind: str) -> None:
     """Start all programs of one kind."""
     logs.configure_logging("error", "logfmt")
     if kind == "dns":
@@ -38,21 +38,21 @@ async def start(kind: str) -> None:
     runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
     folder = locate_shipped_plugin("exec").parent
     files = sorted(path for path in (folder if kind == "dns" else folder / kind).iterdir() if path.is_file())
-    is_working = _provides if kind == "dns" else _delivers
+    is_working = _is_working_dns_plugin if kind == "dns" else _is_working_destination_plugin
     if broken := [path.name for path in files if not await is_working(runner, path)]:
         sys.exit(f"these programs for {kind} don't start: {', '.join(broken)}")
     print(*(path.name for path in files))
 
 
-async def _provides(runner: PluginRunner, path: Path) -> bool:
+async def _is_working_dns_plugin(runner: PluginRunner, path: Path) -> bool:
     plugin = Plugin(name=path.name, path=path, timeout=60.0)
     result = await runner.run(plugin, "describe", ["describe"], interpreter=SHIPPED_PLUGIN_INTERPRETER)
     return bool(result.output.get("name") == path.name)
 
 
-async def _delivers(runner: PluginRunner, path: Path) -> bool:
+async def _is_working_destination_plugin(runner: PluginRunner, path: Path) -> bool:
     return await DestinationProgram(Destination(name=path.name, program=path.name), runner).supports_action("deploy")
 
 
 if __name__ == "__main__":
-    trio.run(start, *sys.argv[1:])
+    trio.run(check_plugins_start, *sys.argv[1:])

@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-_BOOT = 180.0  # booting normally takes 1 second
+_BOOT_TIMEOUT_SECONDS = 180.0  # booting normally takes 1 second
 # Kernel arguments for hosts with cgroup v1.
-_OLD_CGROUPS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
+_CGROUP_V1_ARGUMENTS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
 # With cgroup v1, two concurrent systemd instances would share their cgroups and could not stop the processes in them.
-_APART = """
+_ISOLATE_CGROUP_SCRIPT = """
 for layout in /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do
     [ ! -d $layout ] || { mkdir "$layout/$0"; echo $$ >"$layout/$0/cgroup.procs"; }
 done
@@ -26,14 +26,14 @@ class Failed(Exception):
     """A check of the installed release failed."""
 
 
-class System:
+class DebianContainer:
     """A running Debian container without a network."""
 
     def __init__(self, root: Path, leader: int) -> None:
         self.root = root
         self.leader = leader
         self.typed: list[str] = []
-        self._enter = [
+        self._nsenter_command = [
             "nsenter",
             f"--target={leader}",
             "--mount",
@@ -57,7 +57,7 @@ class System:
             "LC_ALL": "C.UTF-8",
         }
         process = subprocess.run(
-            [*self._enter, "/bin/sh", "-ec", script],
+            [*self._nsenter_command, "/bin/sh", "-ec", script],
             env=environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -88,7 +88,7 @@ class System:
 
 
 @contextmanager
-def booted(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[System]:
+def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[DebianContainer]:
     """Boot a Debian root directory, and shut the container down after the block.
 
     `extra_arguments` holds options of systemd-nspawn, then kernel arguments. `wrapper_command` must exec its arguments.
@@ -104,29 +104,29 @@ def booted(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[System]:
     ]
     command += ["--boot", "--console=pipe", *more]
     if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
-        command += _OLD_CGROUPS
+        command += _CGROUP_V1_ARGUMENTS
     group = f"booted-{os.getpid()}-{root.parent.name}"
-    command = ["sh", "-ec", _APART, group, *command]
+    command = ["sh", "-ec", _ISOLATE_CGROUP_SCRIPT, group, *command]
     with (root.parent / "console").open("wb") as console:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=console, stderr=console)
     try:
-        system = System(root, _leader(process))
+        system = DebianContainer(root, _wait_for_init_pid(process))
         system.run("until systemctl is-system-running --wait | grep -E 'running|degraded'; do sleep 0.2; done")
         yield system
         system.run("systemctl poweroff")
-        process.wait(_BOOT)
+        process.wait(_BOOT_TIMEOUT_SECONDS)
     finally:
         process.terminate()
-        process.wait(_BOOT)
+        process.wait(_BOOT_TIMEOUT_SECONDS)
         for cgroup_path in Path("/sys/fs/cgroup").glob(f"*/{group}"):
             for folder, _, _ in os.walk(cgroup_path, topdown=False):
                 Path(folder).rmdir()
 
 
-def _leader(process: subprocess.Popen[bytes]) -> int:
+def _wait_for_init_pid(process: subprocess.Popen[bytes]) -> int:
     """Wait until the container's systemd runs, and return its process ID."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    deadline = time.monotonic() + _BOOT
+    deadline = time.monotonic() + _BOOT_TIMEOUT_SECONDS
     while time.monotonic() < deadline and process.poll() is None:
         child_pids = children.read_text().split()
         if child_pids and Path(f"/proc/{child_pids[0]}/comm").read_text() == "systemd\n":

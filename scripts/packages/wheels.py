@@ -19,18 +19,22 @@ PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 
 # Metadata files that the installer writes, or that differ between the wheels of a library.
-_NOTES = frozenset({"RECORD", "WHEEL", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json", "uv_build.json"})
+_INSTALLER_METADATA_FILES = frozenset(
+    {"RECORD", "WHEEL", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json", "uv_build.json"}
+)
 
-_BUILDERS = frozenset(
+_BUILD_DEPENDENCIES = frozenset(
     {"editables", "hatchling", "packaging", "pathspec", "pluggy", "tomlkit", "trove-classifiers"}
 )  # hatchling and its dependencies
 
 
-class Conflict(Exception):
+class WheelConflictError(Exception):
     """Two wheels have different files of the same name."""
 
 
-def install(uv: Path, store: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]) -> None:
+def install_locked_libraries(
+    uv: Path, store: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]
+) -> None:
     """Install every library in the text of a lock file into `site`. Raises WheelConflictError.
 
     The libraries are unpacked once, into `store`; `site` gets hard links to those files.
@@ -38,12 +42,12 @@ def install(uv: Path, store: Path, lock: str, architecture: str, site: Path, pyt
     unpacked = store / hashlib.sha256(repr((lock, architecture, *pythons)).encode()).hexdigest()
     if not unpacked.exists():
         with TemporaryDirectory(dir=store) as folder:
-            _unpack(uv, lock, architecture, Path(folder, "all"), pythons)
+            _unpack_wheels(uv, lock, architecture, Path(folder, "all"), pythons)
             Path(folder, "all").rename(unpacked)
     shutil.copytree(unpacked, site, copy_function=os.link, dirs_exist_ok=True)
 
 
-def _unpack(uv: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]) -> None:
+def _unpack_wheels(uv: Path, lock: str, architecture: str, site: Path, pythons: Collection[str]) -> None:
     for python in pythons:
         with TemporaryDirectory(dir=site.parent) as folder:
             lock_file = Path(folder, "lock")
@@ -53,31 +57,35 @@ def _unpack(uv: Path, lock: str, architecture: str, site: Path, pythons: Collect
             command += [f"--python-version={python}", f"--python-platform={MACHINES[architecture]}-manylinux_2_28"]
             command += ["--only-binary=:all:", "--no-deps", "--require-hashes", f"--requirements={lock_file}"]
             subprocess.run(command, check=True)
-            merge(target, site)
+            merge_site_packages(target, site)
 
 
-def merge(source: Path, site: Path) -> None:
+def merge_site_packages(source: Path, site: Path) -> None:
     """Move all modules from `source` to `site`. Raises WheelConflictError if an existing file differs."""
     for file in sorted(path for path in source.rglob("*") if path.is_file()):
         name = file.relative_to(source)
-        if (len(name.parts) == 1 and name.name.startswith(".")) or name.parts[0] == "bin" or _is_a_note(name):
+        if (
+            (len(name.parts) == 1 and name.name.startswith("."))
+            or name.parts[0] == "bin"
+            or _is_installer_metadata(name)
+        ):
             continue
         destination = site / name
         if destination.exists() and destination.read_bytes() != file.read_bytes():
-            raise Conflict(f"{name} is not the same in all wheels, so the Pythons can't share it")
+            raise WheelConflictError(f"{name} is not the same in all wheels, so the Pythons can't share it")
         destination.parent.mkdir(parents=True, exist_ok=True)
         file.replace(destination)
 
 
-def _is_a_note(name: Path) -> bool:
-    return name.parts[0].endswith(".dist-info") and len(name.parts) == 2 and name.name in _NOTES
+def _is_installer_metadata(name: Path) -> bool:
+    return name.parts[0].endswith(".dist-info") and len(name.parts) == 2 and name.name in _INSTALLER_METADATA_FILES
 
 
-def libraries(lock: str) -> dict[str, str]:
+def split_lock_by_library(lock: str) -> dict[str, str]:
     """Return the part of a lock file about each library, by name."""
     return {match[1]: match[0] for match in re.finditer(r"(?m)^([\w.-]+)==.*(?:\n +--hash=.*)+\n?", lock)}
 
 
-def to_run(lock: str) -> str:
+def remove_build_dependencies(lock: str) -> str:
     """Return the lock file's text without the libraries that are only needed to build the project's wheel."""
-    return "".join(text for name, text in libraries(lock).items() if name not in _BUILDERS)
+    return "".join(text for name, text in split_lock_by_library(lock).items() if name not in _BUILD_DEPENDENCIES)

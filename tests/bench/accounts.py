@@ -32,9 +32,9 @@ from tests.parts.stock import Record, store
 
 _SIZES = (100, 1000, 10_000)
 _CLIENTS = 100  # clients measured at each size
-_AT_ONCE = 8
-_PATIENCE = 600.0
-_LOOK = 0.25
+_MAX_CONCURRENCY = 8
+_TIMEOUT_SECONDS = 600.0
+_POLL_INTERVAL_SECONDS = 0.25
 _TIDIED = re.compile(
     r'^acme_manager_worker_last_success_timestamp_seconds\{worker="ACME clients"\} [1-9]', re.MULTILINE
 )
@@ -64,7 +64,7 @@ async def cost_of_accounts(
         costs = []
         for step in (register, _sign, AcmeClient.look_up):
             before = cpu_of(server.program.pid)
-            await map_concurrently(step, clients, max_concurrency=_AT_ONCE)
+            await map_concurrently(step, clients, max_concurrency=_MAX_CONCURRENCY)
             costs.append(f"{1000 * (cpu_of(server.program.pid) - before) / _CLIENTS:.1f}")
         for client in clients:
             await client.http.aclose()
@@ -91,9 +91,9 @@ def _record(token: str, number: int) -> Record:
 async def _tidied(server: Node) -> None:
     """Wait until the leader has read all accounts."""
     async with server.anonymous() as client:
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_TIMEOUT_SECONDS):
             while not _TIDIED.search((await client.get("/metrics")).text):  # noqa: ASYNC110 nobody tells us
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
 
 async def _sign(client: AcmeClient) -> None:

@@ -70,7 +70,7 @@ class House:
 
 
 @asynccontextmanager
-async def open_house(folder: Path) -> AsyncIterator[House]:
+async def open_environment(folder: Path) -> AsyncIterator[House]:
     """Start the server and its dependencies as in a real installation."""
     http_port = steady_port("bench")
     acme_port = steady_port("acme server")
@@ -110,7 +110,7 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
     others: list[float] = []
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
         async with (
-            open_house(Path(folder)) as environment,
+            open_environment(Path(folder)) as environment,
             environment.client(here=True) as here,
             environment.client(here=False) as there,
         ):
@@ -145,35 +145,35 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
     say(f"{_CROWD} clients that connect at once are all served within {crowd:.0f} s\n\n{accounts}")
 
 
-async def _cpu(house: House, client: AcmeClient | None, wanted: Sequence[str], others: list[float]) -> float:
+async def _cpu(environment: House, client: AcmeClient | None, wanted: Sequence[str], others: list[float]) -> float:
     """Return the server's CPU ms for each certificate; without a client, they are requested by the API."""
     certificates: dict[str, str] = {}
     waiting = list(wanted)
-    async with _ways(house, client, wanted) as get:
+    async with _ways(environment, client, wanted) as get:
 
         async def work() -> None:
             while waiting:
                 name = waiting.pop()
                 certificates[name] = await get(name)
 
-        with machine.measured({_SERVER: house.server.program.pid}) as cost:
+        with machine.measured({_SERVER: environment.server.program.pid}) as cost:
             async with trio.open_nursery() as nursery:
                 for _ in range(_IN_FLIGHT):  # each worker keeps its connection open
                     nursery.start_soon(work)
     check_certificates(certificates, wanted, "ACME client" if client else "API")
-    await check_clean(house.dns, wanted, "the server")
+    await check_clean(environment.dns, wanted, "the server")
     others.append(cost.others / cost.wall)
     return 1000 * cost.parts[_SERVER] / len(wanted)
 
 
-async def _crowd(house: House) -> float:
+async def _crowd(environment: House) -> float:
     """Return how many seconds it takes until many new connections have been served, each with the directory."""
-    trust = ssl.create_default_context(cafile=str(house.folder / "root.pem"))
+    trust = ssl.create_default_context(cafile=str(environment.folder / "root.pem"))
     limits = httpx.Limits(max_connections=_CROWD)
     async with httpx.AsyncClient(verify=trust, trust_env=False, timeout=None, limits=limits) as clients:
 
         async def ask() -> None:
-            (await clients.get(house.eab["directory"])).raise_for_status()
+            (await clients.get(environment.eab["directory"])).raise_for_status()
 
         began = time.perf_counter()
         async with trio.open_nursery() as nursery:
@@ -182,9 +182,9 @@ async def _crowd(house: House) -> float:
         return time.perf_counter() - began
 
 
-async def _time(house: House, client: AcmeClient | None, name: str) -> float:
+async def _time(environment: House, client: AcmeClient | None, name: str) -> float:
     """Return the milliseconds needed to obtain one certificate."""
-    async with _ways(house, client, [name]) as get:
+    async with _ways(environment, client, [name]) as get:
         began = time.perf_counter()
         await get(name)
         return 1000 * (time.perf_counter() - began)
@@ -192,16 +192,16 @@ async def _time(house: House, client: AcmeClient | None, name: str) -> float:
 
 @asynccontextmanager
 async def _ways(
-    house: House, client: AcmeClient | None, wanted: Sequence[str]
+    environment: House, client: AcmeClient | None, wanted: Sequence[str]
 ) -> AsyncIterator[Callable[[str], Awaitable[str]]]:
     """Yield a function that obtains a certificate through the ACME client, or else the API. CSRs are prebuilt."""
     csrs = {name: signing_request(name) for name in wanted}
     bodies = {name: {"issuer": "pebble", "domain": name, "csr": csr_text(name)} for name in wanted}
-    async with house.server.client() as api:
+    async with environment.server.client() as api:
 
         async def get(name: str) -> str:
             if client is not None:
-                return await certificate(client, house.txt(), name, csrs[name])
+                return await certificate(client, environment.txt(), name, csrs[name])
             response = await api.post("/api/v1/certificate", json=bodies[name])
             return str(response.raise_for_status().json()["cert"])
 

@@ -29,10 +29,10 @@ _BARE = "its bare libraries"
 _PLAIN = "the agent"
 _BACKED_UP = "the agent, with a backup in Vault"
 _CERTIFICATES = 5
-_INSTALLED = 120.0  # seconds
-_SETTLED = 10.0  # time for the agent to verify and report the installation
+_INSTALL_TIMEOUT_SECONDS = 120.0  # seconds
+_SETTLE_SECONDS = 10.0  # time for the agent to verify and report the installation
 _IDLE = 60.0
-_LOOK = 0.05
+_POLL_INTERVAL_SECONDS = 0.05
 
 
 @attrs.frozen(kw_only=True)
@@ -100,13 +100,13 @@ async def _host(site: Site, tls: ServerFiles, folder: Path, name: str, **section
     files = [agent.certificates / "pebble" / f"{request['domain']}.crt" for request in requests]
     flags = ("-server.listen-address=127.0.0.1:0", "-client.check-config-interval=10s")
     with agent.serving(*flags, f"-client.tls-ca-file={tls.ca}") as service:
-        with trio.move_on_after(_INSTALLED):
+        with trio.move_on_after(_INSTALL_TIMEOUT_SECONDS):
             while not all(file.exists() for file in files):  # noqa: ASYNC110 nobody sets an event of ours
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
         if not all(file.exists() for file in files):
             raise BenchFailed(f"the agent has not installed everything:\n{service.log()[-3000:]}")
         start = machine.cpu_of(service.pid)
-        await trio.sleep(_SETTLED)
+        await trio.sleep(_SETTLE_SECONDS)
         before = machine.cpu_of(service.pid)
         await trio.sleep(_IDLE)
         idle = machine.cpu_of(service.pid) - before

@@ -37,15 +37,15 @@ from tests.parts.openbao import CERTIFICATES, ENGINE
 from tests.parts.program import Program, new_folder
 from tests.parts.tended import ISSUER, TendedHost, tended_host
 
-_AIM = 2.0  # seconds from storage to the installed file
-_AT_ONCE = 4  # more starting interpreters would starve the cluster
-_FIRST = 60.0  # seconds until an agent has its first certificate
-_ONE = 30.0  # until a single renewal is served
+_TARGET_SECONDS = 2.0  # seconds from storage to the installed file
+_MAX_CONCURRENT_STARTS = 4  # more starting interpreters would starve the cluster
+_FIRST_CERTIFICATE_TIMEOUT_SECONDS = 60.0  # seconds until an agent has its first certificate
+_SINGLE_RENEWAL_TIMEOUT_SECONDS = 30.0  # until a single renewal is served
 _LED = 30.0  # until the cluster has taken the operation
 _EACH = 2.0  # for each of all renewals
 _REPORTED = 20.0  # until the server has the agent's report
 _REST = 1.0  # between two renewals, for the agent to be waiting again
-_LOOK = 0.02
+_POLL_INTERVAL_SECONDS = 0.02
 _PAUSE = 0.2
 _TAKEN_AWAY = re.compile(r"\bstep=(delete|remove|schedule)\b")
 
@@ -69,7 +69,7 @@ class Figures:
 
 
 @attrs.frozen
-class _Kept:
+class _StorageWriteLog:
     """Records the time of each certificate write to storage."""
 
     written: list[tuple[float, bytes]] = attrs.field(factory=list)
@@ -107,7 +107,10 @@ async def bench_agents(agents: int, singles: int, followers: int) -> None:
     head = ("seconds since it was in storage", "certificates", "median", "95 %", "worst")
     say(table([head, *_rows("one by one", figures.alone), *_rows("all after the kill", figures.together)]))
     worst = max(timing.installed for timing in (*figures.alone, *figures.together))
-    say(f"aim: installed within {_AIM:g} s ({'reached' if worst < _AIM else 'MISSED'}: {worst:.2f} s)\n")
+    say(
+        f"aim: installed within {_TARGET_SECONDS:g} s ({'reached' if worst < _TARGET_SECONDS else 'MISSED'}: "
+        f"{worst:.2f} s)\n"
+    )
     await bench_followers(followers)
     say(f"  load average after: {machine.load()}")
 
@@ -128,10 +131,10 @@ async def time_to_served(folder: Path, agents: int, singles: int) -> Figures:
     """Start everything, renew `singles` certificates one by one, kill the leader and renew all. Raises BenchFailed."""
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(open_cluster(folder))
-        write_log = _Kept()
+        write_log = _StorageWriteLog()
         cluster.to_bao.observe = write_log.observe
         hosts = [await stack.enter_async_context(await _host(folder, cluster, number)) for number in range(agents)]
-        services = await map_concurrently(partial(_start, stack), hosts, max_concurrency=_AT_ONCE)
+        services = await map_concurrently(partial(_start, stack), hosts, max_concurrency=_MAX_CONCURRENT_STARTS)
         alone = [await _renew_one(node, host, write_log) for node, host in zip(cycle(cluster.nodes), hosts[:singles])]
         before = {host: host.shown[-1].serial for host in hosts}
         leader = await cluster.wait_until_formed()
@@ -170,7 +173,7 @@ async def _start(stack: AsyncExitStack, host: TendedHost) -> Program:
     service = stack.enter_context(host.agent.serving("-server.listen-address="))
     await _until(
         lambda: bool(host.shown or host.failures),
-        within=_FIRST,
+        within=_FIRST_CERTIFICATE_TIMEOUT_SECONDS,
         otherwise=lambda: f"{host.domain} has no first certificate:\n{service.log()[-3000:]}",
     )
     if host.failures:
@@ -178,15 +181,19 @@ async def _start(stack: AsyncExitStack, host: TendedHost) -> Program:
     return service
 
 
-async def _renew_one(node: Node, host: TendedHost, kept: _Kept) -> Took:
+async def _renew_one(node: Node, host: TendedHost, write_log: _StorageWriteLog) -> Took:
     await trio.sleep(_REST)
     before = host.shown[-1].serial
     async with node.client(host.agent.token) as client:
         response = await client.post("/api/v1/certificate/renew", json={"issuer": ISSUER, "domain": host.domain})
     if not response.is_success:
         raise BenchFailed(f"{host.domain} was not renewed: {response.text}")
-    await _until(lambda: host.shown[-1].serial != before, within=_ONE, otherwise=lambda: f"{host.domain} is not served")
-    return _took(host, kept)
+    await _until(
+        lambda: host.shown[-1].serial != before,
+        within=_SINGLE_RENEWAL_TIMEOUT_SECONDS,
+        otherwise=lambda: f"{host.domain} is not served",
+    )
+    return _took(host, write_log)
 
 
 async def _renew_all(node: Node) -> None:
@@ -199,13 +206,13 @@ async def _renew_all(node: Node) -> None:
                     if response.status_code == httpx.codes.ACCEPTED:
                         return
                     last_error = response.text
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
     raise BenchFailed(f"the operation did not begin: {last_error}")
 
 
-def _took(host: TendedHost, kept: _Kept) -> Took:
+def _took(host: TendedHost, write_log: _StorageWriteLog) -> Took:
     serial = host.shown[-1].serial
-    stored = kept.at(serial)
+    stored = write_log.at(serial)
     return Took(
         installed=host.switched_at - stored,
         served=next(observation.at for observation in host.shown if observation.serial == serial) - stored,
@@ -237,6 +244,6 @@ async def _check(node: Node, host: TendedHost, service: Program) -> None:
 async def _until(condition: Callable[[], bool], *, within: float, otherwise: Callable[[], str]) -> None:
     with trio.move_on_after(within):
         while not condition():  # noqa: ASYNC110 nobody sets an event of ours
-            await trio.sleep(_LOOK)
+            await trio.sleep(_POLL_INTERVAL_SECONDS)
         return
     raise BenchFailed(f"{otherwise()} after {within:g} s")

@@ -18,7 +18,7 @@ from tests.parts.node import AS_ADMINISTRATOR
 
 _PROGRAMS = 10
 _SPIN = f"import os\nwhile os.getppid() == {os.getpid()}: pass"  # exits when this process exits, even if it is killed
-_EVERY = 60.0  # between two progress lines
+_PROGRESS_INTERVAL_SECONDS = 60.0  # between two progress lines
 _BODY = {"username": "bench", "scope": ["read"]}
 
 
@@ -34,8 +34,8 @@ async def bench_busy(seconds: int) -> None:
             before = _terms(cluster)
             spin = partial(trio.run_process, [sys.executable, "-c", _SPIN])
             async with run_in_background(*[spin] * _PROGRAMS, partial(_write, cluster, took, failed)):
-                for passed in range(0, seconds, int(_EVERY)):
-                    await trio.sleep(min(_EVERY, seconds - passed))
+                for passed in range(0, seconds, int(_PROGRESS_INTERVAL_SECONDS)):
+                    await trio.sleep(min(_PROGRESS_INTERVAL_SECONDS, seconds - passed))
                     say(f"  {_terms(cluster) - before} changes of leader, load average {machine.load()}")
     say(f"  {len(took)} writes, seconds: {spread(took, 2)}; failed: {', '.join(failed) or 'none'}")
 

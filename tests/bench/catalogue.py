@@ -36,7 +36,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import base_of
+from tests.unit.services.world import make_partial_deps
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)
@@ -80,7 +80,7 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     settings = Settings(
         Config(common=CommonConfig(), issuers={issuer.name: issuer for issuer in _ISSUERS}, vault=vault)
     )
-    base = base_of(MemoryStorage(clock), shared, clock, settings, state)
+    base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
     catalogue = CertificateCatalogue(
         CatalogueRowCache(base, RenewalPlanner(state, settings, clock), HostReportRegistry(shared, clock))
     )

@@ -153,9 +153,11 @@ async def _in_parallel(
     wanted: Sequence[str],
     in_flight: int,
     account: Callable[[Path, str], Awaitable[None]],
-    one: Callable[[Path, str], Awaitable[str]],
+    obtain_certificate: Callable[[Path, str], Awaitable[str]],
 ) -> Run:
-    """Let as many workers as are in flight call `one` until all is done; each first makes its own account."""
+    """Let as many workers as are in flight call `obtain_certificate` until all is done; each first makes its own
+    account.
+    """
     certificates: dict[str, str] = {}
     waiting = list(wanted)
     states = [folder / f"state{number}" for number in range(in_flight)]
@@ -163,7 +165,7 @@ async def _in_parallel(
     async def work(state: Path) -> None:
         while waiting:
             name = waiting.pop()
-            certificates[name] = await one(state, name)
+            certificates[name] = await obtain_certificate(state, name)
 
     async with trio.open_nursery() as nursery:
         for state, warm in zip(states, names("warm", in_flight), strict=True):

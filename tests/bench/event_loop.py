@@ -61,7 +61,7 @@ _DAY = 86400.0
 _EXISTS = 409
 _NO_LEADER = 503  # on a busy machine, a leader loses its lease now and then
 _PAUSE = 0.1
-_PATIENCE = 600.0  # seconds for a response on a busy machine
+_RESPONSE_TIMEOUT_SECONDS = 600.0  # seconds for a response on a busy machine
 _HOSTS = ("127.0.0.1", "127.0.0.2")
 _TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used; one for each request would take long to free
 _ADMINS = (
@@ -272,7 +272,7 @@ async def _know(node: app.RunningServer, number: int) -> None:
 
 
 async def _compare(node: app.RunningServer) -> None:
-    with trio.fail_after(_PATIENCE):
+    with trio.fail_after(_RESPONSE_TIMEOUT_SECONDS):
         while True:
             with suppress(AcmeManagerError):  # there was no leader for a moment
                 await node.services.resync()
@@ -287,11 +287,11 @@ async def _ask(url: str, headers: dict[str, str], method: str, path: str, json: 
         url + path,
         headers=headers,
         json=json,
-        timeout=_PATIENCE,
+        timeout=_RESPONSE_TIMEOUT_SECONDS,
         trust_env=False,
         verify=_TLS,
     )
-    with trio.fail_after(_PATIENCE):
+    with trio.fail_after(_RESPONSE_TIMEOUT_SECONDS):
         response = await trio.to_thread.run_sync(ask)
         while response.status_code == _NO_LEADER:
             await trio.sleep(_PAUSE)

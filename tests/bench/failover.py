@@ -26,15 +26,15 @@ from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import AS_ADMINISTRATOR, Node
 
 _LEASE = RingConfig().lease
-_WHOLE = 60.0  # seconds until all three are voters again
-_WRITTEN = 30.0  # until a write succeeds
-_ENDED = 20.0  # a node that has not exited by then is killed
+_REJOIN_TIMEOUT_SECONDS = 60.0  # seconds until all three are voters again
+_WRITE_TIMEOUT_SECONDS = 30.0  # until a write succeeds
+_EXIT_TIMEOUT_SECONDS = 20.0  # a node that has not exited by then is killed
 _PAUSE = 0.02  # between two attempts to write
 _CLIENTS = 4
 _CLIENT_PAUSE = 0.05
 _NO_ANSWER = 0  # in place of a status code
 _AROUND = 1.0  # seconds of client traffic before and after a stop
-_EVERY = 10  # between two progress lines
+_PROGRESS_INTERVAL_ROUNDS = 10  # between two progress lines
 _BODY = {"username": "bench", "scope": ["read"]}
 
 
@@ -61,11 +61,11 @@ async def bench_failover(*, rounds: int, stops: int) -> None:
             kills = []
             for number in range(1, rounds + 1):
                 kills.append(await _kill(cluster, recorder, rng))
-                if number % _EVERY == 0:
+                if number % _PROGRESS_INTERVAL_ROUNDS == 0:
                     say(f"  killed {number} times, load average {machine.load()}")
             ends = [await _stop(cluster, rng) for _ in range(stops)]
-    _say_kills(kills)
-    _say_stops(ends)
+    _print_kills(kills)
+    _print_stops(ends)
     say(f"  load average after: {machine.load()}")
 
 
@@ -87,7 +87,7 @@ async def _stop(cluster: Cluster, rng: random.Random) -> Stop:
     times: dict[str, float] = {}
 
     async def end() -> None:
-        await leader.program.stop(signal.SIGTERM, within=_ENDED)
+        await leader.program.stop(signal.SIGTERM, within=_EXIT_TIMEOUT_SECONDS)
         times["ended"] = trio.current_time() - began
 
     async with run_in_background(*(partial(_keep_asking, cluster.nodes, answers, rng) for _ in range(_CLIENTS))):
@@ -108,7 +108,7 @@ async def _stop(cluster: Cluster, rng: random.Random) -> Stop:
 
 async def _whole(cluster: Cluster, rng: random.Random) -> Node:
     """Wait until all are voters that may vote, then for any moment between two renewals; returns the leader."""
-    with _within(_WHOLE, "the three nodes are not one cluster again"):
+    with _within(_REJOIN_TIMEOUT_SECONDS, "the three nodes are not one cluster again"):
         await _formed(cluster)
         await trio.sleep(_LEASE + rng.random() * _LEASE / 3)  # a new node grants no vote for one lease
         return await _formed(cluster)
@@ -124,7 +124,7 @@ async def _formed(cluster: Cluster) -> Node:
 async def _until_written(client: httpx.AsyncClient) -> int:
     """Retry creating a token until that succeeds, and return the number of attempts."""
     attempts = 0
-    with _within(_WRITTEN, "no write succeeded"):
+    with _within(_WRITE_TIMEOUT_SECONDS, "no write succeeded"):
         while True:
             attempts += 1
             try:
@@ -160,7 +160,7 @@ def _within(seconds: float, otherwise: str) -> Iterator[None]:
         raise BenchFailed(f"{otherwise} after {seconds:g} s") from error
 
 
-def _say_kills(kills: Sequence[Steps]) -> None:
+def _print_kills(kills: Sequence[Steps]) -> None:
     waits = [kill.answered for kill in kills]
     say(f"\nkill -9 of the leader, {len(kills)} rounds: seconds until a write through another node succeeds")
     say(
@@ -174,7 +174,7 @@ def _say_kills(kills: Sequence[Steps]) -> None:
     )
 
 
-def _say_stops(stops: Sequence[Stop]) -> None:
+def _print_stops(stops: Sequence[Stop]) -> None:
     codes = [code for stop in stops for code in stop.codes]
     failed = sum(code != httpx.codes.CREATED for code in codes)
     ended = [stop.ended for stop in stops]

@@ -32,9 +32,9 @@ from tests.parts.pebble import Pebble
 from tests.parts.stock import issued, record_of, store
 
 _ATTEMPTS = 4
-_AT_ONCE = 8  # orders
+_MAX_CONCURRENT_ORDERS = 8  # orders
 _SLOWEST = 1.0  # seconds for a certificate, on a busy machine
-_LOOK = 0.25  # between two samples of the processes
+_POLL_INTERVAL_SECONDS = 0.25  # between two samples of the processes
 _ASK = 1000  # polling the server slows by one second per this many certificates, because larger responses cost more
 _OPERATIONS = "/api/v1/operations"
 _FAILED = (trio.TooSlowError, BenchFailed, httpx.HTTPError)
@@ -121,7 +121,7 @@ async def _one_run(folder: Path, certificates: int) -> Run:
             "ca_bundle": str(parts.ca.ca_pem),
             "dns_challenge": "rfc2136",
             "overall_request_limit": 1000,  # the maximum, so that nothing is throttled
-            "max_orders": _AT_ONCE,
+            "max_orders": _MAX_CONCURRENT_ORDERS,
         }
         there = issued(names("f", certificates), "pebble", SystemClock().now())
         await store(bao, range(certificates), lambda number: record_of(there[number][1]))
@@ -140,14 +140,14 @@ async def _one_run(folder: Path, certificates: int) -> Run:
 
 async def _replace_all(server: Node, ca: Pebble, certificates: int) -> Run:
     pid = server.program.pid
-    before = _asked(ca)
+    before = _count_ca_requests(ca)
     memory = memory_of(server.program.pid)[0]
     spent: list[tuple[float, float]] = []  # Unix time, and CPU seconds of our server until then
 
     async def sample_cpu() -> None:
         while True:
             spent.append((SystemClock().now().timestamp(), machine.cpu_of(pid)))
-            await trio.sleep(_LOOK)
+            await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async with server.anonymous(**AS_ADMINISTRATOR) as client, trio.open_nursery() as nursery:
         nursery.start_soon(sample_cpu)
@@ -166,7 +166,7 @@ async def _replace_all(server: Node, ca: Pebble, certificates: int) -> Run:
     counts = {certificate.get("renewal_count", 0) for certificate in listed}
     if len(listed) != certificates or counts != {1}:
         raise BenchFailed(f"of {len(listed)} certificates some were not replaced exactly once: {sorted(counts)}")
-    orders, requests = (now - then for now, then in zip(_asked(ca), before, strict=True))
+    orders, requests = (now - then for now, then in zip(_count_ca_requests(ca), before, strict=True))
     done = sorted(certificate["issued_at"] / 1000 for certificate in listed)
     ends = [began, *(done[len(done) * part // _PARTS - 1] for part in range(1, _PARTS + 1))]
     cpu = [spent[min(bisect_left(spent, (at, 0.0)), len(spent) - 1)][1] for at in ends]
@@ -184,7 +184,7 @@ def _steps(values: Sequence[float]) -> list[float]:
     return [after - before for before, after in pairwise(values)]
 
 
-def _asked(ca: Pebble) -> tuple[int, int]:
+def _count_ca_requests(ca: Pebble) -> tuple[int, int]:
     """Return how many orders and CSRs Pebble has received."""
     log = ca.program.log()
     return log.count("POST /order-plz "), log.count("POST /finalize-order/ ")

@@ -41,15 +41,15 @@ from tests.parts.stock import Record, Stock, record_of, store
 from tests.parts.tended import ISSUER
 from tests.parts.tls import self_signed
 
-_EACH = 5  # certificates of a host
+_CERTIFICATES_PER_HOST = 5  # certificates of a host
 _OWNER = "fleet"
 _SECRET = "of each host"
 _PROCESSES = 4
 _IDLE = 60.0
 _SINGLES = 10
-_AT_ONCE = 8
+_MAX_CONCURRENCY = 8
 _LIMIT = 600.0  # timeout in seconds, generous for a busy machine
-_LOOK = 0.05
+_POLL_INTERVAL_SECONDS = 0.05
 _ESTABLISHED = "01"
 
 
@@ -59,10 +59,10 @@ class Followers:
 
     seen: dict[int, tuple[float, Mapping[str, int]]] = attrs.field(factory=dict)
 
-    async def read(self, told: trio.abc.ReceiveStream) -> None:
+    async def read(self, stream: trio.abc.ReceiveStream) -> None:
         """Record the updates that a follower process reports."""
         rest = b""
-        async for chunk in told:
+        async for chunk in stream:
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:
                 number, at, updates = json.loads(line)
@@ -71,12 +71,12 @@ class Followers:
     async def until(self, changes: Mapping[str, int]) -> float:
         """Return when the last host had heard of these changes, by domain. Raises BenchFailed."""
         with trio.move_on_after(_LIMIT):
-            while late := [domain for domain, at in changes.items() if self._heard(domain) < at]:  # noqa: ASYNC110 no event
-                await trio.sleep(_LOOK)
+            while late := [domain for domain, at in changes.items() if self._last_seen_update(domain) < at]:  # noqa: ASYNC110 no event
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
             return max(self.seen[_host_of(domain)][0] for domain in changes)
         raise BenchFailed(f"{len(late)} of {len(changes)} changes did not reach their hosts, such as that of {late[0]}")
 
-    def _heard(self, domain: str) -> int:
+    def _last_seen_update(self, domain: str) -> int:
         return self.seen.get(_host_of(domain), (0.0, {}))[1].get(domain, 0)
 
 
@@ -111,7 +111,7 @@ async def _measure(agents: int) -> dict[str, str]:
         common = {"ring_keys": [b64encode(bytes(32)).decode()]}
         async with open_cluster(folder, start=False, flags=flags, common=common) as cluster:
             stock = Stock()
-            await store(cluster.bao, range(agents * _EACH), partial(_record, stock))
+            await store(cluster.bao, range(agents * _CERTIFICATES_PER_HOST), partial(_record, stock))
             await store(cluster.bao, range(agents), _token)
             await _start(cluster.nodes)
             return await _follow(cluster, await cluster.wait_until_formed(within=_LIMIT), agents)
@@ -133,7 +133,7 @@ def _record(stock: Stock, number: int) -> Record:
         owner=_OWNER,
         issuer=ISSUER,
         quoted_csr=encode_quoted_text(""),
-        domain=f"c{number % _EACH}.h{number // _EACH}.{ZONE}",
+        domain=f"c{number % _CERTIFICATES_PER_HOST}.h{number // _CERTIFICATES_PER_HOST}.{ZONE}",
         expires=format_go_time(now + timedelta(days=80)),
         renewal_date=format_go_time(now + timedelta(days=50)),
     )
@@ -150,7 +150,7 @@ async def _follow(cluster: Cluster, leader: Node, agents: int) -> dict[str, str]
     entry_node, other = cluster.others(leader)
     host_numbers = range(agents)
     tokens = {number: encode_bearer_token(f"h{number}", _SECRET) for number in host_numbers}
-    everything = {f"c{index}.h{number}.{ZONE}": 1 for number in host_numbers for index in range(_EACH)}
+    everything = {f"c{index}.h{number}.{ZONE}": 1 for number in host_numbers for index in range(_CERTIFICATES_PER_HOST)}
     mine = [f"c1.h{number}.{ZONE}" for number in host_numbers]
     figures: dict[str, str] = {}
     quiet = await _idle(entry_node)
@@ -190,7 +190,7 @@ async def _follow(cluster: Cluster, leader: Node, agents: int) -> dict[str, str]
         entry_node.program.kill()
         with trio.fail_after(_LIMIT):
             while _connections(other) < agents:  # noqa: ASYNC110 nobody tells us
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
         took = _now() - at
         changed, at = await _change(leader, tokens, mine[:_SINGLES], "moved")
         late = await followers.until(changed) - at
@@ -260,5 +260,5 @@ async def _change(
                 raise BenchFailed(f"{domain} was not changed: {response.text}")
             return int(response.json()["updated_at"])
 
-        changed = await map_concurrently(change, domains, max_concurrency=_AT_ONCE)
+        changed = await map_concurrently(change, domains, max_concurrency=_MAX_CONCURRENCY)
     return dict(zip(domains, changed, strict=True)), _now()

@@ -32,7 +32,7 @@ from acme_manager.util.concurrency import WakeupEvent
 
 # seconds until the next run of an agent that has found no server; doubled each time
 _AGAIN = 5.0
-_MOST = 300.0
+_MAX_BACKOFF_SECONDS = 300.0
 
 
 async def main(order: Mapping[str, Any]) -> None:
@@ -67,7 +67,7 @@ async def _host(number: str, access: ServerConnectionSettings, task_status: trio
                     updates[certificate.domain] = certificate.updated_at
             except AcmeManagerError:
                 failures += 1
-                await trio.sleep(min(_AGAIN * 2 ** (failures - 1), _MOST) * random.uniform(0.5, 1))
+                await trio.sleep(min(_AGAIN * 2 ** (failures - 1), _MAX_BACKOFF_SECONDS) * random.uniform(0.5, 1))
                 continue
             failures = 0
             sys.stdout.write(json.dumps([int(number), SystemClock().now().timestamp(), updates]) + "\n")

@@ -14,9 +14,9 @@ import acme_manager
 from acme_manager.domain.certificate import CertificateId
 from tests.bench.figures import say, table
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import opened
+from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 _OURS = str(Path(acme_manager.__file__).parent)
 _READS = ("get", "list", "list_versions")
@@ -76,17 +76,17 @@ async def bench_journeys() -> None:
         )
         rows.append((title, *map(str, figures), str(len(ca.requests) - requests_before)))
 
-    async with opened(ca) as issuer, open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
+    async with open_test_issuer(ca) as issuer, open_world(storage, ca=issuer) as world:  # type: ignore[arg-type]
         certificates = world.certificates
-        await certificates.request(ALICE, wish(domain="first.example"))  # registers the account
+        await certificates.request(ALICE, certificate_params(domain="first.example"))  # registers the account
         with journey("a new certificate"):
-            await certificates.request(ALICE, wish())
+            await certificates.request(ALICE, certificate_params())
         with journey("its renewal"):
             await certificates.renew(CertificateId("alice", "test", "example.com"), "a bench")
         with journey("other labels"):
-            await certificates.update(ALICE, wish(labels="env=prod"))
+            await certificates.update(ALICE, certificate_params(labels="env=prod"))
         with journey("another name, the old one revoked"):
-            await certificates.update(ALICE, wish(san="www.example.com", labels="env=prod", revoke=True))
+            await certificates.update(ALICE, certificate_params(san="www.example.com", labels="env=prod", revoke=True))
         with journey("deletion with revocation"):
             await world.removal.delete(CertificateId("alice", "test", "example.com"), revoke=True)
     say("journeys: what runs of our own code, and what is asked of others")

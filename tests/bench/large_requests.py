@@ -33,8 +33,8 @@ from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import MovableClock
 
 _THRESHOLDS = 10_000, 3  # as in cli/server.py
-_LOOK = 0.05  # seconds
-_WISH = {"domain": "example.com", "issuer": "test"}
+_SAMPLE_INTERVAL_SECONDS = 0.05  # seconds
+_CERTIFICATE_REQUEST = {"domain": "example.com", "issuer": "test"}
 
 
 @attrs.define(eq=False)
@@ -49,7 +49,7 @@ class Holds(trio.abc.Instrument):
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """Start timing a task's step."""
-        if time.perf_counter() > self.looked_at + _LOOK:
+        if time.perf_counter() > self.looked_at + _SAMPLE_INTERVAL_SECONDS:
             self.stolen, self.looked_at = machine.stolen(), time.perf_counter()
         self.began = time.thread_time()
 
@@ -64,7 +64,7 @@ class Holds(trio.abc.Instrument):
 
 
 @attrs.frozen
-class Asked:
+class BenchRequest:
     """A request, with a label that says what makes it large."""
 
     what: str
@@ -75,7 +75,7 @@ class Asked:
     content: bytes | None = None
 
 
-def large(api: Api) -> Iterator[Asked]:
+def large(api: Api) -> Iterator[BenchRequest]:
     """The largest requests of each kind, those that are refused included."""
     caller = api.token(username="team01")
     domains = tuple(f"*.c{number}.example" for number in range(MAX_LIST_ELEMENTS - 1))
@@ -85,8 +85,8 @@ def large(api: Api) -> Iterator[Asked]:
     umlauts = [f"hü{number}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
     path = "/api/v1/certificate"
 
-    def certificate(label: str, san: list[str], headers: dict[str, str] = caller, **more: Any) -> Asked:
-        return Asked(label, "POST", path, headers, _WISH | {"san": ",".join(san)} | more)
+    def certificate(label: str, san: list[str], headers: dict[str, str] = caller, **more: Any) -> BenchRequest:
+        return BenchRequest(label, "POST", path, headers, _CERTIFICATE_REQUEST | {"san": ",".join(san)} | more)
 
     own = csr_for("example.com", *names)
     yield certificate("a certificate for the most names", names)
@@ -100,13 +100,15 @@ def large(api: Api) -> Iterator[Asked]:
     yield certificate(
         "refused: many wrong names", [f"{secrets.token_hex(longest)[:20]}!" for _ in range(MAX_NAMES_PER_CERTIFICATE)]
     )
-    yield Asked("refused: 60,000 unknown fields", "POST", path, caller, {f"k{number}": 1 for number in range(60_000)})
-    yield Asked("refused: deep nesting", "POST", path, caller, content=b'{"a":' * 150_000)
+    yield BenchRequest(
+        "refused: 60,000 unknown fields", "POST", path, caller, {f"k{number}": 1 for number in range(60_000)}
+    )
+    yield BenchRequest("refused: deep nesting", "POST", path, caller, content=b'{"a":' * 150_000)
     token = {"username": "web", "scope": ["read"]}
-    yield Asked("a token with the most domains", "POST", "/api/v1/token", ADMIN, token | {"domains": domains})
+    yield BenchRequest("a token with the most domains", "POST", "/api/v1/token", ADMIN, token | {"domains": domains})
     size = MAX_LIST_BYTES // MAX_LIST_ELEMENTS - 1
     patterns = [f"{secrets.token_hex(3)}-*.{'a' * (size - 9)}" for _ in range(MAX_LIST_ELEMENTS)]
-    yield Asked("a token with the most patterns", "POST", "/api/v1/token", ADMIN, token | {"domains": patterns})
+    yield BenchRequest("a token with the most patterns", "POST", "/api/v1/token", ADMIN, token | {"domains": patterns})
     certificates = [record for _, record in api.world.state.certificates.items()][: MAX_SELECTED_SERIALS // 2]
     serials = {
         "serials": [record.serial for record in certificates]
@@ -118,11 +120,11 @@ def large(api: Api) -> Iterator[Asked]:
     }
     for label, selection in (("serials", serials), ("names", globs)):
         path = "/api/v1/operations/renew"
-        yield Asked(f"a preview with the most {label}", "POST", path, ADMIN, selection | {"preview": True})
-        yield Asked(f"an operation with the most {label}", "POST", path, ADMIN, selection)
+        yield BenchRequest(f"a preview with the most {label}", "POST", path, ADMIN, selection | {"preview": True})
+        yield BenchRequest(f"an operation with the most {label}", "POST", path, ADMIN, selection)
 
 
-def reads(api: Api) -> Iterator[Asked]:
+def reads(api: Api) -> Iterator[BenchRequest]:
     """Build the requests that read all certificates."""
     caller = api.token(username="team01")
     json = {"Accept": "application/json"}
@@ -145,11 +147,11 @@ def reads(api: Api) -> Iterator[Asked]:
         "/ui/audit",
         "/ui/cluster",
     ):
-        yield Asked(path, "GET", path, ADMIN)
-    yield Asked("/ui/certificates as JSON", "GET", "/ui/certificates", ADMIN | json)
+        yield BenchRequest(path, "GET", path, ADMIN)
+    yield BenchRequest("/ui/certificates as JSON", "GET", "/ui/certificates", ADMIN | json)
     for query in ("", "?q=host+example&label=env%3Dprod&sort=-expires&limit=50"):
-        yield Asked(f"metadata{query}", "GET", f"/api/v1/certificate/metadata{query}", caller)
-    yield Asked("/api/v1/events", "GET", "/api/v1/events?wait=0", caller)
+        yield BenchRequest(f"metadata{query}", "GET", f"/api/v1/certificate/metadata{query}", caller)
+    yield BenchRequest("/api/v1/events", "GET", "/api/v1/events?wait=0", caller)
 
 
 async def bench_requests(certificates: int) -> None:
@@ -171,7 +173,7 @@ async def bench_requests(certificates: int) -> None:
     say(table(rows))
 
 
-async def _measured(url: str, asked: Asked) -> tuple[str, str, str, str, str]:
+async def _measured(url: str, asked: BenchRequest) -> tuple[str, str, str, str, str]:
     def ask() -> httpx.Response:
         body_options = {"json": asked.json} if asked.content is None else {"content": asked.content}
         return httpx.request(

@@ -23,8 +23,8 @@ from tests.parts.program import EVERYWHERE, free_ports
 from tests.parts.stock import fill, has_picture
 
 _ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # unreachable on purpose: the CA is not measured
-_PATIENCE = 1200.0
-_LOOK = 0.05  # each readiness probe makes the node check storage
+_STARTUP_TIMEOUT_SECONDS = 1200.0
+_POLL_INTERVAL_SECONDS = 0.05  # each readiness probe makes the node check storage
 
 
 async def bench_start(certificates: int, rounds: int) -> None:
@@ -92,7 +92,7 @@ async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, 
                 with suppress(httpx.TransportError):
                     if (await client.get("/api/v1/certificate/metadata")).is_success:
                         listed = time.perf_counter() - began
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     node.program.start()
     async with trio.open_nursery() as nursery:
@@ -121,7 +121,7 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
         for node in nodes:
             began = time.perf_counter()
             node.program.start()
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_STARTUP_TIMEOUT_SECONDS):
                 await ready(node)
             times.append((time.perf_counter() - began, cpu_of(node.program.pid)))
         await trio.sleep(2)
@@ -134,14 +134,14 @@ async def _one_round(folder: Path, bao: OpenBao) -> list[tuple[float, float, flo
                 await bao.api("DELETE", f"{ENGINE}/metadata/{key}")
 
 
-async def ready(node: Node, *, within: float = _PATIENCE) -> None:
+async def ready(node: Node, *, within: float = _STARTUP_TIMEOUT_SECONDS) -> None:
     """Wait until a node that has been started is ready."""
     async with node.anonymous() as client:  # reused, because creating a client takes longer than a probe
 
         async def answers() -> None:
             response = await client.get("/ready", timeout=5)
             if not response.is_success:
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
                 raise ConnectionError(response.text)
 
         await node.program.ready(answers, within=within)

@@ -23,7 +23,7 @@ from tests.parts.node import AS_ADMINISTRATOR, Node
 
 _ROUND_TRIPS = (0.08, 0.2)  # seconds
 _WRITES = 20
-_PATIENCE = 60.0
+_TIMEOUT_SECONDS = 60.0
 _CALM = 5.0  # before and after a failure
 _PAUSE = 0.05  # between two writes
 _BODY = {"username": "bench", "scope": ["read"]}
@@ -78,7 +78,7 @@ async def _kill(cluster: Embedded, node: Node) -> None:
 async def _whole(cluster: Embedded) -> Node:
     """Wait until all nodes reach storage and agree on the leader, and return the leader."""
     await cluster.until_whole()
-    with trio.fail_after(_PATIENCE):
+    with trio.fail_after(_TIMEOUT_SECONDS):
         while True:
             reported_leaders = {await leader_told_by(node) for node in cluster.nodes}
             for node in cluster.nodes:
@@ -116,7 +116,7 @@ async def _longest_pause(cluster: Embedded, leader: Node, fail: Callable[[Node],
         await trio.sleep(_CALM)
         failed = trio.current_time()
         await fail(leader)
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_TIMEOUT_SECONDS):
             while written[-1] < failed + _CALM:  # noqa: ASYNC110 what is awaited is a time without writes
                 await trio.sleep(_PAUSE)
         await trio.sleep(_CALM)

@@ -142,12 +142,12 @@ def _paint(url: str, repeats: int) -> Painted:
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder, sync_playwright() as playwright:
         browser = start_chromium(playwright, Path(folder))
         try:
-            return _looked_at(browser, url, repeats)
+            return _measure_first_paint(browser, url, repeats)
         finally:
             browser.close()
 
 
-def _looked_at(browser: Browser, url: str, repeats: int) -> Painted:
+def _measure_first_paint(browser: Browser, url: str, repeats: int) -> Painted:
     first = browser.new_context()
     page = first.new_page()
     page.goto(f"{url}/ui/login")

@@ -57,10 +57,10 @@ def certificates(number: int, now: datetime) -> Iterator[Certificate]:
         yield _issued_at(now - age, days, made)
 
 
-def _issued_at(at: datetime, days: int, one: Certificate) -> Certificate:
+def _issued_at(at: datetime, days: int, certificate: Certificate) -> Certificate:
     expires = format_go_time(at + timedelta(days=days))
     issued = to_unix_milliseconds(at)
-    made = replace(one, expires=expires, issued_at=issued, updated_at=issued)
+    made = replace(certificate, expires=expires, issued_at=issued, updated_at=issued)
     return replace(made, renewal_date=compute_renewal_date(made, _WINDOW))
 
 
@@ -133,7 +133,7 @@ def _round(node: str, error: str) -> dict[str, object]:
     return run if error else run | {"succeeded": at}
 
 
-def _attempt(api: Api, one: Certificate, steps: tuple[str, ...] = (), **facts: str) -> None:
+def _attempt(api: Api, certificate: Certificate, steps: tuple[str, ...] = (), **facts: str) -> None:
     began = format_rfc3339(NOW - timedelta(minutes=2))
     record = {
         "began": began,
@@ -147,9 +147,9 @@ def _attempt(api: Api, one: Certificate, steps: tuple[str, ...] = (), **facts: s
         server = {"server": "ns1.example (192.0.2.1)", "complete": False, "words": "has no such record"}
         record |= {
             "ended": began,
-            "records": [{"name": f"_acme-challenge.{one.domain}", "value": "a3f1", "servers": [server]}],
+            "records": [{"name": f"_acme-challenge.{certificate.domain}", "value": "a3f1", "servers": [server]}],
         }
-    api.world.cluster.put(PREFIX + one.id.key, json.dumps([record]).encode())
+    api.world.cluster.put(PREFIX + certificate.id.key, json.dumps([record]).encode())
 
 
 async def serve(number: int, situation: str) -> None:

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Browser, StorageState, sync_playwright
 
 from tests.browser.backstage import Backstage, backstage
-from tests.browser.pages import Furniture, furnish
+from tests.browser.pages import SampleData, create_sample_data
 from tests.browser.person import DESKTOP, Person, start_chromium
 from tests.browser.stage import Stage, open_stage
 from tests.parts.node import API_KEY
@@ -32,9 +32,9 @@ def stage(behind: Backstage[Stage]) -> Stage:
 
 
 @pytest.fixture(scope="package")
-def furniture(behind: Backstage[Stage]) -> Furniture:
+def furniture(behind: Backstage[Stage]) -> SampleData:
     """Sample data for the pages."""
-    return behind.call(furnish, behind.value)
+    return behind.call(create_sample_data, behind.value)
 
 
 @pytest.fixture(scope="package")

@@ -11,7 +11,7 @@ import httpx
 from acme_manager.domain.discovery import extract_discovery_fields
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 
 CERTIFICATES = "/api/v1/certificate"
 SHOP = {"owner": "alice", "issuer": "pebble", "domain": "www.example.test"}
@@ -19,18 +19,18 @@ OTHER_NAMES = ("shop.example.test", "xn--bcher-kva.example.test")
 NOWHERE = {"owner": "alice", "issuer": "pebble", "domain": "www.nowhere.example"}  # no server has this zone
 
 PROTECTED = "pay.example.test"
-STRANGER = made("old.example.test", "old.example.test", by="Old CA")
+STRANGER = make_certificate("old.example.test", "old.example.test", by="Old CA")
 
 
 @attrs.frozen(kw_only=True)
-class Furniture:
+class SampleData:
     """Sample data that exists in addition to each test's own data."""
 
     token_id: str
     machine_id: str  # the ID of a host token
 
 
-async def furnish(stage: Stage) -> Furniture:
+async def create_sample_data(stage: Stage) -> SampleData:
     """Create a certificate, a failed request, a token that expires soon, and a bulk operation."""
     request_body = {
         "issuer": "pebble",
@@ -64,14 +64,14 @@ async def furnish(stage: Stage) -> Furniture:
     async with stage.node.client() as client:
         approval = {"issuer": "pebble", "domain": PROTECTED, "purpose": "New checkout"}
         (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
-    return Furniture(token_id=created["id"], machine_id=let_in["id"])
+    return SampleData(token_id=created["id"], machine_id=let_in["id"])
 
 
-def of_administrator(furniture: Furniture) -> dict[str, str]:
+def admin_page_urls(furniture: SampleData) -> dict[str, str]:
     """Return the URLs of an administrator's pages by name."""
     token = urlencode({"id": furniture.token_id})
     return {
-        **of_owner(),
+        **owner_page_urls(),
         "audit-verify": "audit-verify",
         "host-add": "host-add",
         "hosts of a certificate": f"host-add?{urlencode({'certificate': '/'.join(SHOP.values())})}",
@@ -99,7 +99,7 @@ def of_administrator(furniture: Furniture) -> dict[str, str]:
     }
 
 
-def of_owner() -> dict[str, str]:
+def owner_page_urls() -> dict[str, str]:
     """Return the URLs of the pages that owners can see too, by name."""
     shop = urlencode(SHOP)
     return {

@@ -14,7 +14,7 @@ from tests.parts.faults import Hold
 
 
 @contextmanager
-def finalizing_waits(behind: Backstage[Stage]) -> Iterator[None]:
+def hold_next_finalization(behind: Backstage[Stage]) -> Iterator[None]:
     """Hold the next order at finalization for the duration of the block."""
     hold, cluster = Hold(), behind.value.cluster
     behind.call(eventually, partial(no_order_is_left, cluster))

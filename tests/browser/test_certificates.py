@@ -13,9 +13,9 @@ from playwright.sync_api import FilePayload, Page, Route, expect
 from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
-from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, Furniture
+from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, SampleData
 from tests.browser.person import Person
-from tests.browser.slow_ca import finalizing_waits
+from tests.browser.slow_ca import hold_next_finalization
 from tests.browser.stage import Stage
 from tests.parts.agent import Agent
 
@@ -27,7 +27,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
     page.get_by_role("link", name="Certificates", exact=True).click()
     page.get_by_role("link", name="Request a certificate").first.click()
     fill_in_while_it_is_looked_at(page)
-    with finalizing_waits(behind):
+    with hold_next_finalization(behind):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
         assert alice.clicks() == 3
@@ -43,7 +43,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
 
     download_for_old_windows(alice)
     first = fingerprint(page)
-    with finalizing_waits(behind):
+    with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
         expect(page.locator("h1 .status")).to_have_text("In progress")
         alice.stay()
@@ -113,7 +113,7 @@ def test_csr_is_loaded_from_file_in_any_encoding(alice: Person) -> None:
         expect(alice.page.locator("#in-csr")).to_have_value(text)
 
 
-def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: Furniture) -> None:
+def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: SampleData) -> None:
     page = admin.page
     admin.go("dns")
     admin.clicks()
@@ -148,7 +148,7 @@ def test_certificates_move_to_another_ca_and_keep_their_identity(admin: Person, 
     expect(page.get_by_text("web, moved from pebble")).to_be_visible()
 
 
-def test_snippets_use_browser_url_if_proxy_hides_it(admin: Person, stage: Stage, furniture: Furniture) -> None:
+def test_snippets_use_browser_url_if_proxy_hides_it(admin: Person, stage: Stage, furniture: SampleData) -> None:
     inside = "http://10.0.0.1:8989"
 
     def hide(route: Route) -> None:
@@ -213,7 +213,9 @@ def revoke(person: Person) -> None:
     expect(page.get_by_text(FLASH_MESSAGES["deleting"])).to_be_visible()
 
 
-def test_selection_and_focus_survive_live_update(admin: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
+def test_selection_and_focus_survive_live_update(
+    admin: Person, behind: Backstage[Stage], furniture: SampleData
+) -> None:
     page = admin.page
     admin.go("certificates?sort=domain")
     tick = page.get_by_role("checkbox", name=f"Select {SHOP['domain']}")

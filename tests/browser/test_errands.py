@@ -20,7 +20,7 @@ from tests.browser.conftest import NewPerson
 from tests.browser.person import PHONE, Person
 from tests.unit.api.served import Server, open_server
 from tests.unit.api.test_audit import audited
-from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.services.world import ALICE, NOW, certificate_params
 
 MANY = 24
 MUNICH = "xn--mnchen-3ya.example.com"
@@ -47,7 +47,9 @@ async def open_office() -> AsyncIterator[Server]:
             "late.example.com",
             "soon.example.com",
         ):
-            issued_record = await world.certificates.request(ALICE, wish(domain=domain, labels="env=prod"))
+            issued_record = await world.certificates.request(
+                ALICE, certificate_params(domain=domain, labels="env=prod")
+            )
             left = {"late": timedelta(hours=-3), "soon": timedelta(days=5)}.get(domain.partition(".")[0])
             if left is not None:
                 changed = replace(issued_record.certificate, expires=format_go_time(NOW + left))
@@ -58,7 +60,9 @@ async def open_office() -> AsyncIterator[Server]:
                 world.state.renewals.put(changed.id.key, failing)
         refusing = True
         with pytest.raises(IssuanceFailed):
-            await world.certificates.request(ALICE, wish(domain=REFUSED, san="www.example.com", labels="env=prod"))
+            await world.certificates.request(
+                ALICE, certificate_params(domain=REFUSED, san="www.example.com", labels="env=prod")
+            )
         refusing = False
         yield server
 

@@ -10,7 +10,7 @@ from playwright.sync_api import Route, expect
 
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import CERTIFICATES, SHOP, Furniture
+from tests.browser.pages import CERTIFICATES, SHOP, SampleData
 from tests.browser.person import Person
 from tests.browser.stage import Stage
 
@@ -57,7 +57,7 @@ def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin:
 
 
 def test_live_update_keeps_scroll_position_and_selection(
-    alice: Person, behind: Backstage[Stage], furniture: Furniture
+    alice: Person, behind: Backstage[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     page = alice.page
@@ -151,7 +151,7 @@ def test_click_works_if_page_updates_while_button_is_pressed(admin: Person, tab:
     opened.value.finished()
 
 
-def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, furniture: Furniture) -> None:
+def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, furniture: SampleData) -> None:
     assert furniture
     page, scripts = alice.page, list[Route]()
     page.route("**/app.js*", lambda route: scripts.append(route))  # noqa: PLW0108 as above
@@ -167,7 +167,7 @@ def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, 
         expect(page.locator(shown)).to_be_visible()
 
 
-def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: Furniture) -> None:
+def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: SampleData) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -183,7 +183,7 @@ def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: Fur
     assert "remember" not in link
 
 
-def test_enter_during_ime_composition_opens_nothing(alice: Person, furniture: Furniture) -> None:
+def test_enter_during_ime_composition_opens_nothing(alice: Person, furniture: SampleData) -> None:
     assert furniture
     page = alice.page
     alice.go("certificates")
@@ -201,7 +201,7 @@ def test_enter_during_ime_composition_opens_nothing(alice: Person, furniture: Fu
 
 @pytest.mark.parametrize("locale", ["th-TH", "ar-EG"])
 def test_dates_match_the_page_language_in_every_locale(
-    new_person: NewPerson, stage: Stage, furniture: Furniture, locale: str
+    new_person: NewPerson, stage: Stage, furniture: SampleData, locale: str
 ) -> None:
     assert furniture
     person = new_person(locale=locale)
@@ -213,7 +213,7 @@ def test_dates_match_the_page_language_in_every_locale(
 
 
 def test_forecast_range_and_focus_survive_live_update(
-    alice: Person, behind: Backstage[Stage], furniture: Furniture
+    alice: Person, behind: Backstage[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     page = alice.page

@@ -7,7 +7,7 @@ import re
 from playwright.sync_api import Locator, Page, expect
 
 from tests.browser.axe import violations
-from tests.browser.pages import SHOP, Furniture
+from tests.browser.pages import SHOP, SampleData
 from tests.browser.person import Person
 
 
@@ -32,7 +32,7 @@ def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person) -
     expect(summary).to_be_focused()
 
 
-def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furniture: Furniture) -> None:
+def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furniture: SampleData) -> None:
     assert furniture
     page, search = admin.page, admin.page.get_by_label("Search everything")
     admin.go("certificates")

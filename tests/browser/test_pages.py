@@ -20,10 +20,10 @@ from acme_manager.web.site import UI_BLUEPRINTS
 from tests.browser.axe import check_many, violations
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import CERTIFICATES, SHOP, Furniture, of_administrator, of_owner
+from tests.browser.pages import CERTIFICATES, SHOP, SampleData, admin_page_urls, owner_page_urls
 from tests.browser.person import DESKTOP, PHONE, TABLET, Person
 from tests.browser.stage import Stage
-from tests.browser.steady import moves, watch
+from tests.browser.steady import find_layout_shifts, record_layout_shifts
 from tests.browser.test_habits import issue
 from tests.parts.checkers import HTML_CODESNIFFER
 from tests.parts.node import API_KEY
@@ -117,25 +117,25 @@ def _health_alone(route: Route) -> None:
 
 
 def test_admin_pages_have_no_violations(
-    new_person: NewPerson, furniture: Furniture, request: pytest.FixtureRequest
+    new_person: NewPerson, furniture: SampleData, request: pytest.FixtureRequest
 ) -> None:
     person = new_person(**STILL, **FAR_AWAY)
-    watch(person)
+    record_layout_shifts(person)
     check_many(person.page)
     person.log_in(API_KEY)
     problems = {}
     long = request.config.getoption("--long")
-    for name, address in of_administrator(furniture).items():
+    for name, address in admin_page_urls(furniture).items():
         if name in EMPTY and not long:
             continue
         person.page.set_viewport_size(DESKTOP)
-        problems[name] = moves(person, address)
+        problems[name] = find_layout_shifts(person, address)
         problems[name] += violations(person.page, contrast=name in RICH or long)
         problems[name] += crowded(person) + too_wide_for_phone(person)
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_host_error_and_host_name_both_have_room(admin: Person, furniture: Furniture) -> None:
+def test_host_error_and_host_name_both_have_room(admin: Person, furniture: SampleData) -> None:
     admin.go("hosts")
     label = '<span class="status">Old certificate installed</span>'
     wrong = f"(cell) => cell.innerHTML += '{label} {'shows a certificate of another serial ' * 5}'"
@@ -143,7 +143,9 @@ def test_host_error_and_host_name_both_have_room(admin: Person, furniture: Furni
     assert crowded(admin) + too_wide_for_phone(admin) == []
 
 
-def test_long_name_causes_no_horizontal_overflow(alice: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
+def test_long_name_causes_no_horizontal_overflow(
+    alice: Person, behind: Backstage[Stage], furniture: SampleData
+) -> None:
     assert furniture
     name = f"{'a' * 63}.{'b' * 63}.example.test"
     behind.call(issue, behind.value, name)
@@ -167,38 +169,38 @@ def test_long_owners_and_labels_do_not_overflow_the_card(admin: Person, behind: 
 
 
 @pytest.mark.long
-def test_pages_have_no_violations_in_dark_mode_on_a_phone(new_person: NewPerson, furniture: Furniture) -> None:
+def test_pages_have_no_violations_in_dark_mode_on_a_phone(new_person: NewPerson, furniture: SampleData) -> None:
     person = new_person(**STILL, **FAR_AWAY)
-    watch(person)
+    record_layout_shifts(person)
     person.log_in(API_KEY)
     problems = {}
-    for name, address in of_administrator(furniture).items():
+    for name, address in admin_page_urls(furniture).items():
         person.page.set_viewport_size(DESKTOP)
         person.page.emulate_media(color_scheme="dark")
         person.go(address)
         problems[name, "dark"] = violations(person.page, "color-contrast")
         person.page.emulate_media(color_scheme="light")
         person.page.set_viewport_size(PHONE)
-        problems[name, "phone"] = moves(person, address) + seen_on_phone(person)
+        problems[name, "phone"] = find_layout_shifts(person, address) + seen_on_phone(person)
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
 def test_owner_pages_have_no_violations(
-    new_person: NewPerson, stage: Stage, furniture: Furniture, request: pytest.FixtureRequest
+    new_person: NewPerson, stage: Stage, furniture: SampleData, request: pytest.FixtureRequest
 ) -> None:
     person = new_person(**STILL, **FAR_AWAY)
-    watch(person)
+    record_layout_shifts(person)
     person.page.context.add_cookies([{"name": "acme_manager_theme", "value": "dark", "url": person.url}])
     person.log_in(stage.node.token)
     problems = {}
-    for name, address in {**of_owner(), "certificate-pkcs12": f"certificate-pkcs12?{urlencode(SHOP)}"}.items():
+    for name, address in {**owner_page_urls(), "certificate-pkcs12": f"certificate-pkcs12?{urlencode(SHOP)}"}.items():
         if name in (*RICH, "home", "certificate-pkcs12") or request.config.getoption("--long"):
             person.page.set_viewport_size(PHONE)
-            problems[name] = moves(person, address) + seen_on_phone(person)
+            problems[name] = find_layout_shifts(person, address) + seen_on_phone(person)
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Furniture) -> None:
+def test_error_pages_have_no_violations(new_person: NewPerson, furniture: SampleData) -> None:
     person, problems = new_person(**STILL), {}
     page = person.page
     person.go("login")
@@ -223,18 +225,18 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Furnit
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_every_page_is_covered(furniture: Furniture) -> None:
+def test_every_page_is_covered(furniture: SampleData) -> None:
     site = Quart("site")
     for routes in UI_BLUEPRINTS:
         site.register_blueprint(routes)
     there = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
     there = {name for name in there if "/" not in name}
-    looked_at = {address.partition("?")[0] for address in of_administrator(furniture).values()}
+    looked_at = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
     elsewhere = {"login", "manual", "certificate-pkcs12", "cluster-forget", "private-ca", "root-retire"}
     assert there - looked_at == {*elsewhere, *NO_PAGES}
 
 
-def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson, furniture: Furniture) -> None:
+def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson, furniture: SampleData) -> None:
     person = new_person(viewport=PHONE, is_mobile=True, has_touch=True)
     page = person.page
     person.log_in(API_KEY)

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.axe import violations
 from tests.browser.backstage import Backstage
-from tests.browser.pages import OTHER_NAMES, SHOP, Furniture
+from tests.browser.pages import OTHER_NAMES, SHOP, SampleData
 from tests.browser.person import Person
 from tests.browser.stage import Stage
 from tests.parts.node import AS_ADMINISTRATOR
@@ -60,7 +60,7 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     assert status_with(behind, secret) == httpx.codes.UNAUTHORIZED
 
 
-def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Stage], furniture: Furniture) -> None:
+def test_todays_changes_are_two_clicks_away(admin: Person, behind: Backstage[Stage], furniture: SampleData) -> None:
     assert furniture
 
     async def change() -> None:

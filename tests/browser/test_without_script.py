@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 from acme_manager.web.templates import FLASH_MESSAGES
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.slow_ca import finalizing_waits
+from tests.browser.slow_ca import hold_next_finalization
 from tests.browser.stage import Stage
 
 
@@ -25,7 +25,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
     page.get_by_role("button", name="Dry run").click()
     expect(page.locator("#passed")).to_be_visible()
     expect(page.get_by_label("Domains", exact=True)).to_have_value("plain.example.test")
-    with finalizing_waits(behind):
+    with hold_next_finalization(behind):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
         expect(page.locator("#attempts [aria-current=step]")).to_contain_text("finalized")
@@ -41,7 +41,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
     page.get_by_role("button", name="Search").click()
     page.get_by_role("link", name="plain.example.test").click()
 
-    with finalizing_waits(behind):
+    with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
         expect(page.locator("h1 .status")).to_have_text("In progress")
     expect(page.locator("h1 .status")).to_have_text("Issued")

@@ -31,7 +31,7 @@ from tests.parts.pebble import pebble
 
 
 @attrs.define
-class Diary:
+class RecordingSolver:
     """A solver that publishes nothing, and records its calls and the issuer's progress in order."""
 
     type: str = "dns-01"
@@ -100,7 +100,7 @@ async def url_scheme(issuer):
 
 async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Issuer) -> None:
     request = make_request("a.example.test", "b.example.test")
-    solver = Diary()
+    solver = RecordingSolver()
     issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
     assert leaf_matches_csr_key(issued.chain, request.csr)
     assert set(parse_leaf_certificate(issued.chain).names) == set(request.identifiers)
@@ -109,7 +109,7 @@ async def test_the_chain_begins_with_a_leaf_for_the_key_and_the_names(issuer: Is
 
 
 async def test_order_is_reported_before_challenges_are_presented(issuer: Issuer) -> None:
-    solver = Diary()
+    solver = RecordingSolver()
     await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     events = [line for line in solver.lines if line in {"plan", "placed", "present", "take away", IssuanceStep.ISSUED}]
     (order,) = solver.placed
@@ -127,8 +127,8 @@ async def test_order_of_another_process_is_resumed_and_cleaned_up(issuer: Issuer
         pass
 
     request = make_request("a.example.test")
-    first = Diary()
-    second = Diary()
+    first = RecordingSolver()
+    second = RecordingSolver()
 
     async def die(order: PlacedOrder) -> None:
         await first.on_placed(order)
@@ -146,8 +146,8 @@ async def test_order_of_another_process_is_resumed_and_cleaned_up(issuer: Issuer
 
 async def test_a_finished_order_gives_the_same_certificate_again(issuer: Issuer) -> None:
     request = make_request("a.example.test")
-    solver = Diary()
-    second_solver = Diary()
+    solver = RecordingSolver()
+    second_solver = RecordingSolver()
     issued = await obtain(issuer, request, solver, placed=solver.on_placed, step=solver.on_step)
     (order,) = solver.placed
     repeated = await obtain(
@@ -161,7 +161,7 @@ async def test_a_finished_order_gives_the_same_certificate_again(issuer: Issuer)
 
 
 async def test_order_with_replaces_succeeds_even_if_already_replaced(issuer: Issuer) -> None:
-    solver = Diary()
+    solver = RecordingSolver()
     first = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     for _ in range(2):  # the second time it has been replaced already
         request = make_request("a.example.test", replaces=first.chain)
@@ -170,7 +170,7 @@ async def test_order_with_replaces_succeeds_even_if_already_replaced(issuer: Iss
 
 
 async def test_metadata_reports_account_and_ari_support(issuer: Issuer) -> None:
-    solver = Diary()
+    solver = RecordingSolver()
     issued = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     metadata = await issuer.fetch_metadata()
     assert metadata == await issuer.fetch_metadata()
@@ -181,7 +181,7 @@ async def test_metadata_reports_account_and_ari_support(issuer: Issuer) -> None:
 
 
 async def test_a_certificate_is_revoked_with_its_own_key_and_with_no_other(issuer: Issuer) -> None:
-    solver = Diary()
+    solver = RecordingSolver()
     key = generate_private_key(KeyType.EC256)
     other = generate_private_key(KeyType.EC256)
     request = make_request("a.example.test", key=key)
@@ -193,7 +193,7 @@ async def test_a_certificate_is_revoked_with_its_own_key_and_with_no_other(issue
 
 
 async def test_revocation_is_idempotent(issuer: Issuer) -> None:
-    solver = Diary()
+    solver = RecordingSolver()
     issued = await obtain(issuer, make_request("a.example.test"), solver, placed=solver.on_placed, step=solver.on_step)
     assert await issuer.revoke_certificate(issued.chain, 4) is True
     assert await issuer.revoke_certificate(issued.chain, 4) is False

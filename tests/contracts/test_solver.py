@@ -32,7 +32,7 @@ Getter = Callable[[str], Awaitable[str | None]]
 
 
 @attrs.frozen
-class Stage:
+class SolverHarness:
     """A solver, and a function that checks whether a CA could see a challenge response."""
 
     solver: ChallengeSolver
@@ -43,7 +43,7 @@ class Stage:
 
 
 @asynccontextmanager
-async def kvring(_folder: Path) -> AsyncIterator[Stage]:
+async def kvring(_folder: Path) -> AsyncIterator[SolverHarness]:
     http = BuiltinHttpSolver(SingleNode(), lambda: True)
 
     async def served(challenge: Challenge) -> bool:
@@ -52,11 +52,11 @@ async def kvring(_folder: Path) -> AsyncIterator[Stage]:
         except ChallengeNotFound:
             return False
 
-    yield Stage(http, served)
+    yield SolverHarness(http, served)
 
 
 @asynccontextmanager
-async def tls_alpn(_folder: Path) -> AsyncIterator[Stage]:
+async def tls_alpn(_folder: Path) -> AsyncIterator[SolverHarness]:
     tls = TlsAlpnSolver(SingleNode(), lambda: True)
 
     async def is_served(challenge: Challenge) -> bool:
@@ -68,18 +68,18 @@ async def tls_alpn(_folder: Path) -> AsyncIterator[Stage]:
         digest = hashlib.sha256(challenge.key_authorization.encode()).digest()
         return proof.critical and proof.value.public_bytes().endswith(digest)
 
-    yield Stage(tls, is_served)
+    yield SolverHarness(tls, is_served)
 
 
-def stored(name: str, config: HttpStoreConfig, environ: Mapping[str, str], get: Getter) -> Stage:
+def stored(name: str, config: HttpStoreConfig, environ: Mapping[str, str], get: Getter) -> SolverHarness:
     async def visible(challenge: Challenge) -> bool:
         return await get(f".well-known/acme-challenge/{challenge.token}") == challenge.key_authorization
 
-    return Stage(build_store_solver(name, config, environ, SystemClock()), visible)
+    return SolverHarness(build_store_solver(name, config, environ, SystemClock()), visible)
 
 
 @asynccontextmanager
-async def webroot(folder: Path) -> AsyncIterator[Stage]:
+async def webroot(folder: Path) -> AsyncIterator[SolverHarness]:
     roots = (folder / "one", folder / "two")
     for root in roots:
         root.mkdir()
@@ -94,19 +94,19 @@ async def webroot(folder: Path) -> AsyncIterator[Stage]:
 
 
 @asynccontextmanager
-async def in_memcached(folder: Path) -> AsyncIterator[Stage]:
+async def in_memcached(folder: Path) -> AsyncIterator[SolverHarness]:
     async with memcached(folder) as server:
         yield stored("memcached", MemcachedConfig(servers=(server.server,)), {}, lambda path: server.get(f"/{path}"))
 
 
 @asynccontextmanager
-async def in_s3(server: S3Server) -> AsyncIterator[Stage]:
+async def in_s3(server: S3Server) -> AsyncIterator[SolverHarness]:
     config = S3Config(bucket=BUCKET, endpoint=server.url, prefix="a site/www")
     yield stored("s3", config, server.environ, lambda path: server.get(f"a%20site/www/{path}"))
 
 
 @asynccontextmanager
-async def dns01(folder: Path) -> AsyncIterator[Stage]:
+async def dns01(folder: Path) -> AsyncIterator[SolverHarness]:
     async with bind(folder, {"example.test": "zonesub TXT"}) as dns:
 
         async def written(challenge: Challenge) -> bool:
@@ -114,27 +114,27 @@ async def dns01(folder: Path) -> AsyncIterator[Stage]:
             value = base64.urlsafe_b64encode(digest).decode().rstrip("=")
             return value in await dns.txt(f"_acme-challenge.{challenge.identifier.value}")
 
-        yield Stage(
+        yield SolverHarness(
             DnsSolverFactory(config(dns), environ(dns), DnsMetrics(CollectorRegistry())).create_solver("rfc2136"),
             written,
         )
 
 
 @pytest.fixture(params=[kvring, tls_alpn, webroot, in_memcached, in_s3, dns01], ids=lambda make: make.__name__)
-def opened(request: pytest.FixtureRequest, tmp_path: Path) -> AbstractAsyncContextManager[Stage]:
-    stage: AbstractAsyncContextManager[Stage] = request.param(
+def opened(request: pytest.FixtureRequest, tmp_path: Path) -> AbstractAsyncContextManager[SolverHarness]:
+    stage: AbstractAsyncContextManager[SolverHarness] = request.param(
         request.getfixturevalue("s3_server") if request.param is in_s3 else tmp_path
     )
     return stage
 
 
 @pytest.fixture
-async def stage(opened: AbstractAsyncContextManager[Stage]) -> AsyncIterator[Stage]:
+async def stage(opened: AbstractAsyncContextManager[SolverHarness]) -> AsyncIterator[SolverHarness]:
     async with opened as harness:
         yield harness
 
 
-async def test_challenges_are_visible_only_inside_the_present_block(stage: Stage) -> None:
+async def test_challenges_are_visible_only_inside_the_present_block(stage: SolverHarness) -> None:
     challenges = [stage.challenge("a", "one"), stage.challenge("b", "two")]
     records = await stage.solver.plan_records(challenges)
     assert [await stage.visible(challenge) for challenge in challenges] == [False, False]
@@ -144,7 +144,7 @@ async def test_challenges_are_visible_only_inside_the_present_block(stage: Stage
 
 
 @pytest.mark.parametrize("how", ["error", "cancelled"])
-async def test_challenge_is_removed_after_error_or_cancellation(stage: Stage, how: str) -> None:
+async def test_challenge_is_removed_after_error_or_cancellation(stage: SolverHarness, how: str) -> None:
     challenge = stage.challenge("a", "one")
     records = await stage.solver.plan_records([challenge])
 
@@ -164,7 +164,7 @@ async def test_challenge_is_removed_after_error_or_cancellation(stage: Stage, ho
     assert not await stage.visible(challenge)
 
 
-async def test_two_challenges_for_one_name_coexist(stage: Stage) -> None:
+async def test_two_challenges_for_one_name_coexist(stage: SolverHarness) -> None:
     if stage.solver.type == "tls-alpn-01":
         pytest.skip("they take turns: tests/unit/services/issuers/test_solvers.py")
     first = stage.challenge("a", "one")
@@ -176,7 +176,7 @@ async def test_two_challenges_for_one_name_coexist(stage: Stage) -> None:
         assert await stage.visible(first)
 
 
-async def test_stored_records_suffice_for_idempotent_cleanup(stage: Stage) -> None:
+async def test_stored_records_suffice_for_idempotent_cleanup(stage: SolverHarness) -> None:
     challenge = stage.challenge("a", "one")
     records = [dict(record) for record in await stage.solver.plan_records([challenge])]
     assert all(isinstance(text, str) for record in records for text in [*record, *record.values()])

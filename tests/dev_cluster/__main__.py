@@ -16,13 +16,13 @@ import trio
 
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench.figures import say
-from tests.dev_cluster.looks import describe, look_at_all
+from tests.dev_cluster.looks import describe, fetch_all_statuses
 from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import API_KEY, Node
 from tests.parts.program import PartFailed
 
-_EVERY = 0.5
-_MOST = 9
+_POLL_INTERVAL_SECONDS = 0.5
+_MAX_NODES = 9
 
 _WELCOME = """\
 {leader} leads. Logs and settings of everything: {folder}
@@ -48,10 +48,12 @@ _RESTART = "A node that has ended stays so until you type its number and Enter.\
 def main(arguments: list[str]) -> int:
     """Run the development cluster, and return the exit code."""
     parser = argparse.ArgumentParser(prog="scripts/dev-cluster", description="A cluster on loopback to try things on.")
-    parser.add_argument("count", nargs="?", type=int, default=3, metavar="N", help=f"nodes, 1 to {_MOST}; default 3")
+    parser.add_argument(
+        "count", nargs="?", type=int, default=3, metavar="N", help=f"nodes, 1 to {_MAX_NODES}; default 3"
+    )
     count = parser.parse_args(arguments).count
-    if not 1 <= count <= _MOST:
-        parser.error(f"N must be 1 to {_MOST}, not {count}")
+    if not 1 <= count <= _MAX_NODES:
+        parser.error(f"N must be 1 to {_MAX_NODES}, not {count}")
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     try:
         trio.run(run_until_signal, count)
@@ -77,7 +79,7 @@ async def _run(count: int, all_of_it: trio.CancelScope) -> None:
         async with open_cluster(Path(name), count=count) as cluster:
             say(_welcome(cluster, await cluster.wait_for_leader(), name))
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_tell_changes, cluster.nodes)
+                nursery.start_soon(_print_status_changes, cluster.nodes)
                 if sys.stdin.isatty():
                     nursery.start_soon(_restart_on_demand, cluster.nodes)
     all_of_it.cancel(reason="the cluster is gone")
@@ -103,24 +105,24 @@ def _welcome(cluster: Cluster, leader: Node, folder: str) -> str:
     )
 
 
-async def _tell_changes(nodes: Sequence[Node]) -> None:
+async def _print_status_changes(nodes: Sequence[Node]) -> None:
     previous, began = "", trio.current_time()
     while True:
-        status_table = describe(await look_at_all(nodes))
+        status_table = describe(await fetch_all_statuses(nodes))
         if status_table != previous:
             say(f"after {trio.current_time() - began:.1f} s\n{status_table}\n")
             previous = status_table
-        await trio.sleep(_EVERY)
+        await trio.sleep(_POLL_INTERVAL_SECONDS)
 
 
 async def _restart_on_demand(nodes: Sequence[Node]) -> None:
     async with trio.open_nursery() as nursery:
-        while typed := await _typed():  # nothing: the terminal is gone, or Ctrl-D
+        while typed := await _read_input_line():  # nothing: the terminal is gone, or Ctrl-D
             for word in typed.split():
                 nursery.start_soon(_restart, nodes, word)
 
 
-async def _typed() -> str:
+async def _read_input_line() -> str:
     await trio.lowlevel.wait_readable(sys.stdin)
     return os.read(sys.stdin.fileno(), 1024).decode(errors="replace")  # a terminal gives a line at a time
 

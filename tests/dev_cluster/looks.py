@@ -12,7 +12,7 @@ import trio
 from tests.bench.figures import table
 from tests.parts.node import Node
 
-_ANSWER = 2.0
+_REQUEST_TIMEOUT_SECONDS = 2.0
 _HEAD = ("name", "url", "pid", "state", "leader", "voter", "health", "term", "certificates")
 _NOTHING = "-"
 
@@ -20,7 +20,7 @@ Answer = Mapping[str, Any]
 
 
 @attrs.frozen(kw_only=True)
-class Look:
+class NodeStatus:
     """A snapshot of one node. `answer` is its `/memberlist` response, or None if the node did not respond."""
 
     name: str
@@ -29,24 +29,24 @@ class Look:
     answer: Answer | None
 
 
-async def look_at(node: Node) -> Look:
+async def fetch_node_status(node: Node) -> NodeStatus:
     """Ask a node for its `/memberlist`."""
     answer: Answer | None = None
     if node.program.alive:
         try:
             async with node.anonymous() as client:
-                answer = (await client.get("/memberlist", timeout=_ANSWER)).raise_for_status().json()
+                answer = (await client.get("/memberlist", timeout=_REQUEST_TIMEOUT_SECONDS)).raise_for_status().json()
         except httpx.HTTPError:
             answer = None
-    return Look(name=node.name, url=node.url, pid=node.program.pid if node.program.alive else None, answer=answer)
+    return NodeStatus(name=node.name, url=node.url, pid=node.program.pid if node.program.alive else None, answer=answer)
 
 
-async def look_at_all(nodes: Sequence[Node]) -> list[Look]:
+async def fetch_all_statuses(nodes: Sequence[Node]) -> list[NodeStatus]:
     """Query all nodes concurrently, and return their statuses in the order of `nodes`."""
-    statuses: dict[str, Look] = {}
+    statuses: dict[str, NodeStatus] = {}
 
     async def fetch(node: Node) -> None:
-        statuses[node.name] = await look_at(node)
+        statuses[node.name] = await fetch_node_status(node)
 
     async with trio.open_nursery() as nursery:
         for node in nodes:
@@ -54,24 +54,24 @@ async def look_at_all(nodes: Sequence[Node]) -> list[Look]:
     return [statuses[node.name] for node in nodes]
 
 
-def leader_of(looks: Sequence[Look]) -> Look | None:
+def find_leader(looks: Sequence[NodeStatus]) -> NodeStatus | None:
     """Return the status of the node that holds a term. At most one does; a process that has just died holds none."""
     return next((status for status in looks if status.answer and status.answer["statistics"]["term"] is not None), None)
 
 
-def describe(looks: Sequence[Look]) -> str:
+def describe(looks: Sequence[NodeStatus]) -> str:
     """Return a table with a row for each node.
 
     Member states and voters come from the leader or, without a leader, from the first node that responds. Health, term
     and the number of certificates come from each node itself.
     """
-    reporter = leader_of(looks) or next((status for status in looks if status.answer), None)
+    reporter = find_leader(looks) or next((status for status in looks if status.answer), None)
     members = {member["name"]: member for member in reporter.answer["members"]} if reporter and reporter.answer else {}
     voters = reporter.answer["statistics"]["voters"] if reporter and reporter.answer else []
     return table([_HEAD, *(_row(status, members.get(status.name), status.name in voters) for status in looks)])
 
 
-def _row(look: Look, member: Answer | None, voter: bool) -> tuple[str, ...]:
+def _row(look: NodeStatus, member: Answer | None, voter: bool) -> tuple[str, ...]:
     pid = "ended" if look.pid is None else str(look.pid)
     state = _NOTHING if member is None else f"{member['state']} ({member['status']})"
     if look.answer is None:

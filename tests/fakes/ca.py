@@ -46,7 +46,7 @@ class MemoryCa:
         self.said = IssuerMetadata(renewal_info=True, account="https://ca.test/account/1")
         self.slots = trio.CapacityLimiter(1000)
         self.max_concurrent_orders = 8
-        self._before = before or _nothing
+        self._before = before or _do_nothing
         self._numbers = itertools.count(1)
         self._key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "Memory CA")])
@@ -197,5 +197,5 @@ def fits(private_key: str, leaf: x509.Certificate) -> bool:
     return load_pem_private_key(private_key.encode(), None).public_key() == leaf.public_key()
 
 
-async def _nothing(_step: str) -> None:
+async def _do_nothing(_step: str) -> None:
     await trio.lowlevel.checkpoint()

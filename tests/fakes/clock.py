@@ -13,10 +13,10 @@ import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.testing import MockClock
 
-_BEGINNING = 1_000_003.0  # nonzero like the real clock, to expose code that confuses a time with a duration
+_START_TIME = 1_000_003.0  # nonzero like the real clock, to expose code that confuses a time with a duration
 # Seconds that other processes and threads get to respond before the clock jumps.
-_REST = 0.0005
-_WITH_THREADS = 0.005
+_SOCKET_GRACE_SECONDS = 0.0005
+_THREAD_GRACE_SECONDS = 0.005
 _working: dict[object, int] = {}  # native thread id of each of Trio's thread jobs; 0 until the job starts
 _start = trio._threads.start_thread_soon
 
@@ -43,7 +43,7 @@ def virtual_clock(*, jumps: bool = True, rate: float = 0.0) -> MockClock:
     """Create a clock that jumps when all tasks wait, or a stopped or running clock that the test advances."""
     clock = MockClock(rate, *((0.0,) if jumps and not rate else ()))
     clock._autojump = partial(_jump, clock)  # type: ignore[method-assign]
-    clock.jump(_BEGINNING)
+    clock.jump(_START_TIME)
     return clock
 
 
@@ -52,17 +52,17 @@ def _jump(clock: MockClock) -> None:
     runner = GLOBAL_RUN_CONTEXT.runner  # trio's statistics would go through all sockets and tasks for as much
     sockets = len(runner.io_manager._registered)
     grace_seconds = (
-        _WITH_THREADS if _working else _REST if sockets > 1 else 0.0
+        _THREAD_GRACE_SECONDS if _working else _SOCKET_GRACE_SECONDS if sockets > 1 else 0.0
     )  # one socket is Trio's own wakeup socket
-    before = _computed()
+    before = _read_thread_cpu_times()
     readable, _, _ = select.select([runner.io_manager._epoll], [], [], grace_seconds)
-    if readable or None in (after := _computed()) or after != before:
+    if readable or None in (after := _read_thread_cpu_times()) or after != before:
         return  # trio soon calls this again
     if 0 < (pause := runner.deadlines.next_deadline() - clock.current_time()) < float("inf"):
         clock.jump(pause)
 
 
-def _computed() -> list[str | None]:
+def _read_thread_cpu_times() -> list[str | None]:
     """Return each thread's CPU time, or None for a thread that is runnable or waiting for the disk."""
     return [_run_time(Path(f"/proc/self/task/{thread}")) if thread else None for thread in tuple(_working.values())]
 
@@ -74,4 +74,4 @@ def _run_time(thread: Path) -> str | None:
 
 def elapsed() -> float:
     """Return the seconds since the virtual clock started."""
-    return trio.current_time() - _BEGINNING
+    return trio.current_time() - _START_TIME

@@ -100,13 +100,13 @@ class LetsEncrypt:
     def new_order(self, names: Collection[str], at: datetime, *, replaces: bool = False) -> None:
         """Take an order. Raises IssuerRateLimited as the client would, with Retry-After."""
         name_set = frozenset(names)
-        paused = sorted(_bases(name_set) & self._shut_out)
+        paused = sorted(_strip_wildcards(name_set) & self._shut_out)
         if paused:
             self._refuse(
                 f"Your account is temporarily prevented from requesting certificates for {', '.join(paused)}.", DAY
             )
         if not replaces:
-            self._check(name_set, at)
+            self._enforce_limits(name_set, at)
             if name_set not in self._issued:
                 self._bucket("orders", "", 300, 3 * HOUR, at).take(at)
         self.orders += 1
@@ -128,10 +128,10 @@ class LetsEncrypt:
                 self._bucket("domain", domain, 50, 7 * DAY, at).take(at)
         self._bucket("set", name_set, 5, 7 * DAY, at).take(at)
         self._issued.add(name_set)
-        for name in _bases(name_set):
+        for name in _strip_wildcards(name_set):
             self._buckets.pop(("in a row", name), None)
 
-    def _check(self, wanted: frozenset[str], at: datetime) -> None:
+    def _enforce_limits(self, wanted: frozenset[str], at: datetime) -> None:
         if wanted not in self._issued:
             missing = self._bucket("orders", "", 300, 3 * HOUR, at).missing(at)
             if missing:
@@ -148,7 +148,7 @@ class LetsEncrypt:
                 "too many certificates (5) already issued for this exact set of identifiers in the last 168h0m0s",
                 missing,
             )
-        for name in sorted(_bases(wanted)):
+        for name in sorted(_strip_wildcards(wanted)):
             missing = self._bucket("failures", name, 5, HOUR, at).missing(at)
             if missing:
                 self._refuse(f'too many failed authorizations (5) for "{name}" in the last 1h0m0s', missing)
@@ -163,5 +163,5 @@ class LetsEncrypt:
         raise IssuerRateLimited(message, problem, retry.total_seconds())
 
 
-def _bases(names: Collection[str]) -> set[str]:
+def _strip_wildcards(names: Collection[str]) -> set[str]:
     return {name.removeprefix("*.") for name in names}

@@ -137,12 +137,12 @@ class MemoryTransport:
             raise ConnectionRefusedError(f"nobody listens at {to}")
         self.traffic.streams_out += 1
         ours, theirs = memory_stream_pair()
-        self._lengthen(ours.send_stream, self.address, to)
-        self._lengthen(theirs.send_stream, to, self.address)
+        self._add_latency(ours.send_stream, self.address, to)
+        self._add_latency(theirs.send_stream, to, self.address)
         await receiver.accept(theirs, self.address)
         return ours
 
-    def _lengthen(self, sends: MemorySendStream, source: Address, to: Address) -> None:
+    def _add_latency(self, sends: MemorySendStream, source: Address, to: Address) -> None:
         deliver = sends.send_all_hook
         assert deliver is not None
 

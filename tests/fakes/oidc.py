@@ -77,14 +77,14 @@ class FakeProvider(httpx.AsyncBaseTransport):
             response = self.answers[endpoint]
             if isinstance(response, Exception):
                 raise response
-            return _unread(response)
+            return _as_streamed_response(response)
         pages = {
             "openid-configuration": self._discovery,
             "keys": self._keys,
             "userinfo": self._userinfo,
             "token": self._token,
         }
-        return _unread(pages[endpoint](request))
+        return _as_streamed_response(pages[endpoint](request))
 
     def _discovery(self, request: httpx.Request) -> httpx.Response:
         urls = {
@@ -147,7 +147,7 @@ class FakeProvider(httpx.AsyncBaseTransport):
         return jwt.encode(header, claims, self.key, registry=registry)
 
 
-def _unread(answer: httpx.Response) -> httpx.Response:
+def _as_streamed_response(answer: httpx.Response) -> httpx.Response:
     """Return a copy of the response with an unread body, as a network transport would."""
     return httpx.Response(answer.status_code, headers=answer.headers, stream=httpx.ByteStream(answer.content))
 

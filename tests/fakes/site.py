@@ -11,17 +11,17 @@ from acme_manager.api.app import ApiApplication
 from acme_manager.web import site
 
 _ROUTES = ("url_map", "view_functions", "blueprints", "template_context_processors")
-_known: dict[str, Any] = {}
+_cached_routes: dict[str, Any] = {}
 
 
 def build_site(*given: Any) -> QuartTrio:
     """Build a web application as the server does, reusing the routes of the first application built."""
-    if not _known:
+    if not _cached_routes:
         first = site.WebApplication(*given)
-        _known.update({name: getattr(first, name) for name in _ROUTES})
+        _cached_routes.update({name: getattr(first, name) for name in _ROUTES})
         return first
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ApiApplication, "register_blueprint", lambda *_: None)
         application = site.WebApplication(*given)
-    vars(application).update(_known)
+    vars(application).update(_cached_routes)
     return application

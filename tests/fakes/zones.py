@@ -65,7 +65,7 @@ class ServedLookup(DnsLookup):
         if origin is None:
             return response
         zone = self._content[origin]
-        node = zone.get_node(_source(zone, query_name))
+        node = zone.get_node(_find_owner_name(zone, query_name))
         rdataset = node and (node.get_rdataset(IN, CNAME) or node.get_rdataset(IN, kind))
         if rdataset:
             response.answer.append(dns.rrset.from_rdata_list(query_name, rdataset.ttl, list(rdataset)))
@@ -74,13 +74,13 @@ class ServedLookup(DnsLookup):
         return response
 
 
-def _source(zone: dns.zone.Zone, name: dns.name.Name) -> dns.name.Name:
+def _find_owner_name(zone: dns.zone.Zone, name: dns.name.Name) -> dns.name.Name:
     """The name itself if it exists, else the wildcard at its closest encloser, which may not exist."""
-    for ancestor in (name, *_above(name)):
+    for ancestor in (name, *_list_parent_names(name)):
         if any(owner.is_subdomain(ancestor) for owner in zone):
             return ancestor if ancestor == name else dns.name.from_text("*", ancestor)
     return name
 
 
-def _above(name: dns.name.Name) -> list[dns.name.Name]:
+def _list_parent_names(name: dns.name.Name) -> list[dns.name.Name]:
     return [dns.name.Name(name.labels[start:]) for start in range(1, len(name.labels))]

@@ -19,7 +19,7 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
     folder = tmp_path / "accounts"
     async with open_site(tmp_path, common={"rootpath_account": str(folder)}) as site:
         await issue(site, "a.example.test")
-        before = await kept(site)
+        before = await read_stored_account(site)
         assert (folder / "pebble" / "private_key.pem").read_text() == before["private_key"]
 
         program = site.node.program
@@ -31,7 +31,7 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
             )
         output = done.stdout.decode()
         assert done.returncode == 0, output
-        after = await kept(site)
+        after = await read_stored_account(site)
         assert after["account"] == before["account"]
         assert set(after) == {"owner", "private_key", "account", "directory", "kid", "created_at"}
         assert after["private_key"] != before["private_key"]
@@ -39,7 +39,7 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
         assert "PRIVATE KEY" not in output
 
         await issue(site, "b.example.test")  # the node knew the old key only
-        assert await kept(site) == after
+        assert await read_stored_account(site) == after
         assert (folder / "pebble" / "private_key.pem").read_text() == after["private_key"]
         assert "PRIVATE KEY" not in program.log()
 
@@ -50,7 +50,7 @@ async def issue(site: Site, domain: str) -> None:
     assert created.status_code == 201, created.text
 
 
-async def kept(site: Site) -> dict[str, Any]:
+async def read_stored_account(site: Site) -> dict[str, Any]:
     account = await site.bao.read(ACCOUNT)
     assert account is not None
     return account

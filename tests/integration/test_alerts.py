@@ -8,7 +8,7 @@ from pathlib import Path
 import yaml
 
 from acme_manager.domain.runbook import get_runbook_entry
-from scripts.runbook import rule_groups
+from scripts.runbook import load_rule_groups
 
 ROOT = Path(__file__).parents[2]
 CASES = ROOT / "tests/data/alerts_test.yml"
@@ -21,7 +21,7 @@ def read_cases():
 
 def run_promtool(tmp_path, tests, page_url):
     """Run test cases whose expected annotations lack the runbook's advice and link."""
-    entries = {rule.alert: get_runbook_entry(rule.runbook) for group in rule_groups() for rule in group.rules}
+    entries = {rule.alert: get_runbook_entry(rule.runbook) for group in load_rule_groups() for rule in group.rules}
     cases = [case for test in tests for case in test["alert_rule_test"]]
     for case in cases:
         entry = entries[case["alertname"]]

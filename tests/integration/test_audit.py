@@ -8,7 +8,7 @@ from typing import Any
 from tests.integration.site import Site, eventually, open_site
 from tests.parts.node import API_KEY, AS_ADMINISTRATOR
 
-WISH = {"issuer": "pebble", "domain": "www.example.test"}
+CERTIFICATE_REQUEST = {"issuer": "pebble", "domain": "www.example.test"}
 SEGMENTS = "certificates/.acme-manager/audit/000000"
 DONE = ["certificate.delete", "token.create", "certificate.request", "token.create"]
 
@@ -16,11 +16,11 @@ DONE = ["certificate.delete", "token.create", "certificate.request", "token.crea
 async def test_audit_log_survives_restarts_and_detects_tampering(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site:
         async with site.node.client() as client:
-            assert (await client.post("/api/v1/certificate", json=WISH)).status_code == 201
+            assert (await client.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)).status_code == 201
             bearer = await site.node.new_token("bob")
             assert (await client.delete("/api/v1/certificate/pebble/www.example.test")).status_code == 204
         assert await actions(site) == DONE
-        (requested,) = (await ask(site, "?action=certificate.request"))["entries"]
+        (requested,) = (await get_audit(site, "?action=certificate.request"))["entries"]
         assert requested["object"] == "alice/pebble/www.example.test"
         assert requested["actor"].startswith("token ")
         assert (requested["source"], requested["status"]) == ("127.0.0.1", 201)
@@ -37,31 +37,31 @@ async def test_audit_log_survives_restarts_and_detects_tampering(tmp_path: Path)
         assert await actions(site) == DONE, "the newest are shown without the store"
         async with site.node.anonymous() as client:
             assert (await client.post("/api/v1/token")).status_code == 401
-        assert (await ask(site))["entries"][0]["status"] == 401
+        assert (await get_audit(site))["entries"][0]["status"] == 401
         site.node.program.kill()
         await site.bao.unseal()
         await site.node.start()
 
         async def all_stored() -> bool:
-            return bool((await ask(site, "/verify"))["entries"] == 5)
+            return bool((await get_audit(site, "/verify"))["entries"] == 5)
 
         await eventually(all_stored)
-        verdict = await ask(site, "/verify")
+        verdict = await get_audit(site, "/verify")
         assert (verdict["ok"], verdict["breaks"], verdict["next"]) == (True, [], 0)
 
         first = await site.bao.read(f"{SEGMENTS}/000000001")
         assert first is not None
         first["entries"][0]["actor"] = "token of-somebody-else"
         await site.bao.write(f"{SEGMENTS}/000000001", first)
-        verdict = await ask(site, "/verify")
+        verdict = await get_audit(site, "/verify")
         assert (verdict["ok"], [chain_break["segment"] for chain_break in verdict["breaks"]]) == (False, [2])
 
 
-async def ask(site: Site, path: str = "") -> dict[str, Any]:
+async def get_audit(site: Site, path: str = "") -> dict[str, Any]:
     async with site.node.anonymous(**AS_ADMINISTRATOR) as client:
         body: dict[str, Any] = (await client.get(f"/api/v1/audit{path}")).raise_for_status().json()
     return body
 
 
 async def actions(site: Site) -> list[str]:
-    return [entry["action"] for entry in (await ask(site))["entries"]]
+    return [entry["action"] for entry in (await get_audit(site))["entries"]]

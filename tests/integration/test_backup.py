@@ -40,15 +40,15 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await delete(node, "deleted")
             renewed = await issue(site, "first", "/renew")
             (backups := tmp_path / "backups").mkdir()
-            assert "-backup.recipient" in await run(node, of_the_service(backups, "age1typo"), fails=True)
+            assert "-backup.recipient" in await run(node, read_backup_unit_command(backups, "age1typo"), fails=True)
             assert (await site.bao.read(LAST_BACKUP))["at"] == "1970-01-01T00:00:00Z"  # this triggers the backup alert
-            output = await run(node, of_the_service(backups, placeholders["age1…"]))
+            output = await run(node, read_backup_unit_command(backups, placeholders["age1…"]))
             assert "verified; certificates: 1, tokens: 1" in output
             assert "does not include config.yml, .env" in output
             (file,) = backups.iterdir()
             assert file.stat().st_mode & 0o777 == 0o600
             placeholders["FILE"] = str(file)
-            await eventually(lambda: are_noted(node, "storage.backup"))
+            await eventually(lambda: is_audited(node, "storage.backup"))
 
         with case("the age program reads it"):
             call("age", "-d", "-i", str(key), "-o", str(tmp_path / "plain"), str(file))
@@ -57,7 +57,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
 
         with case("moving to another Vault"):
             await program.stop()
-            backup, restore = documented("operations/backup", "Migrate to other storage", placeholders)
+            backup, restore = read_documented_commands("operations/backup", "Migrate to other storage", placeholders)
             await run(node, backup)
             node.use(second)
             await run(node, restore)
@@ -65,15 +65,17 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             assert await read(node, "first") == renewed
             assert await metric(node, "last_success_timestamp_seconds") > 1.7e9
             assert await metric(node, "interval_seconds") == 86400
-            await eventually(lambda: are_noted(node, "storage.restore"))
+            await eventually(lambda: is_audited(node, "storage.restore"))
             await issue(site, "moved")
-            await eventually(lambda: audit_is_whole(node))
+            await eventually(lambda: is_audit_chain_intact(node))
 
         with case("everything is lost, and the new host has another name"):
             await program.stop(signal.SIGKILL)
             await second.stop(signal.SIGKILL)
             node.use(third)
-            (restore,) = documented("operations/disaster-recovery", "Restore a lost cluster", placeholders)
+            (restore,) = read_documented_commands(
+                "operations/disaster-recovery", "Restore a lost cluster", placeholders
+            )
             await run(node, restore)
             program.argv += ("-ring.instance-id=another",)
             await node.start()
@@ -82,7 +84,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             assert await third.read(ACCOUNT) == account
 
         with case("the way back to what was there before an upgrade"):
-            await go_back(node, restore, placeholders)
+            await roll_back_upgrade(node, restore, placeholders)
             assert (await read(node, "first"), await read(node, "later")) == (renewed, None)
 
 
@@ -117,15 +119,15 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
             copy.program.kill()
 
 
-async def go_back(node: Node, refused: list[str], known: dict[str, str]) -> None:
+async def roll_back_upgrade(node: Node, refused: list[str], placeholders: dict[str, str]) -> None:
     await node.program.stop()
     assert "storage already has" in await run(node, refused, fails=True)
-    (restore,) = documented("operations/upgrade", "Roll back an upgrade", known)
+    (restore,) = read_documented_commands("operations/upgrade", "Roll back an upgrade", placeholders)
     await run(node, restore)
     await node.start()
 
 
-def documented(page: str, heading: str, known: dict[str, str]) -> list[list[str]]:
+def read_documented_commands(page: str, heading: str, placeholders: dict[str, str]) -> list[list[str]]:
     """Return the commands in a section of the manual, with the placeholders filled in."""
     (block,) = (
         candidate
@@ -133,13 +135,13 @@ def documented(page: str, heading: str, known: dict[str, str]) -> list[list[str]
         if (candidate.heading, candidate.run) == (heading, "tested")
     )
     return [
-        [re.sub("FILE|age1…", lambda word: known[word[0]], word) for word in line.split()[1:]]
+        [re.sub("FILE|age1…", lambda word: placeholders[word[0]], word) for word in line.split()[1:]]
         for line in block.text.splitlines()
         if line.startswith("acme-manager-server")
     ]
 
 
-def of_the_service(folder: Path, recipient: str) -> list[str]:
+def read_backup_unit_command(folder: Path, recipient: str) -> list[str]:
     """Return the arguments of the shipped backup unit, with systemd's variables filled in."""
     unit = (ROOT / "config/systemd/acme-manager-backup.service").read_text().replace("\\\n", "")
     (line,) = re.findall(r"(?m)^ExecStart=\S+ (.*)$", unit)
@@ -202,7 +204,7 @@ async def read(node: Node, name: str) -> dict[str, Any] | None:
     return dict(answer.json()) if answer.is_success else None
 
 
-async def are_noted(node: Node, action: str) -> bool:
+async def is_audited(node: Node, action: str) -> bool:
     """Return True if the audit log records the command, and who ran it."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         entries = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
@@ -210,7 +212,7 @@ async def are_noted(node: Node, action: str) -> bool:
     return bool(entries) and all(by in entry["actor"] and "error" not in entry for entry in entries)
 
 
-async def audit_is_whole(node: Node) -> bool:
+async def is_audit_chain_intact(node: Node) -> bool:
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         verdict = (await client.get("/api/v1/audit/verify")).raise_for_status().json()
     assert not verdict["breaks"], verdict

@@ -69,7 +69,7 @@ async def test_preflight_passes_after_its_caa_remedies_are_applied(tmp_path: Pat
             host = finding["detail"].partition(".")[0]
             assert finding["ok"] is False
             assert FORBIDDEN[host] in finding["detail"]
-            await follow(finding["remedy"], dns)
+            await apply_remedy(finding["remedy"], dns)
         ok, findings = await check(client, request)
         assert ok is True, findings
         assert dns.key.secret not in str(findings)
@@ -89,7 +89,7 @@ async def check(client: httpx.AsyncClient, body: dict[str, str]) -> tuple[bool, 
     return answer.json()["ok"], findings
 
 
-async def follow(remedy: str, dns: DnsServer) -> None:
+async def apply_remedy(remedy: str, dns: DnsServer) -> None:
     """Add exactly the record that a remedy names."""
     record = ADD.fullmatch(remedy)
     assert record is not None, remedy

@@ -17,7 +17,7 @@ from tests.parts.openbao import POLICY, OpenBao, openbao
 from tests.parts.pebble import pebble
 
 _MAY_READ = 'path "secret/data/dns/*" { capabilities = ["read"] }\n'
-_TELLS_ALL = """#!/bin/sh
+_LEAKING_PLUGIN = """#!/bin/sh
 out=$OUT
 env | sort > "$out/$$" && mv "$out/$$" "$out/environment"
 cat /proc/[0-9]*/cmdline | tr '\\0' '\\n' > "$out/$$" && mv "$out/$$" "$out/command-lines"
@@ -69,7 +69,7 @@ def _sections(folder: Path, dns: DnsServer, a: TsigKey, b: TsigKey) -> dict[str,
 async def test_credentials_are_selected_by_zone_follow_rotation_and_never_leak(tmp_path: Path) -> None:
     a, b = TsigKey(name="key-a."), TsigKey(name="key-b.")
     plugin = tmp_path / "spy"
-    plugin.write_text(_TELLS_ALL)
+    plugin.write_text(_LEAKING_PLUGIN)
     plugin.chmod(0o755)
     checksum = hashlib.sha256(plugin.read_bytes()).hexdigest()
     async with AsyncExitStack() as stack:

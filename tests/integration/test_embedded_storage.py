@@ -42,12 +42,12 @@ def configured(folder: Path, secret: bytes, issuer: dict[str, Any]) -> Config:
     return load_config(folder / "config.yml", {})
 
 
-def family(pid: int) -> list[int]:
+def list_process_tree(pid: int) -> list[int]:
     """Return the IDs of a process and all its descendants."""
-    return [pid, *(descendant for child in children(pid) for descendant in family(child))]
+    return [pid, *(descendant for child in children(pid) for descendant in list_process_tree(child))]
 
 
-def public_face(pid: int) -> bytes:
+def read_cmdline_and_environ(pid: int) -> bytes:
     return b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ"))
 
 
@@ -66,9 +66,9 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
                 request = {"issuer": "pebble", "domain": "www.example.test"}
                 issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
                 metrics = (await client.get("/metrics")).text
-            processes = family(running.program.pid)
+            processes = list_process_tree(running.program.pid)
             for secret in (SECRET, config.vault.secret_id.encode()):
-                assert not [pid for pid in processes if secret in public_face(pid)]
+                assert not [pid for pid in processes if secret in read_cmdline_and_environ(pid)]
                 assert secret not in (running.program.log() + metrics).encode()
                 assert secret not in (tmp_path / "node/storage/log").read_bytes()
 

@@ -43,11 +43,11 @@ sys.exit(answer.rcode())
 SECRET = "planted-secret-value"
 
 
-def told(one: Plugin) -> dict[str, object]:
+def to_plugin_config(configured: Plugin) -> dict[str, object]:
     """Return the plugin's entry for `common.plugins`."""
     return {
-        "name": one.name, "path": str(one.path), "checksum": one.checksum, "type": one.type,
-        "env": dict(one.env), "timeout": int(one.timeout),
+        "name": configured.name, "path": str(configured.path), "checksum": configured.checksum, "type": configured.type,
+        "env": dict(configured.env), "timeout": int(configured.timeout),
     }  # fmt: skip
 
 
@@ -62,7 +62,9 @@ async def test_node_keeps_serving_and_cleans_up_after_hostile_plugins(tmp_path: 
     plugins = [
         plugin(tmp_path, body, name, env=env, timeout=timeouts.get(name, 30.0)) for name, body in HOSTILE.items()
     ]
-    async with open_site(tmp_path, common={"plugins": list(map(told, plugins))}, flags=("-log.level=debug",)) as site:
+    async with open_site(
+        tmp_path, common={"plugins": list(map(to_plugin_config, plugins))}, flags=("-log.level=debug",)
+    ) as site:
         answers: dict[str, httpx.Response] = {}
         outlived: set[int] = set()
 
@@ -94,7 +96,7 @@ async def test_node_keeps_serving_and_cleans_up_after_hostile_plugins(tmp_path: 
             return not (runs(f"MARK={tmp_path}") or folders or _children(site))
 
         await eventually(clean)  # descriptions may still be asked for, and records removed that were left
-        await _see(site)
+        await _check_admin_views(site)
         await stop_gracefully(site.node)  # if killed, it could not end a plugin that is just removing what was left
 
 
@@ -113,7 +115,7 @@ def _children(site: Site) -> list[str]:
     return [word for task in tasks for word in (task / "children").read_text().split()]
 
 
-async def _see(site: Site) -> None:
+async def _check_admin_views(site: Site) -> None:
     """Check the plugin list and metrics that administrators get."""
     async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
         response = await admin.get("/api/v1/plugins")
@@ -135,7 +137,7 @@ async def test_plugin_and_hook_issue_certificate_and_modified_plugin_is_rejected
     async with open_site(tmp_path) as site, site.node.client() as client:
         key = {"KEY": site.dns.key.name, "SECRET": site.dns.key.secret, "ALGORITHM": site.dns.key.algorithm}
         env = {**key, "HOST": site.dns.address, "PORT": str(site.dns.port)}
-        await _bring_in(site, hook, attrs.evolve(writer, env=env))
+        await _load_plugins(site, hook, attrs.evolve(writer, env=env))
         answer = await client.post(
             "/api/v1/certificate",
             json={"issuer": "pebble", "domain": "a.example.test", "san": "*.a.example.test", "dns_challenge": "honest"},
@@ -162,11 +164,11 @@ async def test_plugin_and_hook_issue_certificate_and_modified_plugin_is_rejected
         assert site.dns.key.secret not in site.node.program.log()
 
 
-async def _bring_in(site: Site, *plugins: Plugin) -> None:
+async def _load_plugins(site: Site, *plugins: Plugin) -> None:
     """Add the plugins to the running node, and wait until the node has their descriptions."""
     file = site.node.folder / "config.yml"
     config = yaml.safe_load(file.read_text())
-    config["common"]["plugins"] = list(map(told, plugins))
+    config["common"]["plugins"] = list(map(to_plugin_config, plugins))
     file.write_text(yaml.safe_dump(config))
     site.node.program.send(signal.SIGHUP)
 

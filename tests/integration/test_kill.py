@@ -43,16 +43,16 @@ async def test_an_order_outlives_kill_9(
         proxy = site.to_ca if where == "ca" else site.to_bao
         for number, (pattern, after) in enumerate(kills):
             with case(pattern, after):
-                await outlives(site, proxy, pattern, after, f"h{number}.example.test")
+                await check_order_survives_kill(site, proxy, pattern, after, f"h{number}.example.test")
 
 
-async def outlives(site: Site, proxy: FaultProxy, pattern: str, after: bool, domain: str) -> None:
+async def check_order_survives_kill(site: Site, proxy: FaultProxy, pattern: str, after: bool, domain: str) -> None:
     """Kill the node before or after a request, restart the node, and check that the order completes."""
     seen_before = len(site.to_ca.seen)
     hold = Hold(after=after)
     proxy.plan(hold, on=pattern)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ask_in_vain, site, domain)
+        nursery.start_soon(request_expecting_disconnect, site, domain)
         with trio.fail_after(PATIENCE):
             await hold.reached.wait()
         await site.node.program.stop(signal.SIGKILL)
@@ -60,7 +60,7 @@ async def outlives(site: Site, proxy: FaultProxy, pattern: str, after: bool, dom
     await site.node.start()
 
     async with site.node.client() as client:
-        answer = await client.post("/api/v1/certificate", json=wish(domain))
+        answer = await client.post("/api/v1/certificate", json=make_request_body(domain))
         assert answer.status_code in {201, 409}, answer.text
         stored = await client.get(f"/api/v1/certificate/pebble/{domain}")
         assert stored.status_code == 200, stored.text
@@ -74,14 +74,14 @@ async def outlives(site: Site, proxy: FaultProxy, pattern: str, after: bool, dom
     assert await site.ca.status(serial) == "Valid"
 
 
-def wish(domain: str) -> dict[str, str]:
+def make_request_body(domain: str) -> dict[str, str]:
     return {"issuer": "pebble", "domain": domain}
 
 
-async def ask_in_vain(site: Site, domain: str) -> None:
+async def request_expecting_disconnect(site: Site, domain: str) -> None:
     async with site.node.client() as client:
         with pytest.raises(httpx.TransportError):
-            await client.post("/api/v1/certificate", json=wish(domain))
+            await client.post("/api/v1/certificate", json=make_request_body(domain))
 
 
 async def no_orders(site: Site) -> bool:

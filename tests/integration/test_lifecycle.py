@@ -18,7 +18,7 @@ from tests.parts.node import Node
 from tests.parts.program import LOOPBACK, PATIENCE, Program, new_folder
 from tests.parts.zygote import OurProgram
 
-WISH = {"issuer": "pebble", "domain": "www.example.test"}
+CERTIFICATE_REQUEST = {"issuer": "pebble", "domain": "www.example.test"}
 
 
 async def test_sigterm_finishes_requests_in_flight_and_exits_0(tmp_path: Path) -> None:
@@ -28,7 +28,7 @@ async def test_sigterm_finishes_requests_in_flight_and_exits_0(tmp_path: Path) -
         async with trio.open_nursery() as nursery:
 
             async def ask() -> None:
-                created = await client.post("/api/v1/certificate", json=WISH)
+                created = await client.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)
                 assert created.status_code == 201, created.text
 
             nursery.start_soon(ask)
@@ -51,7 +51,7 @@ async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
             async def ask() -> None:
                 async with site.node.client() as client:
                     with pytest.raises(httpx.TransportError):
-                        await client.post("/api/v1/certificate", json=WISH)
+                        await client.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)
 
             nursery.start_soon(ask)
             await hold.reached.wait()
@@ -95,10 +95,10 @@ async def test_port_in_use_fails_startup_with_one_error_line(tmp_path: Path) -> 
             with case(taken), socket.create_server((LOOPBACK, 0)) as other:
                 port = other.getsockname()[1]
                 flag = f"{taken}={port if taken.endswith('port') else f'{LOOPBACK}:{port}'}"
-                await ends_with_one_line_about(taken, site.node, new_folder(tmp_path, "second"), flag, free)
+                await assert_startup_fails_naming(taken, site.node, new_folder(tmp_path, "second"), flag, free)
 
 
-async def ends_with_one_line_about(named: str, node: Node, folder: Path, *flags: str) -> None:
+async def assert_startup_fails_naming(named: str, node: Node, folder: Path, *flags: str) -> None:
     """Start a second node with these additional flags, and check its only error line."""
     second = OurProgram(argv=(*node.program.argv, *flags), folder=folder, env=node.program.env)
     for name in ("config.yml", ".env"):
@@ -126,7 +126,7 @@ async def test_node_started_before_storage_hides_its_address_and_recovers(
             address = config["storage"]["vault"]["url"].removeprefix("http://")
             async with site.node.anonymous() as stranger:
                 bodies = [(await stranger.get(path)).text for path in ("/ready", "/ring", "/memberlist", "/ui/login")]
-                bodies.append((await stranger.post("/api/v1/certificate", json=WISH)).text)
+                bodies.append((await stranger.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)).text)
             assert "Vault is unavailable: it " in bodies[0]
             assert address not in str(bodies)
             assert address in site.node.program.log()

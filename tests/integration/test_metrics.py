@@ -24,7 +24,7 @@ from tests.integration.site import eventually, open_site
 ROOT = Path(__file__).parents[2]
 
 # The guide's chapter "Monitoring" without `acme_manager_local_…`, which are the agent's; and the labels of its queries.
-OF_THE_GUIDE = {
+GUIDE_METRICS = {
     "certificate_total": {"issuer"},
     "certificate_created": set(),
     "certificate_revoke": set(),
@@ -70,7 +70,7 @@ OF_THE_GUIDE = {
 
 # The metric names in later versions of the Go program.
 _ID = {"issuer", "owner", "domain", "name"}
-OF_THE_GO_PROGRAM = {
+GO_PROGRAM_METRICS = {
     "managed_certificates": _ID,
     "certificate_operations_total": _ID | {"operation", "status"},
     "certificate_renewals": _ID,
@@ -92,7 +92,7 @@ OF_THE_GO_PROGRAM = {
 # Names from the guide that `promtool check metrics` warns about.
 _NO_COUNTER = 'non-counter metrics should not have "_total" suffix'
 _NOT_A_COUNT = 'non-histogram and non-summary metrics should not have "_count" suffix'
-OBJECTIONS = {
+PROMTOOL_WARNINGS = {
     f"acme_manager_certificate_total {_NO_COUNTER}",
     f"acme_manager_ring_tokens_total {_NO_COUNTER}",
     f"acme_manager_memberlist_client_cluster_members_count {_NOT_A_COUNT}",
@@ -101,7 +101,7 @@ OBJECTIONS = {
 
 
 @attrs.frozen
-class Shown:
+class Scrape:
     """A node's metrics: label names by sample name, and the type of each family, even without samples."""
 
     text: str
@@ -114,12 +114,12 @@ class Shown:
 
 
 @pytest.fixture(scope="module")
-def shown(tmp_path_factory: pytest.TempPathFactory) -> Shown:
+def scraped(tmp_path_factory: pytest.TempPathFactory) -> Scrape:
     """The metrics of a node that has issued a certificate with labels of every kind."""
-    return trio.run(_look, tmp_path_factory.mktemp("metrics"))
+    return trio.run(_scrape_node, tmp_path_factory.mktemp("metrics"))
 
 
-async def _look(folder: Path) -> Shown:
+async def _scrape_node(folder: Path) -> Scrape:
     async with open_site(folder) as site, site.node.client() as client:
         request = {"issuer": "pebble", "domain": "www.example.test", "labels": "team=web,issuer=mine,job=mine"}
         (await client.post("/api/v1/certificate", json=request)).raise_for_status()
@@ -139,21 +139,21 @@ async def _look(folder: Path) -> Shown:
     for family in parse_text(text):
         for sample in family.samples:
             samples.setdefault(sample.name, set()).update(sample.labels)
-    return Shown(text, openmetrics, samples, dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)))
+    return Scrape(text, openmetrics, samples, dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)))
 
 
-@pytest.mark.parametrize("expected", [OF_THE_GUIDE, OF_THE_GO_PROGRAM], ids=["guide", "go"])
-def test_names_that_dashboards_know_are_there_with_their_labels(shown: Shown, expected: dict[str, set[str]]) -> None:
+@pytest.mark.parametrize("expected", [GUIDE_METRICS, GO_PROGRAM_METRICS], ids=["guide", "go"])
+def test_names_that_dashboards_know_are_there_with_their_labels(scraped: Scrape, expected: dict[str, set[str]]) -> None:
     missing = {
         name: labels
         for name, labels in expected.items()
-        if f"acme_manager_{name}" not in shown.samples or labels - shown.samples[f"acme_manager_{name}"]
+        if f"acme_manager_{name}" not in scraped.samples or labels - scraped.samples[f"acme_manager_{name}"]
     }
     assert missing == {}
 
 
-def test_user_labels_do_not_override_builtin_labels(shown: Shown) -> None:
-    (line,) = [line for line in shown.text.splitlines() if line.startswith("acme_manager_certificate_expiry{")]
+def test_user_labels_do_not_override_builtin_labels(scraped: Scrape) -> None:
+    (line,) = [line for line in scraped.text.splitlines() if line.startswith("acme_manager_certificate_expiry{")]
     assert 'issuer="pebble"' in line
     assert 'label_issuer="mine"' in line
     assert ' job="' not in line.replace(",", " ")
@@ -170,50 +170,50 @@ def test_user_labels_do_not_override_builtin_labels(shown: Shown) -> None:
         'vault_secret_operations_total{operation="put",secret_type="certificate",status="failed"}',
     ],
 )
-def test_counters_start_at_zero(shown: Shown, series: str) -> None:
-    assert f"\nacme_manager_{series} 0.0\n" in shown.text
+def test_counters_start_at_zero(scraped: Scrape, series: str) -> None:
+    assert f"\nacme_manager_{series} 0.0\n" in scraped.text
 
 
-def test_promtool_warns_only_about_names_from_the_guide(shown: Shown) -> None:
+def test_promtool_warns_only_about_names_from_the_guide(scraped: Scrape) -> None:
     command = ["promtool", "check", "metrics"]
     output = subprocess.run(
-        command, input=shown.text, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        command, input=scraped.text, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ).stdout
-    assert set(filter(None, output.splitlines())) == OBJECTIONS
+    assert set(filter(None, output.splitlines())) == PROMTOOL_WARNINGS
 
 
-def test_text_and_openmetrics_formats_have_the_same_samples(shown: Shown) -> None:
-    families = parse_openmetrics(shown.openmetrics)  # type: ignore[no-untyped-call]
+def test_text_and_openmetrics_formats_have_the_same_samples(scraped: Scrape) -> None:
+    families = parse_openmetrics(scraped.openmetrics)  # type: ignore[no-untyped-call]
     modern = {sample.name for family in families for sample in family.samples}
-    assert modern == set(shown.samples)
+    assert modern == set(scraped.samples)
 
 
 @pytest.mark.parametrize(
     "file", ["config/alerts.yml", "config/dashboard.json", *sorted(ROOT.glob("docs/**/*.md"))], ids=str
 )
-def test_every_referenced_metric_exists(shown: Shown, file: str) -> None:
+def test_every_referenced_metric_exists(scraped: Scrape, file: str) -> None:
     referenced = set(re.findall(r"\bacme_manager_[a-z_]+", (ROOT / file).read_text()))
-    families = "".join(f"{name}\n" for name in {**shown.samples, **shown.families})
-    referenced -= _of_the_agent()
+    families = "".join(f"{name}\n" for name in {**scraped.samples, **scraped.families})
+    referenced -= _list_agent_metrics()
     # A name that ends in an underscore is the beginning of several.
-    unknown = {name for name in referenced if not (shown.knows(name) or (name.endswith("_") and name in families))}
+    unknown = {name for name in referenced if not (scraped.knows(name) or (name.endswith("_") and name in families))}
     assert unknown == set()
 
 
-def test_metric_types_and_labels_match_the_snapshot(shown: Shown) -> None:
+def test_metric_types_and_labels_match_the_snapshot(scraped: Scrape) -> None:
     listed = {name: (type, set(labels)) for name, type, *labels in _listed()}
-    families = {name: type for name, type in shown.families.items() if name.startswith("acme_manager_")}
+    families = {name: type for name, type in scraped.families.items() if name.startswith("acme_manager_")}
     assert set(listed) ^ set(families) == set(), "tests/data/metrics.txt and the node do not agree on these"
     for name, type in families.items():
-        samples = [sample for sample in (name, f"{name}_count") if sample in shown.samples]
-        labels = set().union(*(shown.samples[sample] for sample in samples)) - {"team", "label_issuer", "label_job"}
+        samples = [sample for sample in (name, f"{name}_count") if sample in scraped.samples]
+        labels = set().union(*(scraped.samples[sample] for sample in samples)) - {"team", "label_issuer", "label_job"}
         assert listed[name][0] == type, name
         assert not samples or listed[name][1] == labels, name
 
 
-def test_metrics_reference_is_up_to_date(shown: Shown) -> None:
+def test_metrics_reference_is_up_to_date(scraped: Scrape) -> None:
     page = (ROOT / metrics_reference.PAGE).read_text(encoding="utf-8")
-    assert page == metrics_reference.metrics_page(shown.text), "run scripts/manuals"
+    assert page == metrics_reference.render_metrics_page(scraped.text), "run scripts/manuals"
 
 
 def _listed() -> Iterator[list[str]]:
@@ -236,7 +236,7 @@ def test_the_dashboards_queries_are_promql(tmp_path: Path) -> None:
     subprocess.run(["promtool", "check", "rules", str(file)], check=True, capture_output=True)
 
 
-def _of_the_agent() -> set[str]:
+def _list_agent_metrics() -> set[str]:
     """Return the names of the metrics that the agent exposes."""
     registry = create_metrics_registry("client")
     AgentMetrics(registry, SystemClock().now)

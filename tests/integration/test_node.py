@@ -69,18 +69,18 @@ async def test_certificate_lifecycle_from_request_to_deletion(tmp_path: Path) ->
 async def test_requests_of_all_kinds_are_served_or_refused_with_a_reason(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
         for check in (
-            twenty_requests_at_once_and_some_of_them_for_the_same,
-            every_kind_of_name_and_key_made_by_the_server,
-            several_names_with_a_client_made_rsa_key,
-            a_name_that_does_not_point_here_fails_with_the_words_of_the_ca,
-            a_zone_that_we_may_not_write_fails_before_the_ca_is_answered,
-            a_ca_that_forgot_our_account_is_joined_again,
+            check_concurrent_and_duplicate_requests,
+            check_name_and_key_types,
+            check_several_names_with_rsa_csr,
+            check_failed_validation_reports_ca_error,
+            check_unwritable_zone_fails_before_validation,
+            check_forgotten_account_is_registered_again,
         ):
             with case(check.__name__):
                 await check(site, client)
 
 
-async def twenty_requests_at_once_and_some_of_them_for_the_same(site: Site, client: httpx.AsyncClient) -> None:
+async def check_concurrent_and_duplicate_requests(site: Site, client: httpx.AsyncClient) -> None:
     answers: list[httpx.Response] = []
 
     async def ask(number: int) -> None:
@@ -95,7 +95,7 @@ async def twenty_requests_at_once_and_some_of_them_for_the_same(site: Site, clie
     assert len((await client.get("/api/v1/certificate/metadata")).json()) == 15
 
 
-async def every_kind_of_name_and_key_made_by_the_server(site: Site, client: httpx.AsyncClient) -> None:
+async def check_name_and_key_types(site: Site, client: httpx.AsyncClient) -> None:
     requests: list[tuple[dict[str, Any], set[str]]] = [
         ({"domain": "*.example.test", "san": "example.test", "issuer": "pebble"}, {"*.example.test", "example.test"}),
         ({"domain": "Bücher.example.test", "issuer": "pebble"}, {"xn--bcher-kva.example.test"}),
@@ -133,7 +133,7 @@ async def every_kind_of_name_and_key_made_by_the_server(site: Site, client: http
             assert certificate["private_key"].splitlines()[1] not in site.node.program.log()
 
 
-async def several_names_with_a_client_made_rsa_key(site: Site, client: httpx.AsyncClient) -> None:
+async def check_several_names_with_rsa_csr(site: Site, client: httpx.AsyncClient) -> None:
     hosts = [f"several{number}.example.test" for number in range(8)]
     request = {"issuer": "pebble", "domain": hosts[0], "san": ",".join(hosts[1:])}
     csr = csr_for(*hosts, key_type=KeyType.RSA2048)
@@ -143,7 +143,7 @@ async def several_names_with_a_client_made_rsa_key(site: Site, client: httpx.Asy
     await nothing_left(site, *hosts)
 
 
-async def a_name_that_does_not_point_here_fails_with_the_words_of_the_ca(site: Site, client: httpx.AsyncClient) -> None:
+async def check_failed_validation_reports_ca_error(site: Site, client: httpx.AsyncClient) -> None:
     refused = await client.post("/api/v1/certificate", json={"issuer": "web", "domain": "no.such.invalid"})
     assert refused.status_code == 500
     problem = refused.json()
@@ -154,13 +154,13 @@ async def a_name_that_does_not_point_here_fails_with_the_words_of_the_ca(site: S
     await nothing_left(site, "no.such.invalid")
 
 
-async def a_zone_that_we_may_not_write_fails_before_the_ca_is_answered(site: Site, client: httpx.AsyncClient) -> None:
+async def check_unwritable_zone_fails_before_validation(site: Site, client: httpx.AsyncClient) -> None:
     refused = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "host.elsewhere.invalid"})
     assert refused.status_code == 500
     assert LOOPBACK in refused.json()["detail"]
 
 
-async def a_ca_that_forgot_our_account_is_joined_again(site: Site, client: httpx.AsyncClient) -> None:
+async def check_forgotten_account_is_registered_again(site: Site, client: httpx.AsyncClient) -> None:
     assert (await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "a.example.test"})).is_success
     await site.ca.restart()
     created = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "b.example.test"})

@@ -31,7 +31,7 @@ from tests.parts.mailbox import SECRET, mailbox
 from tests.parts.preloaded import preloaded
 from tests.parts.services import services
 from tests.parts.tls import server_files
-from tests.unit.net.test_proxy_transport import ask, company
+from tests.unit.net.test_proxy_transport import fake_proxy, proxy_error_for
 
 CONFIG = {
     "issuer": {"test": {"ca_dir_url": "https://127.0.0.1:1/dir"}},
@@ -160,12 +160,14 @@ async def test_a_redirect_or_a_late_answer_is_no_success(tmp_path: Path) -> None
 
 
 async def test_a_password_that_the_proxy_refuses_is_sent_with_the_first_message_only() -> None:
-    async with company() as proxy:
+    async with fake_proxy() as proxy:
         for _ in range(2):
             with pytest.raises(NotificationFailed, match="407 Proxy Authentication Required"):
                 await send_via_apprise("jsons://chat.example/a-token", message(), proxy.variable())
         assert len(proxy.heads) == 2
-        assert "rejects the user name and password" in await ask(proxy.variable())  # the CA's connections know it, too
+        assert "rejects the user name and password" in await proxy_error_for(
+            proxy.variable()
+        )  # the CA's connections know it, too
         assert proxy.passwords == 1
 
 

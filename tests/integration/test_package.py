@@ -13,7 +13,7 @@ import trio
 
 from acme_manager import __version__
 from scripts.packages import images, wheels
-from scripts.packages.builder import DEBIAN, SERVER, Builder
+from scripts.packages.builder import DEBIAN, SERVER, PackageBuilder
 from tests.integration.dns.shipped import write_program
 from tests.integration.site import names, nothing_left, open_site
 
@@ -23,7 +23,7 @@ START = ROOT / "scripts/packages/start_programs.py"
 
 def copy_libraries(lock: str, _architecture: str, site: Path, _pythons: Collection[str]) -> None:
     """Take the libraries that scripts/test has installed: they are of the same versions."""
-    for name in wheels.libraries(lock):
+    for name in wheels.split_lock_by_library(lock):
         try:
             files = distribution(name).files or []
         except PackageNotFoundError:  # it is for another system
@@ -39,7 +39,7 @@ def install(folder: Path) -> Path:
     build = [Path(sys.prefix, "bin/hatchling"), "build", "--target=wheel", f"--directory={folder}"]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
     (wheel,) = folder.glob("*.whl")
-    Builder(
+    PackageBuilder(
         source=ROOT,
         wheel=wheel,
         version=__version__,
@@ -48,7 +48,7 @@ def install(folder: Path) -> Path:
         compressed=False,
         out=folder,
         formats=DEBIAN,
-    ).program(SERVER, images.native())
+    ).program(SERVER, images.get_native_architecture())
     (package,) = folder.glob("*.deb")
     subprocess.run(["dpkg-deb", "--extract", package, folder / "root"], check=True)
     home = folder / "root/usr/lib" / SERVER.package

@@ -24,7 +24,7 @@ NEW_KEY = "another key of the administrator's"
 
 
 @attrs.frozen
-class Desk:
+class AdminConsole:
     """Edits a node's files, signals the node, and reads its metrics, as an administrator does."""
 
     site: Site
@@ -66,11 +66,11 @@ class Desk:
 
 
 @asynccontextmanager
-async def open_desk(folder: Path) -> AsyncIterator[Desk]:
+async def open_admin_console(folder: Path) -> AsyncIterator[AdminConsole]:
     flags = ("-check-config-interval=1h", "-check-issuer-interval=1h")  # only SIGHUP triggers a reload
     quick = {"http_client_retry_max": 1, "http_client_retry_wait_max": 1}
     async with open_site(folder, flags=flags, common=quick) as site, site.node.client() as client:
-        yield Desk(site, client)
+        yield AdminConsole(site, client)
 
 
 async def revoke_logins(bao: OpenBao) -> None:
@@ -103,7 +103,7 @@ async def test_refused_secret_id_is_not_retried_after_restart_until_reload(tmp_p
 
 
 async def test_issuers_come_and_go_without_a_restart(tmp_path: Path) -> None:
-    async with open_desk(tmp_path) as console:
+    async with open_admin_console(tmp_path) as console:
         assert (await console.request("early", "second")).status_code == 400
         pebble = yaml.safe_load(console.file.read_text())["issuer"]["pebble"]
         await console.change(lambda config: config["issuer"].update(second=pebble))
@@ -135,7 +135,7 @@ async def test_issuers_come_and_go_without_a_restart(tmp_path: Path) -> None:
 
 
 async def test_invalid_configuration_changes_nothing_until_fixed(tmp_path: Path) -> None:
-    async with open_desk(tmp_path) as console:
+    async with open_admin_console(tmp_path) as console:
         good, hash_ = console.file.read_text(), await console.shown("config_hash")
         await console.write(console.file, good.replace("issuer:", "issuer: ["), "error")
         assert await console.shown("config_error") == 1
@@ -168,7 +168,7 @@ async def test_invalid_configuration_changes_nothing_until_fixed(tmp_path: Path)
 
 
 async def test_secrets_rotate_without_restart_even_after_login_is_lost(tmp_path: Path) -> None:
-    async with open_desk(tmp_path) as console:
+    async with open_admin_console(tmp_path) as console:
         bao = console.site.bao
         secret_id = (await bao.api("POST", f"{ROLE}/secret-id"))["data"]["secret_id"]
         await bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": bao.secret_id})

@@ -66,7 +66,7 @@ async def test_fallback_ca_issues_where_caa_records_allow(tmp_path: Path) -> Non
         assert "www.example.test" in ordered(second)
         assert "guarded.example.test" not in ordered(second)
 
-        await check_looks_ahead(client, guarded)
+        await check_preflight(client, guarded)
 
         first.heal()
         changed = await client.put("/api/v1/certificate", json=one_day_request | {"key_type": "ec256"})
@@ -86,7 +86,7 @@ def ordered(ca: FaultProxy) -> set[str]:
     return {identifier["value"] for order in orders for identifier in order["identifiers"]}
 
 
-async def check_looks_ahead(client: httpx.AsyncClient, guarded: dict[str, str]) -> None:
+async def check_preflight(client: httpx.AsyncClient, guarded: dict[str, str]) -> None:
     """Pebble publishes no CAA identity, so the preflight can't tell whether CAA records allow it."""
     for body in (guarded, {**guarded, "domain": "a.closed.example.test"}):
         answer = await client.post("/api/v1/certificate/check", json=body)

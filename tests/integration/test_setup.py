@@ -40,13 +40,13 @@ def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
     return run
 
 
-def shown(pattern: str, said: str) -> str:
-    match = re.search(rf"^ +({pattern})$", said, re.MULTILINE)
-    assert match, said
+def find_output_line(pattern: str, output: str) -> str:
+    match = re.search(rf"^ +({pattern})$", output, re.MULTILINE)
+    assert match, output
     return match[1]
 
 
-async def all_is_noted(node: Node, api_key: str, invited: str) -> None:
+async def assert_setup_is_audited(node: Node, api_key: str, invited: str) -> None:
     """Check that the audit log has the invitation, the join, the late join attempt, and the API key's owner."""
     async with node.anonymous(**{"X-API-Key": api_key}) as client:
 
@@ -76,7 +76,7 @@ def test_join_on_existing_server_works_after_the_suggested_command(
         assert server.main(words) == 1
         output = capsys.readouterr().err
         assert "join a cluster, stop that server and run:\n" in output
-        subprocess.run(["sh", "-ec", shown("mv .*", output)], check=True)
+        subprocess.run(["sh", "-ec", find_output_line("mv .*", output)], check=True)
         assert server.main(words) == 1
         assert capsys.readouterr().err.endswith("join a cluster, stop that server\n")
     assert {file.name for file in tmp_path.glob("old-*/*")} == {"config.yml", "storage.secret"}
@@ -112,13 +112,13 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
             first, "init", *(f"-{name}={value}" for name, value in answers.items()), typed=dotenv(secrets)
         )
         assert "all queried servers show the record" in output
-        assert shown(r"sha256//\S{44}", output)
+        assert find_output_line(r"sha256//\S{44}", output)
         first_node = at(first, "one", api, ring)
         nodes = [first_node]
         assert first_node.url.startswith("https:")
         try:
             await first_node.start()
-            async with first_node.anonymous(**{"X-API-Key": shown(r"\S{43}", output)}) as client:
+            async with first_node.anonymous(**{"X-API-Key": find_output_line(r"\S{43}", output)}) as client:
                 body = {"username": "me", "scope": ["create", "read", "update"]}
                 first_node.token = (await client.post("/api/v1/token", json=body)).json()["token"]
             async with first_node.client() as client:
@@ -130,10 +130,12 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
                 output,
                 await run(first, "invite", f"{HERE}:{other_ring}", f"-server={first_node.url}"),
             )
-            code = shown(r"[a-z2-7]{4}(?:-[a-z2-7]{4}){5}", output)
-            assert shown("acme-manager-server join .*", output).endswith(first_node.url)
+            code = find_output_line(r"[a-z2-7]{4}(?:-[a-z2-7]{4}){5}", output)
+            assert find_output_line("acme-manager-server join .*", output).endswith(first_node.url)
             join_output = await run(second, "join", first_node.url, "-ring.instance-id=two", typed=f"{code}\n")
-            assert shown("acme-manager-server -config-path=.*", join_output).endswith(" -ring.instance-id=two")
+            assert find_output_line("acme-manager-server -config-path=.*", join_output).endswith(
+                " -ring.instance-id=two"
+            )
             async with first_node.anonymous() as stranger:  # a second use of the code is refused and audited
                 assert (await stranger.post(f"/api/v1/invitation/{InvitationCode.parse(code).id}")).status_code == 409
             second_node = at(second, "two", other_api, other_ring)
@@ -155,7 +157,7 @@ async def test_two_nodes_are_set_up_from_nothing(tmp_path: Path, run: Run) -> No
                         renewed = await caller.post("/api/v1/certificate/renew", json=request)
                         assert renewed.status_code == 200, renewed.text
             assert "The old key stays valid until" in await run(first, "api-key")
-            await all_is_noted(first_node, shown(r"\S{43}", init_output), f"{HERE}:{other_ring}")
+            await assert_setup_is_audited(first_node, find_output_line(r"\S{43}", init_output), f"{HERE}:{other_ring}")
         finally:
             for node in nodes:
                 node.program.kill()

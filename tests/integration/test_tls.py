@@ -23,7 +23,7 @@ NAME = "acme.example.test"
 PIN = ServerIdentity(SECRET).pin
 
 
-def seen(node: Node, name: str = "") -> x509.Certificate:
+def fetch_served_certificate(node: Node, name: str = "") -> x509.Certificate:
     """Return the certificate that the node presents for an SNI name, or without one."""
     host, _, port = node.url.removeprefix("https://").partition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -41,12 +41,12 @@ async def test_ordered_certificate_replaces_the_self_signed_one(tmp_path: Path) 
         node, own = site.node, ServerIdentity(SECRET).ca_certificate.subject
 
         async def is_from_ca() -> bool:
-            return (await trio.to_thread.run_sync(seen, node, NAME)).issuer != own
+            return (await trio.to_thread.run_sync(fetch_served_certificate, node, NAME)).issuer != own
 
         await eventually(is_from_ca)
-        first = seen(node, NAME)
+        first = fetch_served_certificate(node, NAME)
         assert "Pebble" in first.issuer.rfc4514_string()
-        assert seen(node).issuer == own, "whoever trusts the server's own by its address goes on"
+        assert fetch_served_certificate(node).issuer == own, "whoever trusts the server's own by its address goes on"
         assert f'tls_key="{PIN}"' in node.program.log()
 
         host = node.url.removeprefix("https://").partition(":")[0]
@@ -65,16 +65,18 @@ async def test_ordered_certificate_replaces_the_self_signed_one(tmp_path: Path) 
             assert answer.is_success, answer.text
 
         async def is_renewed() -> bool:
-            return (await trio.to_thread.run_sync(seen, node, NAME)).serial_number != first.serial_number
+            return (
+                await trio.to_thread.run_sync(fetch_served_certificate, node, NAME)
+            ).serial_number != first.serial_number
 
         await eventually(is_renewed)
-        renewed = seen(node, NAME)
+        renewed = fetch_served_certificate(node, NAME)
         assert "TLS certificate could not be written" not in node.program.log()
 
         await node.program.stop()
         await site.bao.stop()
         await node.start(ready=False)
-        assert seen(node, NAME) == renewed, "it does not need storage for that"
+        assert fetch_served_certificate(node, NAME) == renewed, "it does not need storage for that"
 
 
 async def test_expired_certificate_file_raises_alert_until_replaced(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from tests.parts.checkers import NU_HTML_CHECKER
 from tests.parts.program import PATH
 from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
-from tests.unit.web.routes import address_of, filled, gets, posts
+from tests.unit.web.routes import address_of, fill_placeholders, get_routes, post_routes
 
 CHANGES_MUCH = {"logout", "certificates-retry", "certificate-delete", "certificate-revoke"}
 
@@ -40,9 +40,13 @@ async def pages(browser: Browser) -> dict[str, str]:
     """Return the HTML of each page, and of the response to each form that changes a single object."""
     form = (await browser.get()).form("logout")
     responses = {
-        path: await browser.get(address_of(path, route, ALICE.place)) for path, route in gets(browser.api) if route.html
+        path: await browser.get(address_of(path, route, ALICE.place))
+        for path, route in get_routes(browser.api)
+        if route.html
     }
-    for path, route in posts(browser.api):
+    for path, route in post_routes(browser.api):
         if path not in CHANGES_MUCH:
-            responses[f"{path} sent"] = await browser.post(path, form.values | filled(route.fields, ALICE.place))
+            responses[f"{path} sent"] = await browser.post(
+                path, form.values | fill_placeholders(route.fields, ALICE.place)
+            )
     return {name: page.body for name, page in responses.items() if page.body.lstrip().startswith("<!doctype")}

@@ -16,7 +16,7 @@ from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.row import SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery
-from tests.unit.services.cataloguing import DAY, Shelf, certificate, open_shelf
+from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue
 
 _NAMES = ("a.example", "b.example", "c.example")
 _OWNERS = ("al", "alice", "bob")
@@ -31,7 +31,7 @@ _changes = st.tuples(
 )
 
 
-async def _change(shelf: Shelf, what: str, domain: str, owner: str, number: float) -> None:
+async def _change(shelf: CatalogueSetup, what: str, domain: str, owner: str, number: float) -> None:
     made = certificate(domain, owner, age=number, issuer="other" if number > 50 else "le", labels=f"n={number:.0f}")
     there = shelf.state.certificates.get(made.id.key)
     some = dict(list(shelf.settings.issuers.items())[: 1 + (number > 50)])
@@ -70,7 +70,7 @@ def test_incremental_catalogue_equals_rebuilt_catalogue(
     changes: list[tuple[str, str, str, float]], owner: str | None, sort: str
 ) -> None:
     async def live() -> None:
-        with open_shelf() as shelf:
+        with open_catalogue() as shelf:
             for change in changes:
                 await _change(shelf, *change)
             incremental, another = await _seen(shelf.catalogue, owner, sort), shelf.another()

@@ -18,7 +18,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.alerts.grouping import compute_host_alerts
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.renewal.plans import RenewalPlanner
-from tests.unit.services.cataloguing import DAY, NOW, Shelf, certificate, open_shelf
+from tests.unit.services.cataloguing import DAY, NOW, CatalogueSetup, certificate, open_catalogue
 
 _HOSTS = ("web-1", "web-2", "mail-1")
 _steps = st.tuples(
@@ -61,12 +61,12 @@ def _end(one: Certificate) -> datetime:
     return life.end
 
 
-def _issued(shelf: Shelf, domain: str, number: int) -> Certificate:
+def _issued(shelf: CatalogueSetup, domain: str, number: int) -> Certificate:
     age = (NOW - shelf.clock.now()) / DAY
     return certificate(domain, age=age, fingerprint=f"{domain} {number}", serial=f"{number + 1:x}")
 
 
-def _agents_run(shelf: Shelf, machines: dict[str, Machine]) -> None:
+def _agents_run(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
     for name, machine in machines.items():
         if not machine.silent:
             machine.installed = shelf.state.certificates.get(machine.installed.key) or machine.installed
@@ -75,7 +75,7 @@ def _agents_run(shelf: Shelf, machines: dict[str, Machine]) -> None:
     shelf.reports.mark_offline_hosts()
 
 
-async def _check(shelf: Shelf, machines: dict[str, Machine]) -> None:
+async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
     now = shelf.clock.now()
     plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
     hosts = HostCatalogue(
@@ -101,7 +101,7 @@ def test_certificate_is_never_shown_as_deployed_during_detectable_error(
     steps: list[tuple[str, str, float]], ahead: int
 ) -> None:
     async def live() -> None:
-        with open_shelf() as shelf:
+        with open_catalogue() as shelf:
             machines = dict[str, Machine]()
             for number, name in enumerate(_HOSTS):
                 first = _issued(shelf, f"{name}.example", number)

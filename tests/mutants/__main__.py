@@ -26,14 +26,14 @@ class Core:
     tests: Sequence[str]
 
 
-def laws(core: str) -> Sequence[str]:
+def find_property_tests(core: str) -> Sequence[str]:
     """Return the property test files that import from a package."""
     files = sorted((ROOT / "tests/laws").glob("test_*.py"))
     return [str(file.relative_to(ROOT)) for file in files if f"from acme_manager.{core}" in file.read_text()]
 
 
 CORES = {
-    "domain": Core(["domain"], ["tests/unit/domain", *laws("domain")]),
+    "domain": Core(["domain"], ["tests/unit/domain", *find_property_tests("domain")]),
     "client": Core(
         ["agent/diff.py", "agent/planning.py", "agent/state"],
         ["tests/laws/test_client_plan.py", "tests/unit/agent"],
@@ -74,7 +74,7 @@ def main() -> int:
     return bool(run.missed)
 
 
-def draw(core: Core, number: int, chance: random.Random) -> list[Fault]:
+def draw(core: Core, number: int, rng: random.Random) -> list[Fault]:
     """Sample faults that are not in accepted.txt, evenly across kinds and at most one per line."""
     accepted = {line.partition("  # ")[0] for line in ACCEPTED.read_text(encoding="utf-8").splitlines()}
     kinds: dict[str, list[Fault]] = {}
@@ -86,8 +86,8 @@ def draw(core: Core, number: int, chance: random.Random) -> list[Fault]:
                     kinds.setdefault(fault.kind, []).append(fault)
     drawn: dict[tuple[Path, int], Fault] = {}
     while kinds and len(drawn) < number:
-        kind = chance.choice(sorted(kinds))
-        fault = kinds[kind].pop(chance.randrange(len(kinds[kind])))
+        kind = rng.choice(sorted(kinds))
+        fault = kinds[kind].pop(rng.randrange(len(kinds[kind])))
         drawn.setdefault((fault.file, fault.line), fault)
         if not kinds[kind]:
             del kinds[kind]

@@ -56,11 +56,13 @@ def faults(root: Path, file: Path) -> Iterator[Fault]:
     for line in code.splitlines(keepends=True):
         lines.append(lines[-1] + len(line))
     for node, function in _nodes(ast.parse(code)):
-        for kind, old, new in _changes(node):
+        for kind, old, new in _generate_mutations(node):
             start = lines[old.lineno - 1] + old.col_offset
             end = lines[(old.end_lineno or 0) - 1] + (old.end_col_offset or 0)
             before = code[start:end].decode(errors="replace")
-            if isinstance(old, ast.expr) and not _is(before, old):  # inside f-strings, Python 3.11 has wrong places
+            if isinstance(old, ast.expr) and not _parses_to(
+                before, old
+            ):  # inside f-strings, Python 3.11 has wrong places
                 continue
             after = f"({ast.unparse(new)})" if isinstance(old, ast.expr) else ast.unparse(new)
             yield Fault(file, kind, before, after, old.lineno, function, start, end)
@@ -71,7 +73,7 @@ def first_line(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return min(node.lineno for node in (function, *function.decorator_list))
 
 
-def _is(text: str, node: ast.expr) -> bool:
+def _parses_to(text: str, node: ast.expr) -> bool:
     try:
         return ast.dump(ast.parse(f"({text})", mode="eval").body) == ast.dump(node)
     except SyntaxError:
@@ -88,14 +90,14 @@ def _nodes(node: ast.AST, function: int = 0) -> Iterator[tuple[ast.AST, int]]:
                 yield from _nodes(child, function)
 
 
-def _changes(node: Any) -> Iterator[tuple[str, Any, ast.AST]]:
+def _generate_mutations(node: Any) -> Iterator[tuple[str, Any, ast.AST]]:
     match node:
         case ast.Compare(ops=[*_, op]):
             for table in (_OTHERS, _EDGES):
                 if type(op) in table:
-                    yield "comparison", node, _changed(node, ops=[*node.ops[:-1], table[type(op)]()])
+                    yield "comparison", node, _copy_with_fields(node, ops=[*node.ops[:-1], table[type(op)]()])
         case ast.BinOp(op=op) | ast.AugAssign(op=op) | ast.BoolOp(op=op) if type(op) in _OTHERS:
-            yield "operator", node, _changed(node, op=_OTHERS[type(op)]())
+            yield "operator", node, _copy_with_fields(node, op=_OTHERS[type(op)]())
         case ast.Constant(value=int() | float() as value) if not isinstance(value, bool):
             yield "number", node, ast.Constant(value + 1)
         case ast.Return(value=ast.expr() as value) if ast.unparse(value) != "None":
@@ -104,13 +106,13 @@ def _changes(node: Any) -> Iterator[tuple[str, Any, ast.AST]]:
         case ast.Expr(value=ast.Call() | ast.Await()):
             yield "step", node, ast.Pass()
         case ast.Call(keywords=[*others, ast.keyword(arg=str())]):
-            yield "argument", node, _changed(node, keywords=others)
+            yield "argument", node, _copy_with_fields(node, keywords=others)
         case ast.If(test=test) | ast.IfExp(test=test) | ast.comprehension(ifs=[test, *_]):
             yield "condition", test, ast.Constant(False)
             yield "condition", test, ast.Constant(True)
 
 
-def _changed(node: ast.AST, **fields: Any) -> ast.AST:
+def _copy_with_fields(node: ast.AST, **fields: Any) -> ast.AST:
     new = copy.copy(node)
     for name, value in fields.items():
         setattr(new, name, value)

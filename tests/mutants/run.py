@@ -31,8 +31,8 @@ from _pytest.main import pytest_runtestloop as run_tests
 from tests.mutants.faults import FUNCTIONS, Fault, first_line
 
 OPTIONS = ["-qqxs", "--tb=no", "-p", "no:cacheprovider"]
-_AT_ONCE = os.cpu_count() or 1
-_CLOSEST = 20  # tests that run first, because collecting the rest imports much more
+_MAX_FORKS = os.cpu_count() or 1
+_FIRST_BATCH_SIZE = 20  # tests that run first, because collecting the rest imports much more
 _T = TypeVar("_T")
 
 
@@ -72,7 +72,7 @@ class Run:
     def _place(self, path: str, line: int) -> str:
         return f"{path.removeprefix(f'{self._root}/')}:{line}"
 
-    def _credit(self, test: str) -> None:
+    def _assign_calls_to_test(self, test: str) -> None:
         self._calls[test] = [*self._called]
         self._called.clear()
 
@@ -84,7 +84,7 @@ class Run:
         try:
             return (yield)
         finally:
-            self._credit(item.nodeid)
+            self._assign_calls_to_test(item.nodeid)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record the failed test."""
@@ -96,18 +96,18 @@ class Run:
         """Run all tests once, then the relevant tests for each fault."""
         if session.testsfailed:
             return True
-        self._credit("")  # what runs when a module is imported
+        self._assign_calls_to_test("")  # what runs when a module is imported
         self._caches = _caches()
         began = time.monotonic()
-        parts = [session.items[number::_AT_ONCE] for number in range(_AT_ONCE)]
-        for _, result in _in_forks(functools.partial(self._noted, session), parts):
+        parts = [session.items[number::_MAX_FORKS] for number in range(_MAX_FORKS)]
+        for _, result in _in_forks(functools.partial(self._run_and_record_calls, session), parts):
             failed, calls = result or ("they have been killed", {})
             if failed:
                 print("Tests fail without any fault:", failed)
                 return True
             self._calls |= calls
         timeout = 60 + 3 * int(time.monotonic() - began)  # seconds: a fault may make a test endless
-        noticed = functools.partial(self._noticed, session, self._functions())
+        noticed = functools.partial(self._find_detecting_test, session, self._functions())
         for fault, failed_test in _in_forks(noticed, self._drawn, timeout):
             detector = "a test that never ends" if failed_test is None else failed_test
             print(f"{detector or 'NOBODY'}\n    {fault.file}:{fault.line}: {fault.before} => {fault.after}", flush=True)
@@ -116,11 +116,13 @@ class Run:
         self.complete = True
         return True
 
-    def _noted(self, session: pytest.Session, items: list[pytest.Item]) -> tuple[str, Mapping[str, Sequence[str]]]:
+    def _run_and_record_calls(
+        self, session: pytest.Session, items: list[pytest.Item]
+    ) -> tuple[str, Mapping[str, Sequence[str]]]:
         session.items = items
-        return self._tested(session), self._calls
+        return self._run_until_failure(session), self._calls
 
-    def _tested(self, session: pytest.Session) -> str:
+    def _run_until_failure(self, session: pytest.Session) -> str:
         with suppress(session.Failed, session.Interrupted):
             run_tests(session)
         return self._failed
@@ -133,30 +135,32 @@ class Run:
             ).append(function)
         return functions
 
-    def _noticed(self, session: pytest.Session, functions: Mapping[str, Sequence[FunctionType]], fault: Fault) -> str:
+    def _find_detecting_test(
+        self, session: pytest.Session, functions: Mapping[str, Sequence[FunctionType]], fault: Fault
+    ) -> str:
         """Return the test or lint error that detects a fault. Tests with the fewest calls run first."""
         file = self._root / fault.file
         place = f"{fault.file}:{fault.function}"
         planted = fault.planted(file.read_bytes())
-        if lint_error := _unused(planted):
+        if lint_error := _find_lint_error(planted):
             return lint_error
         code = compile(planted, file, "exec", dont_inherit=True)
-        new = next((nested for nested in _inside(code) if nested.co_firstlineno == fault.function), None)
+        new = next((nested for nested in _walk_code_objects(code) if nested.co_firstlineno == fault.function), None)
         targets = functions.get(place, ())
         if (
             new is None
             or place in self._calls[""]
             or any(target.__code__.co_freevars != new.co_freevars for target in targets)
         ):
-            return self._noticed_anew(fault, planted)
+            return self._find_detecting_test_in_new_process(fault, planted)
 
         for target in targets:
             target.__code__ = new
         session.items = [item for item in session.items if place in self._calls[item.nodeid]]
         session.items.sort(key=lambda item: len(self._calls[item.nodeid]))
-        return self._tested(session)
+        return self._run_until_failure(session)
 
-    def _noticed_anew(self, fault: Fault, planted: bytes) -> str:
+    def _find_detecting_test_in_new_process(self, fault: Fault, planted: bytes) -> str:
         """Return the test that detects a fault in import-time code, among tests of the module and its importers."""
         package = ".".join(fault.file.parent.parts)
         name = fault.file.stem
@@ -176,7 +180,7 @@ class Run:
         with tempfile.TemporaryDirectory() as folder:
             copy = shutil.copytree(self._root, Path(folder) / "copy")
             (copy / fault.file).write_bytes(planted)
-            parts = filter(None, (candidates[:_CLOSEST], candidates[_CLOSEST:]))
+            parts = filter(None, (candidates[:_FIRST_BATCH_SIZE], candidates[_FIRST_BATCH_SIZE:]))
             return next(filter(None, (_failure(copy, tests) for tests in parts)), "")
 
 
@@ -217,7 +221,7 @@ def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], patience: int = 0)
         return argument, json.loads(result_file.read_text(encoding="utf-8")) if result_file.exists() else None
 
     for argument in about:
-        if len(running) == _AT_ONCE:
+        if len(running) == _MAX_FORKS:
             yield wait_for_child()
         result_file = Path(tempfile.mkdtemp()) / "said"
         if child := os.fork():
@@ -235,15 +239,15 @@ def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], patience: int = 0)
         yield wait_for_child()
 
 
-def _inside(code: CodeType) -> Iterator[CodeType]:
+def _walk_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield the code objects of all functions in a module, outermost first."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant
-            yield from _inside(constant)
+            yield from _walk_code_objects(constant)
 
 
-def _unused(code: bytes) -> str:
+def _find_lint_error(code: bytes) -> str:
     """Return the linter's first finding, such as the unused name of an error that is no longer logged."""
     command = [sys.executable, "-m", "ruff", "check", "--isolated", "--select=F", "--output-format=concise", "--quiet"]
     run = subprocess.run([*command, "-"], check=False, stdout=subprocess.PIPE, input=code)

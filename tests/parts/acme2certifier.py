@@ -45,7 +45,7 @@ renewalthreshold_pctg: {share}
 renewal_window_duration: 1s
 retry_after_timeout: 5
 """
-_LATE, _AT_ONCE = "66", "0"  # of a certificate's lifetime
+_NORMAL_RENEWAL_PERCENT, _URGENT_RENEWAL_PERCENT = "66", "0"  # of a certificate's lifetime
 _EAB = """
 [EABhandler]
 eab_handler_module: acme2certifier.eabhandlers.json_handler
@@ -64,7 +64,9 @@ class Acme2certifier:
     async def renew_now(self) -> None:
         """From now on suggest windows that begin with the certificate. It is restarted, and forgets nothing."""
         config = self.program.folder / "acme_srv.cfg"
-        config.write_text(config.read_text().replace(f"pctg: {_LATE}", f"pctg: {_AT_ONCE}"))
+        config.write_text(
+            config.read_text().replace(f"pctg: {_NORMAL_RENEWAL_PERCENT}", f"pctg: {_URGENT_RENEWAL_PERCENT}")
+        )
         await self.program.stop()
         await self.start()
 
@@ -105,7 +107,7 @@ async def acme2certifier(
                 folder=where,
                 days=days,
                 profiles=json.dumps({name: f"http://{LOOPBACK}/profiles/{name}" for name in profiles}),
-                share=_AT_ONCE if renew_now else _LATE,
+                share=_URGENT_RENEWAL_PERCENT if renew_now else _NORMAL_RENEWAL_PERCENT,
                 persist=persist,
                 caa_identity=caa_identity,
             )

@@ -69,12 +69,12 @@ class Agent:
 
     async def once(self, *flags: str, forced: bool = False) -> AgentRunResult:
         """Run the agent once, in this process."""
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_RUN_TIMEOUT_SECONDS):
             return await self.runner(*flags).plan_and_apply(forced=forced)
 
     async def plan(self) -> dict[str, str]:
         """Return the planned action for each certificate."""
-        with trio.fail_after(_PATIENCE):
+        with trio.fail_after(_RUN_TIMEOUT_SECONDS):
             async with self.runner().prepare_run() as view:
                 return {step.identity: str(step.action) for step in view.steps}
 
@@ -103,7 +103,7 @@ class Agent:
         return {"PATH": path, "PYTHONPATH": str(_ROOT), "ACME_MANAGER_TOKEN": self.token}
 
 
-_PATIENCE = 120.0
+_RUN_TIMEOUT_SECONDS = 120.0
 _ARGV = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
 

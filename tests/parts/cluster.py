@@ -22,8 +22,8 @@ from tests.parts.place import Place
 from tests.parts.program import PATIENCE, steady_port
 
 ZONE = "example.test"
-_LOOK = 0.3  # each poll takes CPU time that the nodes need for the election
-_ANSWER = 10.0  # on a busy machine
+_POLL_INTERVAL_SECONDS = 0.3  # each poll takes CPU time that the nodes need for the election
+_REQUEST_TIMEOUT_SECONDS = 10.0  # on a busy machine
 _JSON = {"Accept": "application/json"}
 
 
@@ -68,7 +68,7 @@ class Cluster:
         """Wait until all nodes (or these) that run agree on who leads. Raises trio.TooSlowError."""
         with trio.fail_after(within):
             while (leader := await self.leader(among)) is None:  # noqa: ASYNC110 nodes set no events of ours
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
         return leader
 
     async def wait_until_formed(self, *, within: float = PATIENCE) -> Node:
@@ -82,7 +82,7 @@ class Cluster:
                 views = [await members_told_by(node) for node in self.nodes if node.program.alive]
                 if all(name in members and members[name]["voter"] for members in views for name in self.names):
                     return leader
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def start(self, *nodes: Node, ready: bool = True) -> None:
         """Start nodes (by default all) at once, and wait until they answer."""
@@ -96,7 +96,7 @@ async def leader_told_by(node: Node) -> str | None:
     """Return the leader's name as a node reports it; None if the node knows no leader or does not respond."""
     try:
         async with node.anonymous() as client:
-            answer = await client.get("/ring/leader", timeout=_ANSWER)
+            answer = await client.get("/ring/leader", timeout=_REQUEST_TIMEOUT_SECONDS)
     except httpx.TransportError:
         return None
     return str(answer.json()["name"]) if answer.is_success else None
@@ -105,7 +105,7 @@ async def leader_told_by(node: Node) -> str | None:
 async def members_told_by(node: Node) -> dict[str, dict[str, Any]]:
     """Return the members that a node lists on `/ring`, by ID."""
     async with node.anonymous(**_JSON) as client:
-        answer = (await client.get("/ring", timeout=_ANSWER)).raise_for_status()
+        answer = (await client.get("/ring", timeout=_REQUEST_TIMEOUT_SECONDS)).raise_for_status()
     return {str(shard["id"]): dict(shard) for shard in answer.json()["shards"]}
 
 

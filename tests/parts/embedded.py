@@ -31,9 +31,9 @@ from tests.parts.program import EVERYWHERE, free_ports
 from tests.parts.zygote import completed
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
-_LOOK = 0.4
+_POLL_INTERVAL_SECONDS = 0.4
 GAP = 20.0  # seconds between two writes that only a broken cluster reaches; 4 are normal
-_KEPT = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
+_SECRETS_BY_NAME = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
 
 
 @attrs.define(kw_only=True)
@@ -86,7 +86,7 @@ class Embedded:
 
     def keeper(self, node: Node, secret: str = "secret") -> BaoAdminClient:
         """Return an admin client for a node's OpenBao, with the supervisor's role."""
-        secret_id = StorageSecret(_KEPT[secret]).secret_id("keeper")
+        secret_id = StorageSecret(_SECRETS_BY_NAME[secret]).secret_id("keeper")
         return BaoAdminClient(VaultConfig.for_embedded_storage(self.path(node) / "api.sock", "keeper", secret_id))
 
     async def servers(self, node: Node, secret: str = "secret") -> Mapping[str, RaftServer]:
@@ -113,7 +113,7 @@ class Embedded:
                 healthy = all(server.healthy for servers in seen for server in servers.values())
                 if healthy and set(votes) == {voters} and all(len(servers) == len(running) for servers in seen):
                     return
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
         logs = "\n".join(f"{node.name}: {node.program.log()[-2000:]}" for node in self.nodes)
         raise AssertionError(f"no whole storage after {within:g} s: {seen}\n{logs}")
 
@@ -126,7 +126,7 @@ class Embedded:
         """Wait until the log of a node has these words."""
         with trio.fail_after(60):
             while not any(words in node.program.log() for node in self.nodes if node.program.alive):  # noqa: ASYNC110
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def until_away(self, node: Node, other: Node) -> None:
         """Wait until a node's storage reports another node as unhealthy."""
@@ -135,7 +135,7 @@ class Embedded:
                 server = (await self.servers(node)).get(other.program.place.address)
                 if server and not server.healthy:
                     return
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def command(self, node: Node, *words: str) -> str:
         """Run `acme-manager-server …` for a node. Returns what it prints; raises CommandFailed."""
@@ -174,7 +174,7 @@ async def open_embedded_cluster(
 
     `node_options` are those of `new_node`.
     """
-    for name, secret in _KEPT.items():
+    for name, secret in _SECRETS_BY_NAME.items():
         (folder / name).write_bytes(secret)
     places = network.hosts if network else [Place(f"n{number}", f"127.0.0.{number}") for number in range(1, count + 1)]
     port, ring, api = (8200, 7946, 8989) if network else free_ports(3, EVERYWHERE)

@@ -32,7 +32,7 @@ _BROKEN = (
     trio.ClosedResourceError,
     httpx.TransportError,
 )
-_PATIENCE = {"timeout": dict.fromkeys(("connect", "read", "write", "pool"), PATIENCE)}
+_TIMEOUT_EXTENSION = {"timeout": dict.fromkeys(("connect", "read", "write", "pool"), PATIENCE)}
 
 
 class HungUp(Exception):
@@ -300,7 +300,7 @@ async def _forward(pool: HttpConnectionPool, upstream: str, request: Request) ->
     forwarded = (header for header in request.headers if header[0] not in _HOP_BY_HOP)
     headers = [*forwarded, (b"Content-Length", b"%d" % len(request.body))]
     body, url = httpx.ByteStream(request.body), parse_url(upstream + request.target)
-    upstream_request = httpx.Request(request.method, url, headers=headers, stream=body, extensions=_PATIENCE)
+    upstream_request = httpx.Request(request.method, url, headers=headers, stream=body, extensions=_TIMEOUT_EXTENSION)
     upstream_request.read()
     answer = await pool.handle_async_request(upstream_request)
     content = await read_response_body(answer, sys.maxsize)

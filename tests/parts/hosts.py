@@ -27,7 +27,7 @@ from tests.parts.program import PATH, NotInstalled, PartFailed, Program, new_fol
 _SUBNET = "192.0.2"
 _SERVICES = 100  # last part of the services' address; those of the hosts count from 1
 _SWITCH = Path(__file__).with_name("softswitch.py")
-_ANSWER = 5.0
+_SWITCH_TIMEOUT_SECONDS = 5.0
 
 Way = tuple[Place, Place]
 
@@ -88,23 +88,23 @@ class Network:
         """Carry everything at once again."""
         self._loss.clear()
         self._delay.clear()
-        await self._tell()
+        await self._send_plan()
 
     async def settle(self) -> None:
         """Wait until the switch has passed on what was sent before, unless that is delayed."""
         for _ in range(2):  # the first answer may come before the last frames of the same turn
-            await self._tell()
+            await self._send_plan()
 
     async def _set(self, what: dict[Way, float], value: float, ways: Sequence[Way] | Iterator[Way]) -> None:
         what.update(dict.fromkeys(ways, value))
-        await self._tell()
+        await self._send_plan()
 
-    async def _tell(self) -> None:
+    async def _send_plan(self) -> None:
         plan = [
             (self._ports[way[0]], self._ports[way[1]], self._loss.get(way, 0.0), self._delay.get(way, 0.0))
             for way in {*self._loss, *self._delay}
         ]
-        with trio.fail_after(_ANSWER):
+        with trio.fail_after(_SWITCH_TIMEOUT_SECONDS):
             await self._control.send(json.dumps(plan).encode())
             if await self._control.recv(16) != b"ok":
                 raise PartFailed("the switch has ended")

@@ -12,7 +12,7 @@ import attrs
 from tests.parts.place import THIS_MACHINE, here
 from tests.parts.program import Program, on_free_ports
 
-_MOST = 4
+_MAX_IDLE_SERVERS = 4
 
 
 class Server(Protocol):
@@ -27,19 +27,19 @@ T = TypeVar("T", bound=Server)
 
 
 @attrs.frozen
-class _Shelf:
+class _ServerPool:
     folder: Path
     kept: list[tuple[Hashable, Server]] = attrs.field(factory=list)
 
 
-_shelf: _Shelf | None = None
+_shelf: _ServerPool | None = None
 
 
 @contextmanager
 def kept_servers(folder: Path) -> Iterator[None]:
     """Let servers outlive the tests that use them until the block ends; their files are in `folder`."""
     global _shelf  # noqa: PLW0603 one pool for the whole test run
-    _shelf = shelf = _Shelf(folder)
+    _shelf = shelf = _ServerPool(folder)
     try:
         yield
     finally:
@@ -69,12 +69,12 @@ async def lent(
             server.program.kill()
         else:
             shelf.kept.append((kind, server))
-            for _, oldest in shelf.kept[:-_MOST]:
+            for _, oldest in shelf.kept[:-_MAX_IDLE_SERVERS]:
                 oldest.program.kill()
-            del shelf.kept[:-_MOST]
+            del shelf.kept[:-_MAX_IDLE_SERVERS]
 
 
-async def _take(shelf: _Shelf, kind: Hashable, works: Callable[[T], Awaitable[bool]]) -> T | None:
+async def _take(shelf: _ServerPool, kind: Hashable, works: Callable[[T], Awaitable[bool]]) -> T | None:
     for entry in [candidate for candidate in shelf.kept if candidate[0] == kind]:
         shelf.kept.remove(entry)
         server: T = entry[1]  # type: ignore[assignment]  # of the same kind

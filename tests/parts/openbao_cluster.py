@@ -20,8 +20,8 @@ T = TypeVar("T")
 _SIZE = 3
 _DELAY = "30ms"  # by which the last server's copy is behind at least
 _ACTIVE, _STANDBY = 200, 429  # statuses of sys/health
-_PATIENCE = 60.0  # less than ten seconds are needed on an idle machine
-_LOOK = 0.05
+_WAIT_TIMEOUT_SECONDS = 60.0  # less than ten seconds are needed on an idle machine
+_POLL_INTERVAL_SECONDS = 0.05
 
 
 @attrs.frozen
@@ -37,7 +37,7 @@ class OpenBaoCluster:
             active = [server for server in self.servers if await _health(server) == _ACTIVE]
             return active[0] if active else None
 
-        return await _found(find_active)
+        return await _poll_until_truthy(find_active)
 
     async def standby(self) -> OpenBao:
         """Wait until all servers work, and return the standby that is furthest behind."""
@@ -47,7 +47,7 @@ class OpenBaoCluster:
             whole = sorted(health) == [_ACTIVE] + [_STANDBY] * (_SIZE - 1) and await self._agree()
             return self.servers[-1 if health[-1] == _STANDBY else -2] if whole else None
 
-        return await _found(find_standby)
+        return await _poll_until_truthy(find_standby)
 
     async def mend(self) -> None:
         """Thaw, restart and unseal all servers, and wait until the cluster is healthy."""
@@ -104,7 +104,7 @@ async def _start(folder: Path) -> OpenBaoCluster:
             await call(other.url, "PUT", "sys/unseal", {"key": first.unseal_key})
         cluster = OpenBaoCluster(tuple(servers))
         await cluster.standby()
-        await _found(lambda: _all_vote(first))
+        await _poll_until_truthy(lambda: _all_vote(first))
     except BaseException:
         for program in programs:
             program.kill()
@@ -112,11 +112,11 @@ async def _start(folder: Path) -> OpenBaoCluster:
     return cluster
 
 
-async def _found(look: Callable[[], Awaitable[T | None]]) -> T:
+async def _poll_until_truthy(look: Callable[[], Awaitable[T | None]]) -> T:
     """Call the function until it returns a truthy value, and return that value."""
-    with trio.fail_after(_PATIENCE):
+    with trio.fail_after(_WAIT_TIMEOUT_SECONDS):
         while not (result := await look()):  # noqa: ASYNC110 servers set no event of ours
-            await trio.sleep(_LOOK)
+            await trio.sleep(_POLL_INTERVAL_SECONDS)
         return result
 
 

@@ -31,11 +31,11 @@ class Pebble:
 
     async def status(self, serial: int) -> str:
         """`Valid` or `Revoked`. Raises httpx.HTTPStatusError (404) for a certificate that it never issued."""
-        return str((await self._ask(f"cert-status-by-serial/{serial:x}")).json()["Status"])
+        return str((await self._get_management(f"cert-status-by-serial/{serial:x}")).json()["Status"])
 
     async def root(self, chain: int = 0) -> bytes:
         """A root certificate in PEM; with `alternate_roots`, 1 and more are the others."""
-        return (await self._ask(f"roots/{chain}")).content
+        return (await self._get_management(f"roots/{chain}")).content
 
     async def start(self) -> None:
         """Start it again on the same ports, with no account, order or root of before."""
@@ -53,9 +53,9 @@ class Pebble:
 
     async def _ready(self) -> None:
         await self.program.ready(lambda: _get(self.directory))
-        await self.program.ready(lambda: self._ask("roots/0"))
+        await self.program.ready(lambda: self._get_management("roots/0"))
 
-    async def _ask(self, path: str) -> httpx.Response:
+    async def _get_management(self, path: str) -> httpx.Response:
         return await _get(f"{self.management}/{path}")
 
 

@@ -75,7 +75,7 @@ class PowerDns:
             body = {"name": f"{zone}.", "kind": "Native", "nameservers": [f"ns.{zone}."], "rrsets": rrsets}
             await self.call("POST", "/zones", body)
             question = dns.message.make_query(zone, "SOA")
-            await self.program.ready(lambda query=question: _asked(query, self.at))  # type: ignore[misc]
+            await self.program.ready(lambda query=question: _require_answer(query, self.at))  # type: ignore[misc]
 
 
 def _make_database(path: Path) -> None:
@@ -83,7 +83,7 @@ def _make_database(path: Path) -> None:
         database.executescript(_SCHEMA.read_text())
 
 
-async def _asked(question: dns.message.Message, at: Address) -> None:
+async def _require_answer(question: dns.message.Message, at: Address) -> None:
     if not (await dns.asyncquery.udp(question, at[0], port=at[1], timeout=0.5)).answer:
         raise ConnectionError("the zone is not there yet")
 

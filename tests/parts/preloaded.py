@@ -18,8 +18,8 @@ from pathlib import Path
 
 from tests.parts.program import new_folder
 
-_LARGEST = 1 << 17  # arguments and environment
-_PATIENCE = 60.0
+_MAX_REQUEST_BYTES = 1 << 17  # arguments and environment
+_EXIT_TIMEOUT_SECONDS = 60.0
 # Started in place of the script. It passes its standard streams and its environment to a fork.
 _STAND_IN = """#!{python}
 import json, os, socket, sys
@@ -49,7 +49,7 @@ def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
         yield stand_in
     finally:
         process.kill()
-        process.wait(_PATIENCE)
+        process.wait(_EXIT_TIMEOUT_SECONDS)
 
 
 def main(number: str, script: str, imports: str) -> None:
@@ -70,7 +70,7 @@ def main(number: str, script: str, imports: str) -> None:
 
 def _run(connection: socket.socket, script: str) -> int:
     """Run the script with the caller's arguments, environment and streams, and return its exit code."""
-    request, files, _, _ = socket.recv_fds(connection, _LARGEST, 3)
+    request, files, _, _ = socket.recv_fds(connection, _MAX_REQUEST_BYTES, 3)
     arguments, environ = json.loads(request)
     for number, file in enumerate(files):
         os.dup2(file, number)

@@ -34,14 +34,14 @@ EVERYWHERE = "0.0.0.0"  # all addresses of this machine
 PACKAGES = dict(line.split(maxsplit=1) for line in Path(__file__).with_name("programs.txt").read_text().splitlines())
 """The programs that tests run, with the Debian packages that have them."""
 PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"])
-_LOOK = 0.02  # the interval grows while a program is awaited
-_LONGEST = 0.2
+_MIN_POLL_INTERVAL_SECONDS = 0.02  # the interval grows while a program is awaited
+_MAX_POLL_INTERVAL_SECONDS = 0.2
 _NOT_YET = (OSError, httpx.TransportError, dns.exception.DNSException, trio.TooSlowError)
 _ATTEMPTS = 3
 PATIENCE = 60.0  # seconds that a program may take for one answer on a busy machine
 # Below Linux's ephemeral range, so that the port of a stopped program is not given to another socket.
 _PORTS = range(20_000, 32_000)
-_SHARE = 400
+_PORTS_PER_RUN = 400
 
 
 class PartFailed(Exception):
@@ -136,7 +136,7 @@ class Program:
 
         Raises PortTaken or PartFailed.
         """
-        pause = _LOOK
+        pause = _MIN_POLL_INTERVAL_SECONDS
         try:
             with trio.move_on_after(within):
                 while self.alive:
@@ -145,7 +145,9 @@ class Program:
                         if self.alive:  # or somebody else has answered on that port
                             return
                     await trio.sleep(pause)
-                    pause = min(1.4 * pause, _LONGEST)  # each poll takes CPU time that the program needs
+                    pause = min(
+                        1.4 * pause, _MAX_POLL_INTERVAL_SECONDS
+                    )  # each poll takes CPU time that the program needs
             how = "did not answer" if self.alive else f"ended with status {self.returncode}"
             log = self.log()
             error = PortTaken if "in use" in log else PartFailed
@@ -179,7 +181,7 @@ class Program:
             self.send(number)
         with trio.move_on_after(within, shield=True):
             while self.alive:  # noqa: ASYNC110 a process that ends sets no event of ours
-                await trio.sleep(_LOOK)
+                await trio.sleep(_MIN_POLL_INTERVAL_SECONDS)
         self.kill()
 
     def kill(self) -> None:
@@ -227,11 +229,11 @@ def free_ports(count: int = 1, address: str = "") -> list[int]:
 @cache
 def _own_ports() -> deque[int]:
     """Every other port of a share that no other run of the tests has: one of them is held until this process ends."""
-    for first in _PORTS[::_SHARE]:
+    for first in _PORTS[::_PORTS_PER_RUN]:
         with socket.socket(type=socket.SOCK_DGRAM) as held, suppress(OSError):
             held.bind((LOOPBACK, first))
             held.detach()
-            return deque(range(first + 2, first + _SHARE, 2))
+            return deque(range(first + 2, first + _PORTS_PER_RUN, 2))
     raise PartFailed("too many runs of the tests at once: none of their ports are left")
 
 

@@ -13,7 +13,7 @@ import trio
 
 from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, free_ports, new_folder, on_free_ports
 
-_LOOK = 0.05
+_POLL_INTERVAL_SECONDS = 0.05
 
 
 @attrs.frozen(kw_only=True)
@@ -42,7 +42,7 @@ class Serf:
         """Wait until it shows a member so; None: not at all. Raises trio.TooSlowError."""
         with trio.fail_after(PATIENCE):
             while (await self.members()).get(name) != status:  # noqa: ASYNC110 another program's status
-                await trio.sleep(_LOOK)
+                await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def _command(self, command: str, *arguments: str) -> str:
         argv = ["serf", command, "-rpc-addr={}:{}".format(*self.rpc), *arguments]

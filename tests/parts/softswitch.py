@@ -24,9 +24,9 @@ _EVERYTHING = 3  # ETH_P_ALL
 # Before each frame the kernel says how far it has got with checksum and segmentation, and reads it back from us: so
 # neither has to be finished here, and nothing has to be turned off at the hosts.
 _HEADER = 10
-_BIGGEST = 1 << 17
+_MAX_FRAME_BYTES = 1 << 17
 _BATCH = 64  # frames of one port before the others have their turn
-_WAITING = 20_000  # further frames are dropped, as in any switch
+_MAX_DELAYED_FRAMES = 20_000  # further frames are dropped, as in any switch
 
 
 class Switch:
@@ -57,7 +57,7 @@ class Switch:
             self._send_late()
 
     def _obey(self, control: socket.socket) -> bool:
-        message = control.recv(_BIGGEST)
+        message = control.recv(_MAX_FRAME_BYTES)
         if not message:
             return False
         self._plan = {(source, to): (loss, delay) for source, to, loss, delay in json.loads(message)}
@@ -68,7 +68,7 @@ class Switch:
         port = self._ports[source]
         for _ in range(_BATCH):
             try:
-                frame, address = port.recvfrom(_BIGGEST)
+                frame, address = port.recvfrom(_MAX_FRAME_BYTES)
             except BlockingIOError:
                 return
             if address[2] == socket.PACKET_OUTGOING:
@@ -86,7 +86,7 @@ class Switch:
             return
         if delay == 0.0:
             self._send(target, frame)
-        elif len(self._late) < _WAITING:
+        elif len(self._late) < _MAX_DELAYED_FRAMES:
             self._count += 1
             heapq.heappush(self._late, (time.monotonic() + delay, self._count, target, frame))
 

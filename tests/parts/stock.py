@@ -30,7 +30,7 @@ from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 OWNERS = 40
 Record = tuple[str, Mapping[str, Any]]
 """A storage path and its content."""
-_AT_ONCE = 8
+_MAX_CONCURRENT_WRITES = 8
 _DAY = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -123,7 +123,7 @@ def record_of(secret: StoredCertificate) -> Record:
 
 async def store(bao: OpenBao, numbers: Collection[int], record: Callable[[int], Record]) -> None:
     """Put the records with these numbers into a store."""
-    pool = httpx.Limits(max_connections=_AT_ONCE, max_keepalive_connections=_AT_ONCE)
+    pool = httpx.Limits(max_connections=_MAX_CONCURRENT_WRITES, max_keepalive_connections=_MAX_CONCURRENT_WRITES)
     headers = {"X-Vault-Token": bao.root_token}
     async with httpx.AsyncClient(verify=False, trust_env=False, timeout=30, limits=pool, headers=headers) as client:
 
@@ -131,7 +131,7 @@ async def store(bao: OpenBao, numbers: Collection[int], record: Callable[[int], 
             path, data = record(number)
             (await client.post(f"{bao.url}/v1/{ENGINE}/data/{path}", json={"data": data})).raise_for_status()
 
-        await map_concurrently(put, numbers, max_concurrency=_AT_ONCE)
+        await map_concurrently(put, numbers, max_concurrency=_MAX_CONCURRENT_WRITES)
 
 
 async def has_picture(bao: OpenBao) -> bool:

@@ -34,9 +34,9 @@ A_DAY_LATER = "TESTS_A_DAY_LATER"
 
 _SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl(2)
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET of setns(2)
-_LARGEST = 1 << 16
-_PATIENCE = 300.0  # on a busy machine, the first request waits long for the imports
-_LOOK = 0.001
+_MAX_REQUEST_BYTES = 1 << 16
+_TIMEOUT_SECONDS = 300.0  # on a busy machine, the first request waits long for the imports
+_POLL_INTERVAL_SECONDS = 0.001
 
 
 @attrs.define(eq=False)
@@ -60,7 +60,7 @@ class Fork:
         while (ended := self.poll()) is None:
             if time.monotonic() > until:
                 raise TimeoutError(f"process {self.pid} still runs after {timeout:g} s")
-            time.sleep(_LOOK)
+            time.sleep(_POLL_INTERVAL_SECONDS)
         return ended
 
 
@@ -98,12 +98,12 @@ class Zygote:
         """Stop the zygote. Programs that it has forked keep running."""
         if self._control is not None and self._process is not None:
             self._control.close()
-            self._process.wait(timeout=_PATIENCE)
+            self._process.wait(timeout=_TIMEOUT_SECONDS)
 
     def _start(self) -> socket.socket:
         become_subreaper()  # so the servers, whose parents end at once, are our children
         self._control, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._control.settimeout(_PATIENCE)
+        self._control.settimeout(_TIMEOUT_SECONDS)
         with its:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", __name__, str(its.fileno())], cwd=_ROOT, env={}, pass_fds=[its.fileno()]
@@ -145,13 +145,13 @@ async def completed(
             arguments, program=program, folder=folder, env=env, log=output.fileno(), errors=errors.fileno()
         )
         try:
-            with trio.fail_after(_PATIENCE):
+            with trio.fail_after(_TIMEOUT_SECONDS):
                 while process.poll() is None:  # noqa: ASYNC110 there is no event to wait for
                     await trio.sleep(0.02)
         finally:
             if process.poll() is None:
                 os.kill(process.pid, signal.SIGKILL)
-                process.wait(_PATIENCE)
+                process.wait(_TIMEOUT_SECONDS)
         output.seek(0)
         errors.seek(0)
         return subprocess.CompletedProcess(arguments, process.returncode or 0, output.read(), errors.read())
@@ -195,7 +195,7 @@ def main(control: socket.socket) -> int:
     gc.freeze()  # else the collections of each program would write to all pages, and so copy them
     test_run = os.getppid()
     while True:
-        request, files, _, _ = socket.recv_fds(control, _LARGEST, 3)
+        request, files, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 3)
         if not request:
             return 0
         if os.fork() == 0:
@@ -203,7 +203,7 @@ def main(control: socket.socket) -> int:
             if os.fork():
                 os._exit(0)
             while os.getppid() == between:  # the test run adopts us once our parent has ended
-                time.sleep(_LOOK)
+                time.sleep(_POLL_INTERVAL_SECONDS)
             launch = json.loads(request)
             if launch["env"].pop(A_DAY_LATER, ""):
                 SystemClock.certainly_passed_time = SystemClock.now

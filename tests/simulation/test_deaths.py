@@ -19,10 +19,10 @@ from acme_manager.errors import CertificateExists, CertificateNotFound, OrderInP
 from tests.fakes.clock import virtual_clock
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import opened
+from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
-from tests.unit.issuance.habits import Habits
-from tests.unit.services.world import ALICE, NOW, FixedClock, World, open_world, wish
+from tests.unit.issuance.habits import CaQuirks
+from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 HOUR = 3600.0
@@ -89,19 +89,21 @@ class Errand:
     csrs: int  # that the CA gets in all, however often its leader dies
     revoked: int = 0  # certificates
     ends: bool = False  # whether that is the present one
-    habits: Habits = attrs.field(factory=Habits)
+    habits: CaQuirks = attrs.field(factory=CaQuirks)
 
 
 ERRANDS: Mapping[str, Errand] = {
-    "new": Errand(ask=lambda world: world.certificates.request(ALICE, wish()), there=False, csrs=1),
+    "new": Errand(ask=lambda world: world.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
     "new at a slow CA": Errand(
-        ask=lambda world: world.certificates.request(ALICE, wish()),
+        ask=lambda world: world.certificates.request(ALICE, certificate_params()),
         there=False,
         csrs=1,
-        habits=Habits(validating=300, processing=600),
+        habits=CaQuirks(validating=300, processing=600),
     ),
     "update that revokes": Errand(
-        ask=lambda world: world.certificates.update(ALICE, wish(san="www.example.com", revoke=True)), csrs=2, revoked=1
+        ask=lambda world: world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True)),
+        csrs=2,
+        revoked=1,
     ),
     "deletion that revokes": Errand(
         ask=lambda world: world.removal.delete(EXAMPLE, revoke=True), csrs=1, revoked=1, ends=True
@@ -116,9 +118,12 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     Returns how many instants there were.
     """
     ca, storage, account, cluster = Ca(today=NOW), Storage(FixedClock()), MemoryStorage(FixedClock()), SingleNode()
-    async with opened(ca, storage=account) as issuer, open_world(storage, ca=issuer, cluster=cluster) as world:  # type: ignore[arg-type]
+    async with (
+        open_test_issuer(ca, storage=account) as issuer,
+        open_world(storage, ca=issuer, cluster=cluster) as world,
+    ):  # type: ignore[arg-type]
         if errand.there:
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         ca.habits = errand.habits
         ca.death = storage.death = death = Death(fatal)
         async with trio.open_nursery() as nursery:
@@ -140,7 +145,10 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
     ca.death = storage.death = Death()
     cluster.leading = True
     cluster = cluster if others else SingleNode()
-    async with opened(ca, storage=account) as issuer, open_world(storage, ca=issuer, cluster=cluster) as world:  # type: ignore[arg-type]
+    async with (
+        open_test_issuer(ca, storage=account) as issuer,
+        open_world(storage, ca=issuer, cluster=cluster) as world,
+    ):  # type: ignore[arg-type]
         await world.removal.finish_pending_revocations()
         await trio.sleep(HOUR)
         present = world.state.certificates.get(EXAMPLE.key)

@@ -11,7 +11,7 @@ import pytest
 from acme_manager.cli.init_questions import CA_DIRECTORY_URLS
 from scripts import command_reference, reference
 from scripts.manual import blocks, pages
-from scripts.reference import UNWRITTEN, updated
+from scripts.reference import MISSING_DESCRIPTION, render_updated_page
 from tests.parts.manual import steps
 
 ROOT = Path(__file__).parents[2]
@@ -56,8 +56,8 @@ def test_every_python_file_referenced_in_code_exists() -> None:
 @pytest.mark.parametrize("page", reference.PAGES)
 def test_generated_tables_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
-    assert text == updated(page), "run scripts/manuals"
-    assert f"| {UNWRITTEN} |" not in text, "say what it means"
+    assert text == render_updated_page(page), "run scripts/manuals"
+    assert f"| {MISSING_DESCRIPTION} |" not in text, "say what it means"
 
 
 def test_every_command_of_the_manual_is_run_or_says_that_it_is_an_example() -> None:
@@ -110,4 +110,4 @@ def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
 
 def test_command_line_reference_is_up_to_date() -> None:
     page = (ROOT / command_reference.PAGE).read_text(encoding="utf-8")
-    assert page == command_reference.command_line_page(), "run scripts/manuals"
+    assert page == command_reference.render_command_line_page(), "run scripts/manuals"

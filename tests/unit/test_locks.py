@@ -15,7 +15,7 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 EXTRAS = PROJECT["project"]["optional-dependencies"]
 GROUPS = PROJECT["dependency-groups"]
 SERVER = [*PROJECT["project"]["dependencies"], *GROUPS["build"]]
-WANTED = {
+REQUIREMENTS_BY_LOCK_FILE = {
     "requirements.lock": [
         *SERVER,
         *GROUPS["manual"],
@@ -43,13 +43,15 @@ def locked(file: str) -> dict[str, set[str]]:
     return versions
 
 
-@pytest.mark.parametrize("file", WANTED)
+@pytest.mark.parametrize("file", REQUIREMENTS_BY_LOCK_FILE)
 def test_lock_file_has_its_requirements_in_the_common_version(file: str) -> None:
     locked_versions = locked(file)
     common = locked("requirements.lock")
     assert {name: versions for name, versions in locked_versions.items() if common.get(name) != versions} == {}
     required = [
-        requirement for requirement in map(Requirement, WANTED[file]) if requirement.name != PROJECT["project"]["name"]
+        requirement
+        for requirement in map(Requirement, REQUIREMENTS_BY_LOCK_FILE[file])
+        if requirement.name != PROJECT["project"]["name"]
     ]
     assert [
         str(requirement) for requirement in required if not locked_versions.get(canonicalize_name(requirement.name))

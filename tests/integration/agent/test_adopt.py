@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
-from tests.integration.client.test_one_line import ADDRESS, WebHost, shown, web_host
+from tests.integration.client.test_install_command import ADDRESS, WebHost, served_certificate, web_host
 from tests.integration.site import eventually
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind
@@ -90,13 +90,13 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         files = [agent.certificates / f"ca/{NAME}.{kind}" for kind in ("crt", "key")]
         await serve(host, SERVER % ("", *files))
         before = x509.load_pem_x509_certificate(discovered.certificate.encode()).public_bytes(Encoding.DER)
-        assert shown(NAME) == before
+        assert served_certificate(NAME) == before
 
         refused = await agent.run("renew", NAME)
         output = f"{refused.stdout.decode()}{refused.stderr.decode()}"
         assert refused.returncode == INVALID, output
         assert f"{ADDRESS} reaches a different server, which answers with status 404" in output
-        assert shown(NAME) == before
+        assert served_certificate(NAME) == before
         async with server.client() as api:
             assert (await api.get("/api/v1/certificate/metadata")).json() == []
 
@@ -106,5 +106,5 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
             assert renewed.returncode == 0, renewed
             stored = (await api.get(f"/api/v1/certificate/ca/{NAME}")).json()
         now = x509.load_pem_x509_certificate(stored["cert"].encode()).public_bytes(Encoding.DER)
-        assert shown(NAME) == now != before
+        assert served_certificate(NAME) == now != before
         assert (live / "cert.pem").read_text().split() == discovered.certificate.split()

@@ -22,7 +22,7 @@ from acme_manager.domain.certificate import CertificateId, compute_certificates_
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually
 from tests.unit.api.served import SOON, Recorder, Server, open_server, serving
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 NOBODY = "http://127.0.0.1:1/api/v1"
 
@@ -35,7 +35,7 @@ def access(server: Server, *before: str) -> ServerConnectionSettings:
 async def test_change_wakes_the_agent_immediately_while_one_server_is_down() -> None:
     async with open_server() as server, open_server_client(access(server, NOBODY), CommonSection()) as manager:
         tracker, woken = ServerListTracker(), trio.Event()
-        await server.api.world.certificates.request(ALICE, wish())
+        await server.api.world.certificates.request(ALICE, certificate_params())
         tracker.record_list_read(await manager.list_certificates())
         async with trio.open_nursery() as nursery:
             nursery.start_soon(

@@ -131,7 +131,7 @@ async def opened(**world: Any) -> AsyncIterator[tuple[Server, GoClient]]:
         yield server, GoClient(await server.connect(), server.address)
 
 
-def wish(domain: str = "www.example.com", *more: str, **facts: Any) -> dict[str, Any]:
+def go_request(domain: str = "www.example.com", *more: str, **facts: Any) -> dict[str, Any]:
     """Return a request as the Go agent builds it from its configuration, with zero values omitted."""
     san = {"san": ",".join(more)} if more else {}
     return {"domain": domain, "issuer": "test", **san, "csr": csr_for(domain, *more), "key_type": "ec256", **facts}
@@ -143,7 +143,7 @@ async def test_first_run_of_the_go_agent() -> None:
         assert (listed.status, listed.headers["content-type"]) == (200, "application/json")
         assert not listed.json()  # null or a list of nothing: the same to Go's decoder
 
-        request = wish("www.example.com", "example.com", labels="env=a&b,team=<x>", bundle=True)
+        request = go_request("www.example.com", "example.com", labels="env=a&b,team=<x>", bundle=True)
         created = await go.send("POST", PATH, request)
         record = created.record(201)
         assert created.headers["owner"] == "web"
@@ -168,8 +168,8 @@ async def test_first_run_of_the_go_agent() -> None:
 
 async def test_redundant_body_of_read_requests_is_accepted() -> None:
     async with opened() as (_, go):
-        await go.send("POST", PATH, wish())
-        await go.send("POST", PATH, wish(name="front", domain="front.example.com"))
+        await go.send("POST", PATH, go_request())
+        await go.send("POST", PATH, go_request(name="front", domain="front.example.com"))
         of_one = {"domain": "www.example.com", "issuer": "test"}
         first = (await go.send("GET", f"{PATH}/test/www.example.com", of_one)).record(200)
         assert (first["domain"], "name" in first) == ("www.example.com", False)
@@ -186,7 +186,7 @@ async def test_redundant_body_of_read_requests_is_accepted() -> None:
 
 async def test_a_wildcard_goes_into_the_path_as_it_is() -> None:
     async with opened() as (server, go):
-        (await go.send("POST", PATH, wish("*.example.com", dns_challenge="memory"))).record(201)
+        (await go.send("POST", PATH, go_request("*.example.com", dns_challenge="memory"))).record(201)
         for target in (f"{PATH}/test/*.example.com", f"{PATH}/test/%2A.example.com"):
             assert (await go.send("GET", target, {"domain": "*.example.com", "issuer": "test"})).record(200)
         assert (await go.send("DELETE", f"{PATH}/test/*.example.com?revoke=false")).status == 204
@@ -195,7 +195,7 @@ async def test_a_wildcard_goes_into_the_path_as_it_is() -> None:
 
 async def test_update_sends_the_stored_record_with_one_changed_field() -> None:
     async with opened() as (server, go):
-        (await go.send("POST", PATH, wish(renewal_days="20-30"))).record(201)
+        (await go.send("POST", PATH, go_request(renewal_days="20-30"))).record(201)
         (stored,) = (await go.send("GET", f"{PATH}/metadata")).json()
         stored.pop("renewal")  # the Go agent drops unknown fields
         stored = {field: stored[field] for field in ORDER if field in stored}
@@ -212,22 +212,22 @@ async def test_update_sends_the_stored_record_with_one_changed_field() -> None:
 
 async def test_changed_names_or_key_reissue_and_optionally_revoke() -> None:
     async with opened() as (server, go):
-        old = (await go.send("POST", PATH, wish())).record(201)
-        more = (await go.send("PUT", PATH, wish("www.example.com", "example.com"))).record(200)
+        old = (await go.send("POST", PATH, go_request())).record(201)
+        more = (await go.send("PUT", PATH, go_request("www.example.com", "example.com"))).record(200)
         assert (more["san"], more["fingerprint"] == old["fingerprint"]) == ("example.com", False)
         assert server.api.world.ca.revoked == []
-        other_key = (await go.send("PUT", PATH, wish("www.example.com", "example.com", revoke=True))).record(200)
+        other_key = (await go.send("PUT", PATH, go_request("www.example.com", "example.com", revoke=True))).record(200)
         assert other_key["serial"] != more["serial"]
         assert len(server.api.world.ca.revoked) == 2  # both earlier ones
         assert "revoke" not in other_key
-        absent = await go.send("PUT", PATH, wish("absent.example.com"))
+        absent = await go.send("PUT", PATH, go_request("absent.example.com"))
         absent.error(404, "certificate 'web/test/absent.example.com' not found")
 
 
 async def test_a_named_certificate_may_get_another_domain() -> None:
     async with opened() as (_, go):
-        (await go.send("POST", PATH, wish(name="front"))).record(201)
-        moved = (await go.send("PUT", PATH, wish("new.example.com", name="front"))).record(200)
+        (await go.send("POST", PATH, go_request(name="front"))).record(201)
+        moved = (await go.send("PUT", PATH, go_request("new.example.com", name="front"))).record(200)
         assert (moved["name"], moved["domain"]) == ("front", "new.example.com")
         assert len((await go.send("GET", f"{PATH}/metadata")).json()) == 1
         assert (await go.send("DELETE", f"{PATH}/test/new.example.com?name=front&revoke=true")).status == 204
@@ -236,7 +236,7 @@ async def test_a_named_certificate_may_get_another_domain() -> None:
 
 async def test_delete_removes_and_optionally_revokes() -> None:
     async with opened() as (server, go):
-        (await go.send("POST", PATH, wish())).record(201)
+        (await go.send("POST", PATH, go_request())).record(201)
         deleted = await go.send("DELETE", f"{PATH}/test/www.example.com?revoke=true")
         assert (deleted.status, deleted.body) == (204, b"")
         assert not {"content-type", "content-length"} & set(deleted.headers)
@@ -252,7 +252,7 @@ async def test_delete_removes_and_optionally_revokes() -> None:
             name="",
             owner="web",
         )
-        (await go.send("POST", PATH, wish())).record(201)  # at once: it is not pending
+        (await go.send("POST", PATH, go_request())).record(201)  # at once: it is not pending
 
 
 async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:
@@ -266,7 +266,7 @@ async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:
             )
 
     async with opened(before=before) as (server, go):
-        request = wish()
+        request = go_request()
         about = {"issuer": "test", "domain": "www.example.com", "name": "", "owner": "web"}
         failed = await go.send("POST", PATH, request)
         failed.error_about(500, failed.json()["err"], **about)
@@ -279,18 +279,18 @@ async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:
 async def test_rate_limit_response_has_retry_after() -> None:
     common = CommonConfig(rate_limit_enabled=True, rate_limit_window=600.0, rate_limit_max_requests=1)
     async with opened(common=common) as (_, go):
-        (await go.send("POST", PATH, wish())).record(201)
-        limited = await go.send("PUT", PATH, wish("www.example.com", "example.com"))
+        (await go.send("POST", PATH, go_request())).record(201)
+        limited = await go.send("PUT", PATH, go_request("www.example.com", "example.com"))
         limited.error_about(429, "rate limit exceeded, retry after 600s", domain="www.example.com", owner="web")
         assert limited.headers["retry-after"] == "600"
 
 
 async def test_bodies_are_read_as_go_reads_them() -> None:
     async with opened() as (_, go):
-        spelled = {field.upper(): value for field, value in wish().items()}
+        spelled = {field.upper(): value for field, value in go_request().items()}
         body = go_json(spelled | {"unknown": {"a": [1]}, "SAN": None}) + b'\n{"issuer":"other"}'
         (await go.send("POST", PATH, body)).record(201)
-        (await go.send("POST", PATH, wish("plain.example.com"), Content_Type="")).record(201)
+        (await go.send("POST", PATH, go_request("plain.example.com"), Content_Type="")).record(201)
 
 
 @pytest.mark.parametrize(
@@ -313,7 +313,7 @@ async def test_authentication_failure_gives_the_reason(authorization: str, messa
 
 async def test_invalid_request_gives_the_reason() -> None:
     async with opened() as (server, go):
-        whole = wish()
+        whole = go_request()
         for changes, message in (
             ({"domain": ""}, "missing 'issuer' and/or 'domain' parameter"),
             ({"issuer": "no"}, "invalid issuer 'no' must be one of [bare test]"),

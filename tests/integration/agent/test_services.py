@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from scripts.manual import blocks
-from scripts.packages.system import System, booted
+from scripts.packages.system import DebianContainer, boot_container
 from tests.parts.hosts import why_no_hosts
 from tests.parts.program import find_program
 
@@ -99,13 +99,13 @@ echo "{name} at {where}: $shown instead of $installed"; journalctl --unit=acme-m
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[System]:
+def machine(tmp_path: Path) -> Iterator[DebianContainer]:
     with booted_machine(tmp_path, *PROGRAMS) as system:
         yield system
 
 
 @contextmanager
-def booted_machine(tmp_path: Path, *programs: str) -> Iterator[System]:
+def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
     """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
     for program in programs:
         find_program(program)
@@ -121,27 +121,29 @@ def booted_machine(tmp_path: Path, *programs: str) -> Iterator[System]:
         f"--bind={tmp_path}:/srv",
         *(f"--bind-ro={folder}" for folder in sorted(ours)),
     ]
-    with booted(root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)) as system:
+    with boot_container(
+        root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
+    ) as system:
         yield system
 
 
-def write(system: System, path: str, text: str) -> None:
+def write(system: DebianContainer, path: str, text: str) -> None:
     """Append to a file."""
     system.run(f"mkdir -p $(dirname {path}); printf %s {shlex.quote(text)} | tee -a {path}")
 
 
-def until(system: System, condition: str) -> None:
+def until(system: DebianContainer, condition: str) -> None:
     system.run(f"for _ in $(seq 300); do if {condition}; then exit; fi; sleep 0.5; done; journalctl; exit 1")
 
 
-def shown(system: System, before: Mapping[tuple[str, str], str]) -> dict[tuple[str, str], str]:
+def served_certificates(system: DebianContainer, before: Mapping[tuple[str, str], str]) -> dict[tuple[str, str], str]:
     return {
         (name, where): system.run(LOOK.format(name=name, where=where, before=before.get((name, where), "")).strip())
         for name, where in SHOWN
     }
 
 
-def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
+def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) -> None:
     machine.run(PREPARE)
     url, token = re.findall(r"(?m)^  API(?: token)? {2,}(\S+)$", machine.run("cat /srv/server"))
     write(machine, "/etc/acme-manager/token", token)
@@ -161,7 +163,7 @@ def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
         "rm -r /etc/systemd/system/*.d/mine.conf; systemctl daemon-reload; systemctl restart acme-manager-client"
     )
     machine.run(f"kill {left}")
-    before = shown(machine, {})
+    before = served_certificates(machine, {})
     # All commands have succeeded, and the agent's own checks.
     until(machine, "curl -s http://127.0.0.1:8990/metrics | grep 'client_last_run_timestamp_seconds [1-9]'")
 
@@ -169,7 +171,7 @@ def test_each_service_shows_its_renewed_certificate(machine: System) -> None:
     renew = asking + """/certificate/renew -d '{"name":"%s"}'"""
     for name in {name for name, _ in SHOWN}:
         machine.run(renew % name)
-    shown(machine, before)
+    served_certificates(machine, before)
 
     # Dovecot shares Postfix's certificate but is not reloaded: the agent detects this and suggests the command.
     machine.run("sed -i 's/ && doveadm reload//' /etc/acme-manager/client-config.yml")

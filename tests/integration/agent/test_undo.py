@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.packages.system import System
+from scripts.packages.system import DebianContainer
 from tests.integration.agent.test_services import UNIT, booted_machine
 
 NAME = "demo.example.test"  # the first certificate in development mode
@@ -46,7 +46,7 @@ with httpx.Client(base_url=sys.argv[1], follow_redirects=True, timeout=60) as cl
 
 
 @pytest.fixture
-def machine(tmp_path: Path) -> Iterator[System]:
+def machine(tmp_path: Path) -> Iterator[DebianContainer]:
     with booted_machine(tmp_path, "systemd-nspawn", "nginx", "apachectl", "haproxy", "caddy") as system:
         yield system
 
@@ -65,7 +65,9 @@ def machine(tmp_path: Path) -> Iterator[System]:
         ),
     ],
 )
-def test_undo_restores_the_web_server_and_the_agent(machine: System, name: str, service: str, file: str) -> None:
+def test_undo_restores_the_web_server_and_the_agent(
+    machine: DebianContainer, name: str, service: str, file: str
+) -> None:
     machine.run(f"{PREPARE}systemctl start {service}")
     url, key = re.findall(r"(?m)^  (?:Web UI|Admin API key) +(\S+)", machine.run("cat /srv/server"))
     words = shlex.join([f"{sys.prefix}/bin/python", "-c", LINE, url, key, f"dev/dev/{NAME}"])

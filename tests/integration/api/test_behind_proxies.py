@@ -19,11 +19,11 @@ from tests.parts.program import LOOPBACK, free_port
 from tests.parts.reverse_proxies import apache, caddy_proxy, haproxy
 from tests.parts.tls import client_context, server_files
 from tests.unit.api.served import SOON, Recorder, open_server, serving
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 CHALLENGE = "/.well-known/acme-challenge/"
 UPGRADE = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
-WAYS_AROUND = (
+PATH_TRAVERSALS = (
     "/metrics",
     "//metrics",
     "/%6Detrics",
@@ -67,10 +67,10 @@ async def running(proxy: str, folder: Path, lines: str, at: str) -> AsyncIterato
             yield at
 
 
-def in_the_manual(page: str, proxy: str, known: dict[str, str]) -> str:
+def read_proxy_config_from_manual(page: str, proxy: str, replacements: dict[str, str]) -> str:
     """Return a manual page's configuration for a proxy, with the test's values filled in."""
     text = next(block.text for block in blocks(page) if (block.language, block.run) == (proxy, "tested"))
-    for placeholder, value in known.items():
+    for placeholder, value in replacements.items():
         text = text.replace(placeholder, value)
     return text
 
@@ -84,7 +84,7 @@ def for_challenges(proxy: str, upstream: str, at: str) -> str:
         "bind :::80 v4v6": f"bind {at}",
         "listen 80; listen [::]:80;": f"listen {at}; {WEBSOCKETS} {USUAL['nginx']}",
     }
-    text = in_the_manual("docs/certificates/http-01.md", proxy, replacements)
+    text = read_proxy_config_from_manual("docs/certificates/http-01.md", proxy, replacements)
     text = text.replace("http:// {", f"http://:{at.rpartition(':')[2]} {{\n    bind {LOOPBACK}")
     return f"{USUAL['apache']}\n{text}" if proxy == "apache" else text
 
@@ -116,7 +116,7 @@ async def test_challenge_proxy_exposes_no_other_path(proxy: str, tmp_path: Path)
             answer = await ask(at, f"{challenge}{upgrade}\r\n", metrics)
             assert "HTTP/1.1 101" not in answer
             assert "acme_manager_" not in answer
-        for target in WAYS_AROUND:
+        for target in PATH_TRAVERSALS:
             answer = await ask(at, f"GET {target} HTTP/1.1\r\n{host}\r\n")
             assert answer.startswith("HTTP/1.")
             assert "acme_manager_" not in answer, target
@@ -170,7 +170,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
             "/etc/haproxy/acme.example.com.pem": str(pem),
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
-        lines = in_the_manual("docs/installation/reverse-proxies.md", proxy, replacements)
+        lines = read_proxy_config_from_manual("docs/installation/reverse-proxies.md", proxy, replacements)
         if proxy == "apache":
             lines = f"SSLEngine on\nSSLCertificateFile {pem}\n{lines}"
         lines = f"{DEBIAN.get(proxy, '')}{lines}"
@@ -199,7 +199,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
 async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Path) -> None:
     at = f"{LOOPBACK}:{free_port()}"
     async with open_server() as server:
-        await server.api.world.certificates.request(ALICE, wish())
+        await server.api.world.certificates.request(ALICE, certificate_params())
         lines = COMPRESSING[proxy].format(upstream=server.address, at=at)
         async with (
             running(proxy, tmp_path, lines, at) as at,

@@ -22,7 +22,7 @@ from acme_manager.api.server import run_http_server
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
 from tests.parts.program import PATIENCE
-from tests.unit.api.served import no_names
+from tests.unit.api.served import reject_challenge_lookup
 from tests.unit.api.world import ADMIN, open_api
 
 _FUZZ = settings(
@@ -66,7 +66,7 @@ def served() -> Iterator[Served]:
                     flags,
                     stopping,
                     tls=ServerTlsManager(flags),
-                    find_challenge_certificate=no_names,
+                    find_challenge_certificate=reject_challenge_lookup,
                 )
             )
             servers.append(Served(url, api.token()))

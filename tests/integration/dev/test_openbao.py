@@ -41,10 +41,10 @@ trio.run(main)
 
 @asynccontextmanager
 async def running(
-    path: Path, wished: int = 0
+    path: Path, preferred_port: int = 0
 ) -> AsyncIterator[tuple[RunningOpenBao, DevDataFolder, PersistedDevState]]:
     async with open_dev_data_folder(str(path)) as folder:
-        state = attrs.evolve(folder.load_state(), openbao_port=wished)
+        state = attrs.evolve(folder.load_state(), openbao_port=preferred_port)
         folder.save_state(state)
         async with run_dev_openbao(folder, state, RESOLVER) as openbao:
             yield openbao, folder, state
@@ -68,7 +68,7 @@ def family(parent: int) -> list[int]:
     return [pid, *children(pid)]
 
 
-def public_face(pid: int) -> str:
+def read_cmdline_and_environ(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_text() + Path(f"/proc/{pid}/environ").read_text()
 
 
@@ -124,7 +124,7 @@ async def test_dev_openbao_reuses_its_port_if_free(tmp_path: Path) -> None:
 
 async def test_no_secret_is_in_its_arguments_or_environment(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as (_, _, state):
-        seen = "".join(map(public_face, family(os.getpid())))
+        seen = "".join(map(read_cmdline_and_environ, family(os.getpid())))
         for secret in (value for value in attrs.astuple(state) if isinstance(value, str) and value):
             assert secret not in seen
         assert "PATH=" not in seen

@@ -39,7 +39,7 @@ def config(server: DnsServer) -> DnsConfig:
 
 
 @attrs.define
-class Impatient:
+class TimeoutSkippingObserver:
     """Skips the propagation timeout once all servers have responded, `showing` of them with the record."""
 
     clock: MockClock

@@ -24,7 +24,9 @@ from tests.parts.dns_server import DnsServer, TsigKey
 CALLER = Token(id="t", token_hash="h", username="alice")
 
 
-async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **variables: str) -> list[PreflightResult]:
+async def run_preflight(
+    server: DnsServer, *names: str, challenge: str = "dns-01", **variables: str
+) -> list[PreflightResult]:
     dns = DnsSolverFactory(config(server), {**environ(server), **variables}, DnsMetrics(CollectorRegistry()))
     http = BuiltinHttpSolver(SingleNode(), lambda: True)
     issuers = IssuerRegistry({}, http_solver=lambda _name, _store: http, dns_solver=dns.create_solver)
@@ -38,7 +40,7 @@ async def look(server: DnsServer, *names: str, challenge: str = "dns-01", **vari
 
 
 async def test_preflight_reports_record_locations_without_writing(server: DnsServer) -> None:
-    results = await look(server, "example.test", "*.example.test", "one.example.test", "a.child.example.test")
+    results = await run_preflight(server, "example.test", "*.example.test", "one.example.test", "a.child.example.test")
     assert [(result.ok, result.detail) for result in results] == [
         (
             True,
@@ -60,20 +62,20 @@ async def test_preflight_reports_record_locations_without_writing(server: DnsSer
 
 
 async def test_a_key_that_the_server_does_not_accept_is_found_without_writing(server: DnsServer) -> None:
-    (wrong_secret,) = await look(server, "www.example.test", RFC2136_TSIG_SECRET=TsigKey().secret)
+    (wrong_secret,) = await run_preflight(server, "www.example.test", RFC2136_TSIG_SECRET=TsigKey().secret)
     assert wrong_secret.ok is False
     assert "has a different secret or algorithm" in wrong_secret.detail
     assert (
         wrong_secret.remedy
         == "ask an administrator to fix the DNS provider's settings, or choose another dns_challenge"
     )
-    (unknown,) = await look(server, "www.example.test", RFC2136_TSIG_KEY="other.")
+    (unknown,) = await run_preflight(server, "www.example.test", RFC2136_TSIG_KEY="other.")
     assert unknown.ok is False
     assert "does not know the TSIG key 'other'" in unknown.detail
 
 
 async def test_cname_loop_affects_only_its_own_name(server: DnsServer) -> None:
-    circle, good = await look(server, "loop.example.test", "www.example.test")
+    circle, good = await run_preflight(server, "loop.example.test", "www.example.test")
     assert circle.ok is None
     assert "form a loop" in circle.detail
     assert good.ok is True
@@ -90,13 +92,13 @@ async def test_unreachable_name_servers_are_reported_including_delegated_zones(
 
 
 async def test_a_domain_that_is_not_in_dns_may_be_misspelt(bind_server: DnsServer) -> None:
-    (result,) = await look(bind_server, "www.elsewhere.test")
+    (result,) = await run_preflight(bind_server, "www.elsewhere.test")
     assert (result.ok, result.detail) == (False, "www.elsewhere.test: the domain elsewhere.test does not exist in DNS")
     assert "check the spelling" in result.remedy
 
 
 async def test_http_01_shows_addresses_through_aliases(bind_server: DnsServer) -> None:
-    results = await look(bind_server, "ns2.lag.test", "nothing.example.test", challenge="http-01")
+    results = await run_preflight(bind_server, "ns2.lag.test", "nothing.example.test", challenge="http-01")
     assert [(result.ok, result.detail.partition(":")[0]) for result in results] == [
         (True, "ns2.lag.test"),
         (False, "nothing.example.test"),
@@ -105,7 +107,7 @@ async def test_http_01_shows_addresses_through_aliases(bind_server: DnsServer) -
 
 
 async def test_warns_if_challenge_record_would_shadow_wildcard_address(server: DnsServer) -> None:
-    results = await look(server, "shop.apps.example.test", "own.apps.example.test", "*.apps.example.test")
+    results = await run_preflight(server, "shop.apps.example.test", "own.apps.example.test", "*.apps.example.test")
     (warning,) = [result for result in results if result.ok is None]
     assert warning.detail.startswith("shop.apps.example.test: the name gets its address from a wildcard DNS record")
     await server.add("example.test", "_acme-challenge.shop.apps.example.test", "TXT", '"v"')

@@ -20,7 +20,7 @@ from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import DnsFailed
 from acme_manager.issuance.issuer import AcmeIssuer
 from tests.fakes.order import obtain
-from tests.integration.dns.servers import Impatient, config
+from tests.integration.dns.servers import TimeoutSkippingObserver, config
 from tests.integration.dns.shipped import shipped_source, write_program
 from tests.integration.issuance.helpers import Record, issue, make_request, opened
 from tests.integration.site import case
@@ -155,7 +155,7 @@ async def test_a_wildcard_and_its_base_are_validated_in_turns_where_a_name_has_o
     async with httpreq(OneValue(site.power)) as (endpoint, at):
         login = {"HTTPREQ_USERNAME": endpoint.user, "HTTPREQ_PASSWORD": endpoint.password}
         solver = site.solver("httpreq", HTTPREQ_ENDPOINT=at.url, **login)
-        solver.observer = Impatient(forward_clock, showing=0)
+        solver.observer = TimeoutSkippingObserver(forward_clock, showing=0)
         record = Record()
         with trio.fail_after(24 * 3600):
             issued = await obtain(

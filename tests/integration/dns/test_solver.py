@@ -28,7 +28,7 @@ from acme_manager.dns.solver import Dns01Solver, DnsSolverFactory
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
-from tests.integration.dns.servers import Impatient, config, environ, reply, scripted
+from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ, reply, scripted
 from tests.parts.dns_server import DnsServer
 from tests.parts.program import PATIENCE, free_port
 
@@ -48,11 +48,11 @@ def solver(server: DnsServer, settings: DnsConfig | None = None, **variables: st
     return solvers(server, settings, **variables).create_solver("rfc2136")
 
 
-async def shown(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
+async def are_records_visible(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
     return [trace["value"] in await server.txt(trace["name"]) for trace in traces] == [True] * len(traces)
 
 
-async def gone(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
+async def are_records_removed(server: DnsServer, traces: Sequence[ChallengeRecord]) -> bool:
     return [await server.txt(trace["name"]) for trace in traces] == [set()] * len(traces)
 
 
@@ -61,8 +61,8 @@ async def test_record_exists_only_during_the_challenge(server: DnsServer) -> Non
     traces = await dns01.plan_records([challenge("www.example.test")])
     assert traces[0]["name"] == "_acme-challenge.www.example.test"
     async with dns01.present(traces):
-        assert await shown(server, traces)
-    assert await gone(server, traces)
+        assert await are_records_visible(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_wildcard_and_its_base_share_a_name(server: DnsServer) -> None:
@@ -82,7 +82,7 @@ async def test_cname_delegation_is_followed_into_another_zone(server: DnsServer,
     traces = await dns01.plan_records([challenge(f"{domain}.example.test")])
     assert traces[0]["name"] == target
     async with dns01.present(traces):
-        assert await shown(server, traces)
+        assert await are_records_visible(server, traces)
     assert await server.txt(target) == set()
 
 
@@ -92,7 +92,7 @@ async def test_cname_delegation_is_followed_through_the_resolvers_too(bind_serve
     traces = await dns01.plan_records([challenge("two.example.test")])
     assert traces[0]["name"] == "two.auth.test"
     async with dns01.present(traces):
-        assert await shown(bind_server, traces)
+        assert await are_records_visible(bind_server, traces)
 
 
 async def test_resolvers_are_not_queried_for_the_record_before_it_is_written(
@@ -136,22 +136,22 @@ async def test_a_name_below_an_alias_belongs_to_the_zone_of_the_name_not_of_its_
     dns01 = solver(server)
     traces = await dns01.plan_records([challenge("www.example.test")])
     async with dns01.present(traces):
-        assert await shown(server, traces)
+        assert await are_records_visible(server, traces)
 
 
 async def test_a_zone_of_its_own_for_the_challenge_is_found(knot_server: DnsServer) -> None:
     dns01 = solver(knot_server)
     traces = await dns01.plan_records([challenge("cut.example.test")])
     async with dns01.present(traces):
-        assert await shown(knot_server, traces)
+        assert await are_records_visible(knot_server, traces)
 
 
 async def test_fifty_records_are_presented_together(server: DnsServer) -> None:
     dns01 = solver(server)
     traces = await dns01.plan_records([challenge(f"h{number}.example.test") for number in range(50)])
     async with dns01.present(traces):
-        assert await shown(server, traces)
-    assert await gone(server, traces)
+        assert await are_records_visible(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_name_with_more_values_than_fit_a_datagram_is_seen_over_tcp(server: DnsServer) -> None:
@@ -198,7 +198,7 @@ async def test_another_process_removes_by_the_traces_alone(server: DnsServer) ->
     await provider.put_txt(traces[0]["name"], traces[0]["value"])
     await solver(server).remove_records(traces)
     await solver(server).remove_records(traces)
-    assert await gone(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_failure_inside_leaves_nothing_behind(server: DnsServer) -> None:
@@ -207,7 +207,7 @@ async def test_a_failure_inside_leaves_nothing_behind(server: DnsServer) -> None
     with pytest.raises(KeyError):
         async with dns01.present(traces):
             raise KeyError("the validation failed")
-    assert await gone(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_cancellation_leaves_nothing_behind(server: DnsServer) -> None:
@@ -217,7 +217,7 @@ async def test_a_cancellation_leaves_nothing_behind(server: DnsServer) -> None:
         async with dns01.present(traces):
             scope.cancel()
             await trio.sleep_forever()
-    assert await gone(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_secondary_that_lags_is_waited_for(bind_server: DnsServer) -> None:
@@ -249,7 +249,7 @@ async def test_timeout_names_lagging_secondary_and_its_response(
     values: tuple[str, ...],
 ) -> None:
     dns01 = solver(bind_server, RFC2136_PROPAGATION_TIMEOUT="900")
-    dns01.observer = Impatient(forward_clock, showing=1)
+    dns01.observer = TimeoutSkippingObserver(forward_clock, showing=1)
     traces = await dns01.plan_records([challenge("lag.test")])
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message:
@@ -278,7 +278,7 @@ async def test_unresponsive_secondary_is_skipped_and_logged(
     bind_server: DnsServer, forward_clock: MockClock, words: str, rcode: dns.rcode.Rcode | str | None
 ) -> None:
     dns01 = solver(bind_server, RFC2136_PROPAGATION_TIMEOUT="7200")
-    dns01.observer = Impatient(forward_clock, showing=1)
+    dns01.observer = TimeoutSkippingObserver(forward_clock, showing=1)
     traces = await dns01.plan_records([challenge("lag.test")])
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message | None:
@@ -292,7 +292,7 @@ async def test_unresponsive_secondary_is_skipped_and_logged(
             await stack.enter_async_context(scripted(("127.0.0.2", bind_server.port), script))
         with capture_logs() as logs:
             async with dns01.present(traces):
-                assert await shown(bind_server, traces)
+                assert await are_records_visible(bind_server, traces)
     ((reported,),) = (
         entry["servers"] for entry in logs if entry["event"].startswith("some name servers did not confirm")
     )
@@ -304,7 +304,7 @@ async def test_error_names_each_server_if_none_responds(bind_server: DnsServer, 
     port = bind_server.port
     zone = DnsZone(name="lag.test", servers=(("127.0.0.2", port), ("127.0.0.3", port)))
     dns01 = solver(bind_server, attrs.evolve(config(bind_server), zones={"lag.test": zone}))
-    dns01.observer = Impatient(forward_clock, showing=0)
+    dns01.observer = TimeoutSkippingObserver(forward_clock, showing=0)
 
     def script(_count: int, query: dns.message.Message) -> dns.message.Message:
         if query.question[0].rdtype == dns.rdatatype.TXT:
@@ -342,7 +342,7 @@ async def test_negative_caching_does_not_fail_the_order(
         return answer
 
     dns01 = solver(bind_server, settings)
-    dns01.observer = Impatient(forward_clock, showing=0)
+    dns01.observer = TimeoutSkippingObserver(forward_clock, showing=0)
     async with scripted(("127.0.0.2", port), cache):
         await send_dns_query(
             Server("127.0.0.2", port), "_acme-challenge.new.auth.test", dns.rdatatype.TXT, timeout=PATIENCE
@@ -350,7 +350,7 @@ async def test_negative_caching_does_not_fail_the_order(
         traces = await dns01.plan_records([challenge("new.auth.test")])
         with capture_logs() as logs:
             async with dns01.present(traces):
-                assert await shown(bind_server, traces)
+                assert await are_records_visible(bind_server, traces)
     (reported,) = (entry["servers"] for entry in logs if entry["event"].startswith("some name servers did not confirm"))
     assert ("possibly from its cache" if resolvers_only else "a DNS cache answers in its place") in reported[0]
 
@@ -361,10 +361,10 @@ async def test_shared_record_stays_until_both_orders_finish(server: DnsServer) -
     traces = await first.plan_records([challenge("www.example.test")])
     async with first.present(traces):
         async with second.present(traces):
-            assert await shown(server, traces)
+            assert await are_records_visible(server, traces)
         await shared.create_solver("rfc2136").remove_records(traces)
-        assert await shown(server, traces)
-    assert await gone(server, traces)
+        assert await are_records_visible(server, traces)
+    assert await are_records_removed(server, traces)
 
 
 async def test_a_resolver_that_is_down_is_passed_over(bind_server: DnsServer) -> None:

@@ -17,7 +17,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import DnsFailed
 from acme_manager.ports.challenges import Challenge
-from tests.integration.dns.servers import Impatient, environ
+from tests.integration.dns.servers import TimeoutSkippingObserver, environ
 from tests.integration.dns.servers import config as dns_config
 from tests.parts.bind import bind
 
@@ -26,7 +26,7 @@ WWW = Challenge(parse_identifier("www.corp.test"), "dns-01", "token", "token.thu
 
 
 @attrs.define
-class Notes:
+class RecordingObserver:
     records: list[TxtRecord] = attrs.field(factory=list)
     answers: dict[DnsServer, list[TxtQueryResult]] = attrs.field(factory=dict)
 
@@ -55,7 +55,7 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
         solver = solvers(None).create_solver("rfc2136")
         (trace,) = await solver.plan_records([WWW])
         assert trace["name"] == "elsewhere.corp.test"
-        solver.observer = Impatient(forward_clock, showing=0)
+        solver.observer = TimeoutSkippingObserver(forward_clock, showing=0)
         with pytest.raises(
             DnsFailed, match=rf"not visible in DNS after 60 s: ns\.corp\.test \(127\.0\.0\.1:{outside.port}\)"
         ):
@@ -66,7 +66,7 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
             (DnsZone(name="corp.test", servers=(inside.at,), timeout=60.0), False),
             (DnsZone(name="corp.test", check="resolvers", resolvers=(inside.at,)), True),
         ):
-            shared, notes = solvers(zone), Notes()
+            shared, notes = solvers(zone), RecordingObserver()
             assert await shared.lookup.find_zone(NAME) == "corp.test"
             solver = shared.create_solver("rfc2136")
             solver.observer = notes
@@ -80,6 +80,6 @@ async def test_each_zone_has_servers_of_its_own_to_be_asked(tmp_path: Path, forw
             assert await inside.txt(NAME) == set()
 
         unchecked = solvers(DnsZone(name="corp.test", check="none", resolvers=(inside.at,))).create_solver("rfc2136")
-        unchecked.observer = notes = Notes()
+        unchecked.observer = notes = RecordingObserver()
         async with unchecked.present(await unchecked.plan_records([WWW])):
             assert notes.answers == {}

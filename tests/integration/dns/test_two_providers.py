@@ -25,7 +25,7 @@ from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.preflight.dns import check_challenge_setup
 from acme_manager.services.preflight.request import PreflightRequest
 from tests.fakes.single_node import SingleNode
-from tests.integration.dns.servers import Impatient, config, environ
+from tests.integration.dns.servers import TimeoutSkippingObserver, config, environ
 from tests.integration.dns.shipped import shipped_source
 from tests.integration.dns.test_preflight import CALLER
 from tests.parts.bind import bind
@@ -114,7 +114,7 @@ async def test_preflight_has_a_finding_for_each_provider(site: Site) -> None:
 
 async def test_timeout_error_includes_the_providers_failure(site: Site, forward_clock: MockClock) -> None:
     solver = site.solver(PDNS_API_KEY="wrong")
-    solver.observer = Impatient(forward_clock, showing=1)
+    solver.observer = TimeoutSkippingObserver(forward_clock, showing=1)
     with pytest.raises(
         DnsFailed, match=r"\(127\.0\.0\.2:\d+\) does not return the TXT record .*; plugin 'pdns' failed"
     ):

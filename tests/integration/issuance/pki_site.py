@@ -19,7 +19,7 @@ from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.openbao import OpenBao, openbao
-from tests.unit.acme_server.world import House, open_house
+from tests.unit.acme_server.world import House, open_acme_test_server
 from tests.unit.api.world import Api
 
 POLICY = """
@@ -103,7 +103,11 @@ class PkiSite:
 @asynccontextmanager
 async def open_pki_site(folder):
     """Yield a site with the issuer `private`."""
-    async with openbao(folder) as bao, open_engines(bao) as make_issuer, open_house(clock=SystemClock()) as house:
+    async with (
+        openbao(folder) as bao,
+        open_engines(bao) as make_issuer,
+        open_acme_test_server(clock=SystemClock()) as house,
+    ):
         await create_engine(bao)
         api = Api(world=house.world, services=house.world.services, app=house.http.app)
         site = PkiSite(bao=bao, house=house, api=api, make_issuer=make_issuer)

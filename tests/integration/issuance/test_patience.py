@@ -18,7 +18,7 @@ from tests.parts.pebble import pebble
 
 
 @attrs.define
-class FewPerSecond:
+class RateLimitFault:
     """Allows seven requests per second. Also rejects the eighth request, so that a slow machine sees a rejection."""
 
     asked: int = 0
@@ -35,7 +35,7 @@ class FewPerSecond:
         return await forward()
 
 
-class AtWork:
+class StillProcessingFault:
     """Shows orders that have a certificate as if the CA was still working on it."""
 
     async def apply(self, forward: Forward) -> Reply:
@@ -54,7 +54,7 @@ async def test_throttling_ca_gets_one_order_for_many_names(tmp_path: Path) -> No
         fault_proxy(ca.directory.removesuffix("/dir")) as proxy,
         opened(f"{proxy.url}/dir", tmp_path, ca=ca.ca_pem, overall_request_limit=0) as issuer,
     ):
-        gate = FewPerSecond()
+        gate = RateLimitFault()
         proxy.plan(gate, times=10**6)
         record = Record()
         issued = await issue(issuer, request, DnsSolver(world), record=record)
@@ -71,7 +71,7 @@ async def test_an_order_that_takes_longer_than_its_callers_wait_is_not_placed_ag
         fault_proxy(ca.directory.removesuffix("/dir")) as proxy,
         opened(f"{proxy.url}/dir", tmp_path, ca=ca.ca_pem, certificate_timeout=2) as issuer,
     ):
-        proxy.plan(AtWork(), on="POST /(my-order|finalize-order)/", times=10**6)
+        proxy.plan(StillProcessingFault(), on="POST /(my-order|finalize-order)/", times=10**6)
         with pytest.raises(IssuerUnavailable, match="still processing"):
             await issue(issuer, request, DnsSolver(world), record=record)
         proxy.heal()

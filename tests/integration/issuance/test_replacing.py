@@ -52,7 +52,7 @@ class Fleet:
         return dict(preview.raise_for_status().json())
 
 
-async def another_type_comes_with_its_key_and_stays(fleet: Fleet) -> None:
+async def check_key_type_change_persists(fleet: Fleet) -> None:
     domains = "old.example.test", "kept.example.test"
     for domain in domains:
         assert isinstance(leaf(await fleet.request(domain, key_type="rsa2048")).public_key(), RSAPublicKey)
@@ -67,7 +67,7 @@ async def another_type_comes_with_its_key_and_stays(fleet: Fleet) -> None:
     assert isinstance(leaf(await fleet.get("kept.example.test")).public_key(), RSAPublicKey)
 
 
-async def a_host_that_makes_its_key_is_named_and_follows_its_configuration(fleet: Fleet, folder: Path) -> None:
+async def check_host_generated_key_follows_agent_configuration(fleet: Fleet, folder: Path) -> None:
     agent = agent_of(folder, fleet.site.node.url, fleet.site.node.token)
     entry = {"issuer": "pebble", "domain": "host.example.test"}
     agent.configure({**entry, "key_type": "rsa2048"})
@@ -83,14 +83,14 @@ async def a_host_that_makes_its_key_is_named_and_follows_its_configuration(fleet
     assert key.public_key() == installed.public_key()
 
 
-async def a_ca_sends_serial_numbers_by_mail(fleet: Fleet) -> None:
+async def check_replacement_by_serial_number(fleet: Fleet) -> None:
     before = leaf(await fleet.get("old.example.test")).serial_number
     number = before.to_bytes(20).lstrip(b"\0").hex(":").upper()
     await fleet.replace(serials=[number])
     assert leaf(await fleet.get("old.example.test")).serial_number != before
 
 
-async def a_ca_moves_windows_far_from_the_end(fleet: Fleet) -> None:
+async def check_replacement_by_renewal_window(fleet: Fleet) -> None:
     async with ari_front(fleet.site.ca.directory) as windows:
         file = fleet.site.node.folder / "config.yml"
         config = yaml.safe_load(file.read_text())
@@ -125,10 +125,10 @@ async def test_bulk_replacement_reissues_selection_with_requested_key_types(tmp_
     ):
         fleet = Fleet(site=site, owner=owner, admin=admin)
         with case("another type of key"):
-            await another_type_comes_with_its_key_and_stays(fleet)
+            await check_key_type_change_persists(fleet)
         with case("a host with a key of its own"):
-            await a_host_that_makes_its_key_is_named_and_follows_its_configuration(fleet, tmp_path)
+            await check_host_generated_key_follows_agent_configuration(fleet, tmp_path)
         with case("serial numbers"):
-            await a_ca_sends_serial_numbers_by_mail(fleet)
+            await check_replacement_by_serial_number(fleet)
         with case("renewal windows"):
-            await a_ca_moves_windows_far_from_the_end(fleet)
+            await check_replacement_by_renewal_window(fleet)

@@ -69,10 +69,10 @@ async def end_with_ca(client: httpx.AsyncClient) -> None:
     assert leaf(issued).not_valid_after_utc == authority.not_valid_after_utc
 
 
-def revoked_in(told: Mapping[str, str]) -> list[int]:
+def revoked_in(bundle: Mapping[str, str]) -> list[int]:
     """Return the serial numbers in the CRLs of both roots and of an offline root."""
-    assert len(x509.load_pem_x509_certificates(told["roots"].encode())) == 2
-    crls = [x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(told["revoked"])]
+    assert len(x509.load_pem_x509_certificates(bundle["roots"].encode())) == 2
+    crls = [x509.load_pem_x509_crl(pem.encode()) for pem in CRL_PEM_BLOCK.findall(bundle["revoked"])]
     assert len(crls) == 3
     return [entry.serial_number for crl in crls for entry in crl]
 

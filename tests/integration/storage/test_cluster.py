@@ -46,11 +46,11 @@ async def _setting(folder: Path) -> AsyncIterator[Setting]:
         await active.write(keys.FENCE.build_path(CERTIFICATES), {"as": "in every storage that is in use"})
         role = await make_role(active)
         for server in cluster.servers:
-            await eventually(partial(knows, server, role))
+            await eventually(partial(accepts_login, server, role))
         yield Setting(cluster, role)
 
 
-async def knows(server: OpenBao, role: VaultConfig) -> bool:
+async def accepts_login(server: OpenBao, role: VaultConfig) -> bool:
     """Whether a server lets the role log in: standbys learn of it a little later."""
     try:
         await call(server.url, "POST", "auth/approle/login", {"role_id": role.role_id, "secret_id": role.secret_id})

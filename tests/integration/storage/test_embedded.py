@@ -76,7 +76,7 @@ def everything_in(folder: Path) -> bytes:
     return b"".join(file.read_bytes() for file in folder.rglob("*") if file.is_file())
 
 
-def public_face(pid: int) -> bytes:
+def read_process_info(pid: int) -> bytes:
     return b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ", "limits"))
 
 
@@ -86,7 +86,7 @@ async def test_storage_folder_contains_no_key_material(tmp_path: Path) -> None:
     assert config.embedded is not None
     config = attrs.evolve(config, embedded=attrs.evolve(config.embedded, previous_secret=old))
     async with opened(config):
-        seen = everything_in(tmp_path) + public_face(openbao())
+        seen = everything_in(tmp_path) + read_process_info(openbao())
         os.kill(openbao(), signal.SIGKILL)
     seen += everything_in(tmp_path)
     assert b"raft" in seen

@@ -39,7 +39,7 @@ from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork
 from tests.parts.openbao import OpenBao
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, MovableClock, World, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 
 @asynccontextmanager
@@ -85,7 +85,7 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
     bao: OpenBao, config: VaultConfig
 ) -> None:
     domain, *san = names(MAX_NAMES_PER_CERTIFICATE + 1, MAX_NAMES_BYTES)
-    params = wish(
+    params = certificate_params(
         domain=domain, san=",".join(san), csr=csr_for(domain, *san), labels=f"note={'ü' * (MAX_LABELS_BYTES // 2 - 3)}"
     )
     assert len(params.san) > 0.95 * MAX_NAMES_BYTES
@@ -97,7 +97,7 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
     async with open_vault(config, CollectorRegistry()) as storage:
         async with node(storage, clock) as world:
             issued = await world.certificates.request(ALICE, params)
-            _, bearer = await world.tokens.create_token(token_wish(domains=domains))
+            _, bearer = await world.tokens.create_token(token_params(domains=domains))
             clock.at += timedelta(minutes=1)
             selection = OperationParams(serials=(issued.certificate.serial, *serials))
             operation = await world.operations.start_operation(BulkOperationKind.RENEW, selection, "")

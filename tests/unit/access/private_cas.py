@@ -11,9 +11,9 @@ from acme_manager.domain.ca_hierarchy import PrivateCaAuthority
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.administration import Revoked
 from acme_manager.services.private_ca.publication import PublishedCaState
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 
-ROOT = PrivateCaAuthority(issuer_id="root", certificate=made("Root", by="Root"), is_default=True)
+ROOT = PrivateCaAuthority(issuer_id="root", certificate=make_certificate("Root", by="Root"), is_default=True)
 _PUBLISHED = PublishedCaState(authorities=[ROOT], trust=TrustBundle(roots=pem(ROOT.certificate), revoked=""))
 
 

@@ -30,7 +30,7 @@ from tests.unit.access.principals import (
 )
 from tests.unit.access.private_cas import ROOT
 from tests.unit.access.scene import ACME_DOMAIN, DOMAIN, HOST, LABEL, PROTECTED_DOMAIN, PURPOSE, Scene
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 
 NO_BODY: Any = object()
 
@@ -76,7 +76,7 @@ SELECTION = {"owners": ["shop"]}
 TOKEN = {"id": "{token}"}
 TOKEN_FIELDS = {"username": "shop", "scope": ["read"], "duration": "1d"}
 OPERATION = {"id": "{operation}"}
-FOREIGN_PEM = pem(made("found.example", "found.example", by="Another CA"))
+FOREIGN_PEM = pem(make_certificate("found.example", "found.example", by="Another CA"))
 ACME_ORDER = {"identifiers": [{"type": "dns", "value": ACME_DOMAIN}]}
 
 CERTIFICATE_API = (

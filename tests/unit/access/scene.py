@@ -41,10 +41,10 @@ from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
-from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_house
+from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_acme_test_server
 from tests.unit.api.test_audit import audited
-from tests.unit.domain.test_pem_files import made, pem
-from tests.unit.services.world import NOW, wish
+from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.services.world import NOW, certificate_params
 
 DOMAIN = "store.shop.example"
 """The name of the certificate that most requests are about."""
@@ -196,7 +196,7 @@ class Scene:
 @asynccontextmanager
 async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
     """Open a node on which `shop` has a certificate, a host that reports it, and one token of each kind."""
-    async with open_house(
+    async with open_acme_test_server(
         cluster=ClusterWithDeadNode(),
         fallback={"other": MemoryCa()},
         lookup=MemoryLookup({}),
@@ -253,7 +253,9 @@ async def _populate(scene: Scene) -> None:
         scene.tokens[principal] = token
         if principal not in ACME_ACCOUNTS:
             scene.bearers[principal] = bearer
-    stored = await services.certificates.request(scene.plain_token, wish(domain=DOMAIN, labels=f"a={LABEL}"))
+    stored = await services.certificates.request(
+        scene.plain_token, certificate_params(domain=DOMAIN, labels=f"a={LABEL}")
+    )
     scene.certificate = stored.certificate
 
     code, _ = await services.host_codes.create_enrollment_code(scene.certificate, actor="API key")
@@ -282,7 +284,7 @@ def _report(scene: Scene, sender: str) -> None:
 
 async def given_named_certificate(scene: Scene) -> None:
     """A certificate with the name `web`, to which the host is not enrolled."""
-    await scene.services.certificates.request(scene.plain_token, wish(domain=DOMAIN, name="web"))
+    await scene.services.certificates.request(scene.plain_token, certificate_params(domain=DOMAIN, name="web"))
 
 
 async def given_renewal(scene: Scene) -> None:
@@ -300,7 +302,7 @@ async def given_failed_request(scene: Scene) -> None:
     ca, working = scene.world.ca, scene.world.ca._before
     ca._before = refuse
     with suppress(IssuanceFailed):
-        await scene.services.certificates.request(scene.plain_token, wish(domain="failed.shop.example"))
+        await scene.services.certificates.request(scene.plain_token, certificate_params(domain="failed.shop.example"))
     ca._before = working
     await trio.testing.wait_all_tasks_blocked()
 
@@ -357,7 +359,7 @@ async def given_node_invitation(scene: Scene) -> None:
 
 
 async def given_discovered_certificate(scene: Scene) -> None:
-    discovered = made(DOMAIN, DOMAIN, by="Another CA")
+    discovered = make_certificate(DOMAIN, DOMAIN, by="Another CA")
     report = DiscoveryReport(
         by="scanner", found=(DiscoveryReportItem(certificate=pem(discovered), place=f"{HOST}:443"),)
     )

@@ -15,8 +15,8 @@ from acme_manager.issuance.jws import AccountKey
 from acme_manager.storage import keys
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.acme_server.test_refusals import kind
-from tests.unit.acme_server.world import Client, key_change, open_house
+from tests.unit.acme_server.test_refusals import problem_type
+from tests.unit.acme_server.world import Client, key_change, open_acme_test_server
 from tests.unit.services.world import FixedClock, MovableClock
 
 
@@ -31,7 +31,7 @@ from tests.unit.services.world import FixedClock, MovableClock
     ids=["RS256", "ES384", "ES512", "EdDSA"],
 )
 async def test_accounts_support_all_key_algorithms(key: Any) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = Client(http=server.http, key=AccountKey.from_private_key(key))
         eab = await server.eab(await server.token())
         response, account = await client.register(eab)
@@ -43,7 +43,7 @@ async def test_accounts_support_all_key_algorithms(key: Any) -> None:
 
 
 async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         id = client.account.rpartition("/")[2]
         account = await server.acme.accounts.find_by_id(id)
@@ -68,7 +68,7 @@ async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
 
 async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         abandoned = await server.registered()
         moved = await server.registered()
         await abandoned.post(
@@ -77,20 +77,20 @@ async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
         for token in server.world.tokens.list_tokens():
             await server.world.tokens.revoke_token(token.id)
         await server.acme.clean_up_expired_records()
-        assert kind((await abandoned.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
+        assert problem_type((await abandoned.order("www.example.com"))[1]) in {"unauthorized", "malformed"}
         clock.at += timedelta(days=364)
         await moved.register(await server.eab(await server.token()))
         clock.at += timedelta(days=2)
         for _ in range(2):
             await server.acme.clean_up_expired_records()
         assert (await moved.order("www.example.com"))[0].status_code == 201
-        assert kind((await abandoned.order("www.example.com"))[1]) == "accountDoesNotExist"
+        assert problem_type((await abandoned.order("www.example.com"))[1]) == "accountDoesNotExist"
         assert len(await server.world.storage.list(keys.ACME_ACCOUNT.build_path("certificates"))) == 1
 
 
 async def test_an_account_without_a_certificate_is_kept() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         unused = await server.registered()
         for _ in range(3):
             clock.at += timedelta(days=366)
@@ -101,7 +101,7 @@ async def test_an_account_without_a_certificate_is_kept() -> None:
 async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.acme_server.accounts._MAX_UNUSED_ACCOUNTS_PER_TOKEN", 2)
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         eab = await server.eab(await server.token())
         clients = [server.client() for _ in range(5)]
         await clients[0].register(eab)
@@ -109,7 +109,7 @@ async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyP
         await clients[1].register(eab)
         await clients[2].register(eab)
         response, problem = await clients[3].register(eab)
-        assert (response.status_code, kind(problem)) == (429, "rateLimited")
+        assert (response.status_code, problem_type(problem)) == (429, "rateLimited")
         clock.at += timedelta(days=2)
         assert (await clients[3].register(eab))[0].status_code == 201
         statuses = [(await candidate.order("www.example.com"))[0].status_code for candidate in clients[:4]]
@@ -117,7 +117,7 @@ async def test_unused_accounts_per_token_are_limited(monkeypatch: pytest.MonkeyP
 
 
 async def test_an_account_is_changed_and_deactivated() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         assert (await client.post(client.account, {"contact": ["mailto:b@example.com"]}))[1]["contact"] == [
             "mailto:b@example.com"
@@ -132,24 +132,24 @@ async def test_an_account_is_changed_and_deactivated() -> None:
             ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
             response, problem = await client.post(url, payload)
-            assert (response.status_code, kind(problem)) == (401, "unauthorized"), url
+            assert (response.status_code, problem_type(problem)) == (401, "unauthorized"), url
         assert (await client.post("new-account", {}, kid=""))[0].status_code == 401
 
 
 async def test_registering_key_of_another_owner_is_rejected() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         original_url = ""
         original_url = client.account
         response, problem = await client.register(await server.eab(await server.token(username="bob")))
-        assert (response.status_code, kind(problem)) == (403, "unauthorized")
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "belong to a different owner" in problem["detail"]
         again, _ = await client.register(await server.eab(await server.token()))
         assert (again.status_code, client.account) == (200, original_url)
 
 
 async def test_after_a_key_change_only_the_new_key_works() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         new = AccountKey.from_private_key(generate_private_key(KeyType.EC384))
         response, _ = await client.post("key-change", key_change(client, new))
@@ -187,7 +187,7 @@ class Interrupted(MemoryStorage):
 @pytest.mark.parametrize("write", [1, 2])
 async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(write: int, done: bool) -> None:
     storage = Interrupted(FixedClock())
-    async with open_house(storage=storage) as server:
+    async with open_acme_test_server(storage=storage) as server:
         client = await server.registered()
         new = AccountKey.from_private_key(generate_private_key(KeyType.EC256))
         storage.writes = write
@@ -202,7 +202,7 @@ async def test_an_interrupted_key_change_leaves_one_key_and_can_be_repeated(writ
 
 
 async def test_an_account_moves_to_the_successor_of_its_token() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         old = server.world.tokens.list_tokens()[0]
         new = await server.token(domains=("*.example.org",))
@@ -213,7 +213,7 @@ async def test_an_account_moves_to_the_successor_of_its_token() -> None:
 
 @pytest.mark.parametrize("change", ["key", "token"])
 async def test_node_with_stale_account_falls_back_to_storage(change: str) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         old = server.world.tokens.list_tokens()[0]
         (map_key, before), *_ = server.world.cluster.items("acme-account/")
@@ -231,7 +231,7 @@ async def test_node_with_stale_account_falls_back_to_storage(change: str) -> Non
 
 @pytest.mark.parametrize("url", ["https://acme.house.test", "https://ca.house.test:8443"])
 async def test_accounts_keep_working_after_server_url_changes(url: str) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         settings = server.world.services.settings
         moved = attrs.evolve(settings.config.acme_server, url=url)
@@ -243,7 +243,7 @@ async def test_accounts_keep_working_after_server_url_changes(url: str) -> None:
 
 
 async def test_cleanup_keeps_records_of_newer_versions() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         id = client.account.rpartition("/")[2]
         shared = server.world.cluster

@@ -16,33 +16,33 @@ from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.test_audit import ADMIN, entries, open_audited
-from tests.unit.acme_server.test_refusals import kind
+from tests.unit.acme_server.test_refusals import problem_type
 from tests.unit.acme_server.world import Client, House
 from tests.unit.api.world import Api
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import administrator
 
 
-async def decide(house: House, action: str, **wanted: str) -> Response:
-    return await house.http.post(f"/api/v1/acme-account/{action}", json=wanted, headers=ADMIN)  # type: ignore[no-any-return]
+async def decide(server: House, action: str, **wanted: str) -> Response:
+    return await server.http.post(f"/api/v1/acme-account/{action}", json=wanted, headers=ADMIN)  # type: ignore[no-any-return]
 
 
-async def waiting(house: House) -> list[dict[str, Any]]:
-    response = await house.http.get("/api/v1/acme-account/pending", headers=ADMIN)
+async def list_pending(server: House) -> list[dict[str, Any]]:
+    response = await server.http.get("/api/v1/acme-account/pending", headers=ADMIN)
     return list(await response.get_json())
 
 
-async def registered(house: House, **headers: str) -> Client:
+async def register_pending(server: House, **headers: str) -> Client:
     """Register a client without EAB credentials, which leaves the client pending approval."""
-    client = house.client()
-    client.http = _With(house.http, headers)
+    client = server.client()
+    client.http = _HttpClientWithHeaders(server.http, headers)
     response, problem = await client.post("new-account", {"contact": ["mailto:a@example.com"]}, kid="")
     assert response.status_code == 201, problem
     client.account = response.headers["Location"]
     return client
 
 
-class _With:
+class _HttpClientWithHeaders:
     """An HTTP client that adds headers."""
 
     def __init__(self, http: Any, headers: dict[str, str]) -> None:
@@ -62,9 +62,9 @@ async def test_client_without_eab_can_order_after_approval() -> None:
     clock = MovableClock()
     async with open_audited(clock=clock, approval=True) as server:
         assert "externalAccountRequired" not in (await (await server.http.get("/acme/directory")).get_json())["meta"]
-        client = await registered(server)
+        client = await register_pending(server)
         response, problem = await client.order("www.example.com")
-        assert (response.status_code, kind(problem)) == (403, "unauthorized")
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert id_of(client) in problem["detail"]
         assert (await client.post(client.account, {"contact": []}))[0].status_code == 403
         clock.at += timedelta(days=4)  # a long weekend
@@ -75,7 +75,7 @@ async def test_client_without_eab_can_order_after_approval() -> None:
         assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == 204
         assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == 404
         await client.certificate("www.example.com")
-        assert await waiting(server) == []
+        assert await list_pending(server) == []
 
 
 async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,7 +84,7 @@ async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkey
         raise StorageUnavailable("no answer")
 
     async with open_audited(approval=True) as server:
-        client = await registered(server)
+        client = await register_pending(server)
         token = await server.token()
         storage = server.world.storage
         put = storage.put
@@ -92,15 +92,15 @@ async def test_an_approval_that_storage_has_not_confirmed_can_be_repeated(monkey
             monkeypatch.setattr(storage, "put", put_method)
             assert (await decide(server, "approve", account=id_of(client), token=token.id)).status_code == status
         await client.certificate("www.example.com")
-        assert await waiting(server) == []
+        assert await list_pending(server) == []
 
 
 async def test_pending_list_and_audit_log_show_client_address_and_names() -> None:
     async with open_audited(approval=True) as server:
         headers = {"User-Agent": "truenas/1", "X-Forwarded-For": "198.51.100.1, 203.0.113.9"}
-        client = await registered(server, **headers)
+        client = await register_pending(server, **headers)
         token = await server.token(purpose="NAS")
-        (pending_client,) = await waiting(server)
+        (pending_client,) = await list_pending(server)
         assert (pending_client["client"], pending_client["contact"], pending_client["forwarded_for"]) == (
             "truenas/1",
             ["mailto:a@example.com"],
@@ -116,12 +116,12 @@ async def test_pending_list_and_audit_log_show_client_address_and_names() -> Non
 
 async def test_a_token_for_all_names_is_refused_with_the_reason() -> None:
     async with open_audited(approval=True) as server:
-        client = await registered(server)
+        client = await register_pending(server)
         token = await server.token(domains=())
         response = await decide(server, "approve", account=id_of(client), token=token.id)
         assert response.status_code == 400
         assert "has no list of allowed names" in (await response.get_json())["detail"]
-        assert len(await waiting(server)) == 1
+        assert len(await list_pending(server)) == 1
 
 
 @pytest.mark.parametrize("type", ["unauthorized", "rateLimited", "serverInternal"])
@@ -131,13 +131,13 @@ def test_acme_problems_map_to_status_400_outside_the_acme_server(type: str) -> N
 
 async def test_denied_client_gets_error_and_can_still_be_approved() -> None:
     async with open_audited(approval=True) as server:
-        client = await registered(server, **{"User-Agent": "unknown/2"})
+        client = await register_pending(server, **{"User-Agent": "unknown/2"})
         assert (await decide(server, "refuse", account=id_of(client))).status_code == 204
         assert (await decide(server, "refuse", account="nobody")).status_code == 404
-        assert await waiting(server) == []
+        assert await list_pending(server) == []
         for path, payload, kid in (("new-account", {}, ""), ("new-order", {}, client.account)):
             response, problem = await client.post(path, payload, kid=kid)
-            assert (response.status_code, kind(problem)) == (403, "unauthorized")
+            assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
             assert "an administrator has denied this ACME client" in problem["detail"]
         (entry, _) = await entries(server, action="acme_account.refuse")
         assert (entry.object, entry.detail) == (id_of(client), "client: unknown/2")
@@ -149,29 +149,33 @@ async def test_flooding_does_not_evict_other_clients_and_list_can_be_cleared() -
     clock = MovableClock()
     async with open_audited(clock=clock, approval=True) as server:
         flooding = {"X-Forwarded-For": "203.0.113.66"}
-        legitimate = await registered(server, **{"X-Forwarded-For": "198.51.100.1"})
+        legitimate = await register_pending(server, **{"X-Forwarded-For": "198.51.100.1"})
         for number in range(110):
             clock.at += timedelta(seconds=1)
-            await registered(server, **(flooding if number % 10 else {}))
-        pending_ids = [pending_client["id"] for pending_client in await waiting(server)]
+            await register_pending(server, **(flooding if number % 10 else {}))
+        pending_ids = [pending_client["id"] for pending_client in await list_pending(server)]
         assert (len(pending_ids), id_of(legitimate) in pending_ids) == (100, True)
         assert len(await entries(server, action="acme_account.create")) < 5, "the log is not flooded either"
         clock.at += timedelta(seconds=1)
-        last = await registered(server, **flooding)
-        assert (await waiting(server))[0]["id"] == id_of(last)
+        last = await register_pending(server, **flooding)
+        assert (await list_pending(server))[0]["id"] == id_of(last)
         response = await server.http.delete("/api/v1/acme-account/pending", headers=ADMIN)
-        assert (response.status_code, await waiting(server)) == (204, [])
+        assert (response.status_code, await list_pending(server)) == (204, [])
         (entry,) = await entries(server, action="acme_account.clear")
         assert entry.detail == "100 pending clients removed"
-        await registered(server)
+        await register_pending(server)
 
 
 async def test_full_pending_list_rate_limits_new_clients() -> None:
     async with open_audited(clock=MovableClock(), approval=True) as server:
         for _ in range(100):
-            await registered(server)
+            await register_pending(server)
         response, problem = await server.client().post("new-account", {}, kid="")
-        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "60")
+        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
+            429,
+            "rateLimited",
+            "60",
+        )
 
 
 def client_at(address: str, forwarded_for: str = "", at: int = 0) -> PendingAccount:
@@ -208,7 +212,7 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         token = await server.token(purpose="NAS")
         admin = await administrator(api)
         assert "No clients are waiting" in (await admin.get("acme-clients")).text
-        client = await registered(server, **{"User-Agent": "truenas/1"})
+        client = await register_pending(server, **{"User-Agent": "truenas/1"})
         assert "1 ACME client is pending approval" in (await admin.get()).text
         page = await admin.get("acme-clients")
         assert "truenas/1" in page.id("client-list").text
@@ -218,7 +222,7 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         assert "The ACME client has been approved" in (await admin.get(done.goes_to)).said
         assert (await client.order("www.example.com"))[0].status_code == 201
         for action in ("acme-client-refuse", "acme-clients-clear"):
-            await registered(server)
+            await register_pending(server)
             done = await admin.submit((await admin.get("acme-clients")).form(action))
             assert "No clients are waiting" in (await admin.get(done.goes_to)).text
 
@@ -234,6 +238,6 @@ async def test_pending_client_of_last_release_can_be_approved() -> None:
         record = b'{"id":"%s","key":%s,"contact":["mailto:a@example.com"],"client":"acmetool/0.2","created_at":%d}'
         pending = server.acme.accounts.pending.require_account(id)
         server.world.cluster.put(map_key, record % (id.encode(), encode(pending.key), pending.created_at))
-        ((pending_client,), token) = await waiting(server), await server.token()
+        ((pending_client,), token) = await list_pending(server), await server.token()
         assert (pending_client["client"], pending_client["address"]) == ("acmetool/0.2", "")
         assert (await decide(server, "approve", account=id, token=token.id)).status_code == 204

@@ -17,7 +17,7 @@ from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.acme_server.world import Client, House, csr_for, open_house
+from tests.unit.acme_server.world import Client, House, csr_for, open_acme_test_server
 
 ADMIN = {"X-API-Key": "admin"}
 
@@ -25,7 +25,7 @@ ADMIN = {"X-API-Key": "admin"}
 @asynccontextmanager
 async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncIterator[House]:
     """Open a test ACME server whose node writes the audit log as a leader does."""
-    async with open_house(clock=clock) as server, run_in_background(lambda: server.world.audit(1)):
+    async with open_acme_test_server(clock=clock) as server, run_in_background(lambda: server.world.audit(1)):
         settings = server.world.services.settings
         changed = attrs.evolve(settings.config.acme_server, **acme_server)
         settings.apply_config(attrs.evolve(settings.config, acme_server=changed))
@@ -33,9 +33,9 @@ async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncI
         yield server
 
 
-async def entries(house: House, **search: Any) -> list[AuditRecord]:
+async def entries(server: House, **search: Any) -> list[AuditRecord]:
     """Return the matching audit entries, oldest first."""
-    result = await house.world.audit.search(AuditSearchCriteria(**search), limit=100)
+    result = await server.world.audit.search(AuditSearchCriteria(**search), limit=100)
     return list(reversed(result.entries))
 
 

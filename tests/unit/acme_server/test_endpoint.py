@@ -12,10 +12,10 @@ from acme_manager.api.tls import perform_in_memory_handshake
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.certificate import SERVER_OWNER
 from tests.parts.program import PATIENCE
-from tests.unit.acme_server.world import open_house
+from tests.unit.acme_server.world import open_acme_test_server
 
 
-async def shown(endpoint: AcmeTlsEndpoint) -> str:
+async def served_serial(endpoint: AcmeTlsEndpoint) -> str:
     """Return the serial number of the certificate that the endpoint presents."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
@@ -32,19 +32,22 @@ async def suites(endpoint: AcmeTlsEndpoint) -> list[str]:
 
 
 async def test_a_renewed_certificate_is_used_without_a_restart() -> None:
-    async with open_house(common=CommonConfig(server_managed_keys=False)) as server, trio.open_nursery() as nursery:
+    async with (
+        open_acme_test_server(common=CommonConfig(server_managed_keys=False)) as server,
+        trio.open_nursery() as nursery,
+    ):
         state = server.world.state
         certificates = server.world.certificates
         endpoint = AcmeTlsEndpoint(server.acme, state, certificates)
         nursery.start_soon(endpoint.certificate.run_load_loop)
         nursery.start_soon(endpoint.certificate.run_order_loop)
-        first = await shown(endpoint)
+        first = await served_serial(endpoint)
         assert [suite for suite in await suites(endpoint) if "GCM" not in suite and "POLY1305" not in suite] == []
         (own,) = [certificate for _, certificate in state.certificates.items()]
         assert (own.id.key, own.domain, own.serial) == (f"{SERVER_OWNER}/acme.house.test", "acme.house.test", first)
         renewed = await certificates.renew(own.id, "due")
         with trio.fail_after(PATIENCE):
-            while await shown(endpoint) == first:  # noqa: ASYNC110 it sets no event
+            while await served_serial(endpoint) == first:  # noqa: ASYNC110 it sets no event
                 await trio.sleep(0.01)
-        assert await shown(endpoint) == renewed.certificate.serial
+        assert await served_serial(endpoint) == renewed.certificate.serial
         nursery.cancel_scope.cancel()

@@ -8,26 +8,26 @@ import pytest
 
 from acme_manager.domain.keys import KeyType, generate_private_key
 from tests.unit.acme_server.test_revocation import revoke, valid
-from tests.unit.acme_server.world import House, csr_for, open_house
+from tests.unit.acme_server.world import House, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
 
-async def late(house: House) -> dict[str, str]:
+async def client_late_metric(server: House) -> dict[str, str]:
     """Return the value of the `client_late` metric of each certificate, keyed by its names."""
-    text = b"".join(await house.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
+    text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     names = {
         certificate.name: f"{certificate.domain} {certificate.san}".strip()
-        for _, certificate in house.world.state.certificates.items()
+        for _, certificate in server.world.state.certificates.items()
     }
     return {names[line.partition('name="')[2].partition('"')[0]]: line.rpartition(" ")[2] for line in lines}
 
 
 async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revocable() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.world.ca.now = clock.now
         client = await server.registered(duration="1y")
         _, old = await client.certificate(WWW)
@@ -35,18 +35,18 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         _, new = await client.certificate(WWW, SHOP)
         await server.world.services.fetches.flush()
         await server.acme.clean_up_expired_records()
-        assert await late(server) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
+        assert await client_late_metric(server) == {WWW: "0", f"{WWW} {SHOP}": "0"}  # perhaps another host has it
         clock.at += timedelta(days=30, hours=12)
         await server.acme.clean_up_expired_records()
         clock.at += timedelta(days=2)
-        assert await late(server) == {f"{WWW} {SHOP}": "0"}
+        assert await client_late_metric(server) == {f"{WWW} {SHOP}": "0"}
         assert await revoke(client, old) == (200, "")
         assert valid(server, old, new) == [False, True]
 
 
 @pytest.mark.parametrize("new", ["on another host", "with another kind of key", "renewed before", "with other names"])
 async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.world.ca.now = clock.now
         client = await server.registered(duration="1y")
         names = [SHOP if new == "with other names" else WWW, "example.com"]
@@ -64,11 +64,11 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
         await services.fetches.flush()
         clock.at += timedelta(days=32)
         await server.acme.clean_up_expired_records()
-        assert (await late(server))[WWW] == "1"
+        assert (await client_late_metric(server))[WWW] == "1"
 
 
 async def test_certificates_follow_their_token_to_another_owner_as_clients_renew_them() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.world.ca.now = clock.now
         client = await server.registered(duration="1y")
         await client.certificate(WWW)

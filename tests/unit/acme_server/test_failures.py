@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
-from tests.unit.acme_server.test_refusals import kind
+from tests.unit.acme_server.test_refusals import problem_type
 from tests.unit.acme_server.test_visibility import CADDY, Program
-from tests.unit.acme_server.world import csr_for, open_house
+from tests.unit.acme_server.world import csr_for, open_acme_test_server
 
 
 @pytest.mark.parametrize(("code", "status"), [("caa", 403), ("badCSR", 400), ("serverInternal", 403)])
@@ -18,14 +18,14 @@ async def test_ca_error_is_returned_on_finalize_and_stored_in_order(code: str, s
             ca_problem = AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", "the CA's words")
             raise IssuanceFailed("issuer 'test': the CA's words, and ours", ca_problem)
 
-    async with open_house(before=refuse) as server:
+    async with open_acme_test_server(before=refuse) as server:
         client = await server.registered()
         created, order = await client.order("www.example.com")
         response, problem = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
-        assert (response.status_code, kind(problem), problem["status"]) == (status, code, status)
+        assert (response.status_code, problem_type(problem), problem["status"]) == (status, code, status)
         assert "the CA's words, and ours" in problem["detail"]
         _, order = await client.post(created.headers["Location"])
-        assert (order["status"], kind(order["error"])) == ("invalid", code)
+        assert (order["status"], problem_type(order["error"])) == ("invalid", code)
         assert order["error"]["subproblems"][0]["detail"] == problem["subproblems"][0]["detail"] == "the CA's words"
 
 
@@ -42,7 +42,7 @@ async def test_late_failure_is_reported_in_the_form_each_client_displays(
             await trio.sleep(30)
             raise IssuanceFailed("no name server has the record")
 
-    async with open_house(before=refuse, wait=20.0) as server:
+    async with open_acme_test_server(before=refuse, wait=20.0) as server:
         client = await server.registered()
         client.http = Program(server.http, agent)
         created, order = await client.order("www.example.com")

@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import certificate_to_json
-from tests.unit.acme_server.world import open_house
+from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.services.world import NOW
 
 NOT_AFTER = NOW + timedelta(days=6, hours=20)
@@ -17,7 +17,7 @@ NOT_AFTER = NOW + timedelta(days=6, hours=20)
 
 @pytest.mark.parametrize(("version", "exact"), [(formats.EXACT_EXPIRY - 1, None), (formats.EXACT_EXPIRY, NOT_AFTER)])
 async def test_exact_expiry_is_stored_only_once_all_nodes_know_the_field(version, exact, monkeypatch):
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: version)
         settings = server.world.services.settings
         limited = attrs.evolve(settings.issuers["test"], max_days=30)

@@ -11,27 +11,27 @@ from acme_manager.domain.bulk_operation import BulkOperationKind
 from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
-from tests.unit.acme_server.test_revocation import bearer, leaf, name_of, replace_all, revoke, valid
-from tests.unit.acme_server.world import Client, House, csr_for, open_house
+from tests.unit.acme_server.test_revocation import ari_id_of, bearer, leaf, replace_all, revoke, valid
+from tests.unit.acme_server.world import Client, House, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
 
-def inventory(house: House) -> list[tuple[str, str]]:
+def inventory(server: House) -> list[tuple[str, str]]:
     """Return the domain and SANs of each record."""
-    return sorted((record.domain, record.san) for _, record in house.world.state.certificates.items())
+    return sorted((record.domain, record.san) for _, record in server.world.state.certificates.items())
 
 
-async def window_ends(house: House, chain: str) -> datetime:
-    response = await house.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
+async def window_ends(server: House, chain: str) -> datetime:
+    response = await server.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
     assert response.status_code == 200, await response.get_json()
     return datetime.fromisoformat((await response.get_json())["suggestedWindow"]["end"])
 
 
 async def test_certificates_with_different_key_types_are_renewed_separately() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         chains = {}
         for kind in (KeyType.RSA2048, KeyType.EC256):
@@ -39,7 +39,7 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
         assert inventory(server) == [(WWW, "")] * 2
         clock.at += timedelta(minutes=1)
         id = await replace_all(server, "superseded")
-        _, new = await client.certificate(WWW, csr=csr_for(WWW), replaces=name_of(chains[KeyType.EC256]))
+        _, new = await client.certificate(WWW, csr=csr_for(WWW), replaces=ari_id_of(chains[KeyType.EC256]))
         assert valid(server, *chains.values(), new) == [True, False, True]
         progress = await server.world.operations.get_progress(server.world.operations.get_operation(id))
         assert (progress.done, progress.waiting_for_host) == (1, 1)
@@ -48,19 +48,19 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
 
 
 async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, old = await client.certificate(WWW, csr=csr_for(WWW, key=generate_private_key(KeyType.RSA2048)))
-        _, new = await client.certificate(WWW, replaces=name_of(old))
+        _, new = await client.certificate(WWW, replaces=ari_id_of(old))
         ((_, record),) = server.world.state.certificates.items()
         assert (record.encryption, int(record.serial, 16)) == ("ECDSA-256", leaf(new).serial_number)
 
 
 async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, www = await client.certificate(WWW)
-        _, shop = await client.certificate(SHOP, replaces=name_of(www))
+        _, shop = await client.certificate(SHOP, replaces=ari_id_of(www))
         assert inventory(server) == [(SHOP, ""), (WWW, "")]
         headers = await bearer(server)
         ((_, record),) = [item for item in server.world.state.certificates.items() if item[1].domain == SHOP]
@@ -69,7 +69,7 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
 
 
 async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         services = server.world.services
         await client.certificate(WWW)
@@ -92,40 +92,40 @@ async def finalized(client: Client, *names: str, order: dict[str, str]) -> None:
 
 
 async def test_a_certificate_that_is_split_becomes_two() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, both = await client.certificate(WWW, SHOP)
-        orders = [(name, (await client.order(name, replaces=name_of(both)))[1]) for name in (WWW, SHOP)]
+        orders = [(name, (await client.order(name, replaces=ari_id_of(both)))[1]) for name in (WWW, SHOP)]
         for name, order in orders:  # both name the same predecessor
             await finalized(client, name, order=order)
         assert inventory(server) == [(SHOP, ""), (WWW, "")]
 
 
 async def test_re_added_names_get_a_separate_record() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, both = await client.certificate(WWW, SHOP)
-        await client.certificate(WWW, replaces=name_of(both))
+        await client.certificate(WWW, replaces=ari_id_of(both))
         await client.certificate(WWW, SHOP)
         assert inventory(server) == [(WWW, ""), (WWW, SHOP)]
 
 
 async def test_other_names_get_a_record_of_their_own_while_another_host_uses_the_old_ones() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, other_host = await client.certificate(WWW)
         _, this_host = await client.certificate(WWW)  # the same account
-        _, more = await client.certificate(WWW, SHOP, replaces=name_of(this_host))
+        _, more = await client.certificate(WWW, SHOP, replaces=ari_id_of(this_host))
         assert inventory(server) == [(WWW, ""), (WWW, SHOP)]
         assert [(await window_ends(server, chain)).year for chain in (other_host, this_host, more)] == [2027] * 3
 
 
 @pytest.mark.parametrize("how", ["a dry run", "a lost answer"])
 async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how: str) -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         _, installed = await client.certificate(WWW)
-        await client.certificate(WWW, **({"replaces": name_of(installed)} if how == "a lost answer" else {}))
+        await client.certificate(WWW, **({"replaces": ari_id_of(installed)} if how == "a lost answer" else {}))
         assert await window_ends(server, installed) > clock.at + timedelta(days=50)
         clock.at += timedelta(minutes=1)
         await server.world.operations.start_operation(BulkOperationKind.REPLACE, OperationParams(all=True), "a test")
@@ -134,7 +134,7 @@ async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how:
 
 @pytest.mark.parametrize("by", ["its owner", "an administrator", "its client"])
 async def test_renewal_info_is_due_after_revocation(by: str) -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         headers = await bearer(server)
         _, chain = await client.certificate(WWW)
@@ -153,11 +153,11 @@ async def test_renewal_info_is_due_after_revocation(by: str) -> None:
 
 
 async def test_a_forced_renewal_with_the_same_key_is_another_certificate() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         csr = csr_for(WWW)
         _, first = await client.certificate(WWW, csr=csr)
-        _, second = await client.certificate(WWW, csr=csr, replaces=name_of(first))
-        _, again = await client.certificate(WWW, csr=csr, replaces=name_of(first))  # the client missed the response
+        _, second = await client.certificate(WWW, csr=csr, replaces=ari_id_of(first))
+        _, again = await client.certificate(WWW, csr=csr, replaces=ari_id_of(first))  # the client missed the response
         assert leaf(first).serial_number != leaf(second).serial_number
         assert again == second

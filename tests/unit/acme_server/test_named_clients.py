@@ -8,11 +8,11 @@ import attrs
 
 from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
-from tests.unit.acme_server.world import csr_for, der, open_house
+from tests.unit.acme_server.world import csr_for, der, open_acme_test_server
 
 
 async def test_proxmox_ve_orders_renews_and_revokes() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         key = AccountKey.from_private_key(generate_private_key(KeyType.RSA2048))
         client = attrs.evolve(server.client(), key=attrs.evolve(key, jwk={**key.jwk, "use": "sig"}))
         assert "Replay-Nonce" in (await server.http.get("/acme/new-nonce")).headers
@@ -45,7 +45,7 @@ async def test_proxmox_ve_orders_renews_and_revokes() -> None:
 
 
 async def test_dehydrated_0_6_finds_its_account_again() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         client.account = client.account.replace(
             "/account/", "/new-account/"

@@ -19,7 +19,7 @@ from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.acme_server.world import URL, csr_for, open_house
+from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
 from tests.unit.services.world import NOW, FixedClock, MovableClock
 
 
@@ -29,7 +29,7 @@ def names_in(chain: str) -> set[str]:
 
 
 async def test_a_client_gets_a_certificate_without_solving_a_challenge() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         response, order = await client.order("www.example.com", "*.example.com", status="", authorizations=None)
         assert (response.status_code, order["status"]) == (201, "ready")
@@ -61,7 +61,7 @@ async def test_a_client_gets_a_certificate_without_solving_a_challenge() -> None
 
 
 async def test_a_renewal_is_the_next_version_of_the_same_record() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         first, _ = await client.certificate("www.example.com")
         second, chain = await client.certificate("www.example.com")
@@ -73,7 +73,7 @@ async def test_a_renewal_is_the_next_version_of_the_same_record() -> None:
 
 
 async def test_download_waits_until_certificate_is_replicated(autojump_clock: object) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         order, chain = await client.certificate("www.example.com")
         certificates = server.world.state.certificates
@@ -91,7 +91,7 @@ async def test_download_waits_until_certificate_is_replicated(autojump_clock: ob
 
 
 async def test_download_waits_for_order_in_progress(autojump_clock: object) -> None:
-    async with open_house(serve=False, wait=0) as server:
+    async with open_acme_test_server(serve=False, wait=0) as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
@@ -109,7 +109,7 @@ async def test_download_waits_for_order_in_progress(autojump_clock: object) -> N
 
 
 async def test_download_waits_until_finalize_is_replicated() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         async with trio.open_nursery() as nursery:
@@ -124,7 +124,7 @@ async def test_download_waits_until_finalize_is_replicated() -> None:
 
 
 async def test_the_same_csr_again_gets_the_same_certificate() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         csr = csr_for("www.example.com", key=generate_private_key(KeyType.EC256))
         order, chain = await client.certificate("www.example.com", csr=csr)
@@ -138,7 +138,7 @@ async def test_the_same_csr_again_gets_the_same_certificate() -> None:
 
 
 async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.world.ca.now, server.world.ca.lifetime = clock.now, timedelta(minutes=21)
         client = await server.registered()
         csr = csr_for("www.example.com")
@@ -151,7 +151,7 @@ async def test_short_lived_certificate_is_renewed_for_same_csr() -> None:
 
 @pytest.mark.parametrize(("identity", "days"), [("pki.goog", 30), ("letsencrypt.org", 0), ("unknown.test", 0)])
 async def test_requested_lifetime_is_used_if_ca_supports_it(identity: str, days: int) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         server.world.ca.said = IssuerMetadata(caa_identities=(identity,))
         client = await server.registered()
         await client.certificate("a.example.com", notAfter=(NOW + timedelta(days=30, seconds=-2)).isoformat())
@@ -160,7 +160,7 @@ async def test_requested_lifetime_is_used_if_ca_supports_it(identity: str, days:
 
 
 async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         csr = csr_for("a.example.com")
         response, order = await client.order("a.example.com")
@@ -178,7 +178,7 @@ async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
 
 
 async def test_an_order_has_up_to_100_names() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         names = [f"{number}.example.com" for number in range(100)]
         _, chain = await client.certificate(*names)
@@ -187,7 +187,7 @@ async def test_an_order_has_up_to_100_names() -> None:
 
 
 async def test_ip_address_order_requires_issuer_that_can_validate_it() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered(domains=("192.0.2.*",))
         services = server.world.services
         response, problem = await client.order("192.0.2.1")
@@ -204,7 +204,7 @@ async def test_long_polling_completes_slow_order_in_few_requests(autojump_clock:
         if step == "validate":
             await trio.sleep(50)
 
-    async with open_house(before=slow) as server:
+    async with open_acme_test_server(before=slow) as server:
         client = await server.registered()
         began = trio.current_time()
         _, order = await client.order("www.example.com")
@@ -218,7 +218,7 @@ async def test_long_polling_completes_slow_order_in_few_requests(autojump_clock:
 
 
 async def test_stopping_node_releases_waiting_requests() -> None:
-    async with open_house(serve=False, wait=3600) as server, trio.open_nursery() as nursery:
+    async with open_acme_test_server(serve=False, wait=3600) as server, trio.open_nursery() as nursery:
         client = await server.registered()
         stopping = trio.Event()
         nursery.start_soon(server.acme.orders.close_when, stopping)
@@ -232,7 +232,7 @@ async def test_stopping_node_releases_waiting_requests() -> None:
 
 
 async def test_two_accounts_have_two_certificates_for_one_name() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         token = await server.token()
         for _ in range(2):
             client = server.client()
@@ -242,7 +242,7 @@ async def test_two_accounts_have_two_certificates_for_one_name() -> None:
 
 
 async def test_an_order_whose_leader_has_died_is_continued_by_the_next() -> None:
-    async with open_house(serve=False, wait=0.0) as server:
+    async with open_acme_test_server(serve=False, wait=0.0) as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         response, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
@@ -262,7 +262,7 @@ async def test_an_order_whose_leader_has_died_is_continued_by_the_next() -> None
 
 
 async def test_request_is_repeated_if_leader_dies_before_replicating(autojump_clock: object) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         cluster = server.world.cluster
         extensions = server.http.app.extensions
@@ -288,7 +288,7 @@ async def test_request_is_repeated_if_leader_dies_before_replicating(autojump_cl
 
 
 async def test_a_request_waits_for_a_leader_while_storage_is_unavailable(autojump_clock: object) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         cluster = server.world.cluster
         cluster.leading = False
@@ -314,7 +314,7 @@ async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
 
     storage = MemoryStorage(FixedClock())
     ca = MemoryCa(hangs)
-    async with open_house(storage=storage, ca=ca, wait=0.0) as server:
+    async with open_acme_test_server(storage=storage, ca=ca, wait=0.0) as server:
         client = await server.registered()
         csr = csr_for("b.example.com")
         _, order = await client.order("a.example.com")
@@ -327,7 +327,7 @@ async def test_orders_with_a_csr_outlive_a_restart_of_all_nodes() -> None:
 
     same = MemoryCa()
     same.issued = ca.issued
-    async with open_house(storage=storage, ca=same) as server:
+    async with open_acme_test_server(storage=storage, ca=same) as server:
         client.http = server.http
         _, done = await client.post(order["finalize"].removesuffix("/finalize"))
         assert names_in((await client.post(done["certificate"]))[1]) == {"a.example.com"}
@@ -347,7 +347,7 @@ async def test_resumed_order_is_not_finalized_until_client_returns(autojump_cloc
 
     storage = MemoryStorage(FixedClock())
     csr = csr_for("www.example.com")
-    async with open_house(storage=storage, before=hangs, wait=0.0) as server:
+    async with open_acme_test_server(storage=storage, before=hangs, wait=0.0) as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         await client.post(order["finalize"], {"csr": csr})
@@ -356,7 +356,7 @@ async def test_resumed_order_is_not_finalized_until_client_returns(autojump_cloc
     async def takes_a_second(_step: str) -> None:
         await trio.sleep(1)
 
-    async with open_house(storage=storage, ca=MemoryCa(takes_a_second)) as server:
+    async with open_acme_test_server(storage=storage, ca=MemoryCa(takes_a_second)) as server:
         client.http, ca, order_url = server.http, server.world.ca, order["finalize"].removesuffix("/finalize")
         await trio.sleep(600)
         assert (len(ca.resumed), ca.issued) == (1, {})
@@ -379,7 +379,7 @@ async def test_hosts_with_one_account_get_a_certificate_each_at_the_same_time(au
     async def slowly(_step: str) -> None:
         await trio.sleep(1)
 
-    async with open_house(before=slowly) as server:
+    async with open_acme_test_server(before=slowly) as server:
         client = await server.registered()
         chains = dict[int, str]()
         csrs = [csr_for("www.example.com") for _ in range(3)]
@@ -410,7 +410,7 @@ async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(auto
             stored_orders.append(await records.read(order.certificate.id))
 
     stored_orders = list[OrderRecord | None]()
-    async with open_house(before=slowly, wait=0.0, clock=MovableClock()) as server:
+    async with open_acme_test_server(before=slowly, wait=0.0, clock=MovableClock()) as server:
         client = await server.registered()
         order_urls = []
         for _ in range(2):
@@ -441,7 +441,7 @@ async def test_order_with_other_names_does_not_replace_csr_of_running_order() ->
             reached.set()
             await resume.wait()
 
-    async with open_house(before=slowly, wait=0.0) as server:
+    async with open_acme_test_server(before=slowly, wait=0.0) as server:
         client = await server.registered()
         ca = server.world.ca
         replaces = {}
@@ -470,7 +470,7 @@ async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_a
 
     first = [True]
     storage = MemoryStorage(FixedClock())
-    async with open_house(storage=storage, before=dies, serve=False, wait=0.0) as server:
+    async with open_acme_test_server(storage=storage, before=dies, serve=False, wait=0.0) as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         await client.post(order["finalize"], {"csr": csr_for("www.example.com")})

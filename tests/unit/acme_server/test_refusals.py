@@ -38,18 +38,18 @@ from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr
-from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_house
-from tests.unit.services.world import ALICE, preflight, wish, with_limits
+from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_acme_test_server
+from tests.unit.services.world import ALICE, certificate_params, preflight, with_limits
 
 
-def kind(problem: Any) -> str:
+def problem_type(problem: Any) -> str:
     return str(problem["type"]).removeprefix("urn:ietf:params:acme:error:")
 
 
 async def test_error_names_the_identifier_that_token_may_not_request() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         response, problem = await (await server.registered()).order("www.example.com", "www.example.org")
-        assert (response.status_code, kind(problem)) == (403, "rejectedIdentifier")
+        assert (response.status_code, problem_type(problem)) == (403, "rejectedIdentifier")
         assert "may not request www.example.org" in problem["detail"]
         assert "allowed names: *.example.com, example.com" in problem["detail"]
         assert f"(request {response.headers['X-Request-ID']})" in problem["detail"]
@@ -58,12 +58,12 @@ async def test_error_names_the_identifier_that_token_may_not_request() -> None:
 
 
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         teams = server.world.services.teams
         await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
         response, problem = await client.order("pay.example.com")
-        assert (response.status_code, kind(problem)) == (403, "rejectedIdentifier")
+        assert (response.status_code, problem_type(problem)) == (403, "rejectedIdentifier")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
         approvals = server.world.services.approvals
         (request,) = approvals.list_requests()
@@ -79,7 +79,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
 
 
 async def test_weekly_order_limit_does_not_block_renewals() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         await server.world.services.teams.save_team("alice", Team(orders_a_week=1))
         await client.certificate("www.example.com")
@@ -90,20 +90,20 @@ async def test_weekly_order_limit_does_not_block_renewals() -> None:
 
 async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
     csr = encode_base64url(old_csr("www.example.com"))
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         with monkeypatch.context() as patch:
             patch.setattr(type(server.world.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
             response, problem = await client.post(order["finalize"], {"csr": csr})
-            assert (response.status_code, kind(problem)) == (400, "badCSR")
+            assert (response.status_code, problem_type(problem)) == (400, "badCSR")
             assert "nodes of an older release" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr})
         assert order["status"] == "valid"
 
 
 async def test_revoking_token_disables_its_accounts_immediately() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         order, _ = await client.certificate("www.example.com")
         (token,) = server.world.tokens.list_tokens()
@@ -117,7 +117,7 @@ async def test_revoking_token_disables_its_accounts_immediately() -> None:
             ("key-change", key_change(client, AccountKey.from_private_key(generate_private_key(KeyType.EC256)))),
         ):
             response, problem = await client.post(url, payload)
-            assert (response.status_code, kind(problem)) == (403, "unauthorized")
+            assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
             assert "was revoked" in problem["detail"]
         assert dict(server.world.cluster.items("acme-account/")) == before
 
@@ -127,7 +127,7 @@ async def test_a_certificate_is_not_handed_out_if_its_token_is_revoked_meanwhile
         if step == "validate":
             await server.world.tokens.revoke_token(server.world.tokens.list_tokens()[0].id)
 
-    async with open_house(before=revoke) as server:
+    async with open_acme_test_server(before=revoke) as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
@@ -141,14 +141,14 @@ async def test_unavailable_ca_rejects_order_unless_there_is_a_fallback() -> None
         raise AcmeDirectoryUnavailable("the CA does not answer")
 
     for fallback in ({}, {"second": MemoryCa()}):
-        async with open_house(before=fail_unavailable, fallback=fallback) as server:
+        async with open_acme_test_server(before=fail_unavailable, fallback=fallback) as server:
             client = await server.registered()
             server.world.findings.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
             if fallback:
                 await client.certificate("www.example.com")
             else:
                 response, problem = await client.order("www.example.com")
-                assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (
+                assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
                     503,
                     "serverInternal",
                     "60",
@@ -164,7 +164,7 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
             raise AcmeDirectoryUnavailable("the CA does not answer")
 
     second = MemoryCa()
-    async with open_house(before=fail_unavailable, fallback={"second": second}) as server:
+    async with open_acme_test_server(before=fail_unavailable, fallback={"second": second}) as server:
         client = await server.registered(issuers=("test",))
         settings = server.world.services.settings
         alone = attrs.evolve(settings.issuers["test"], fallback=())
@@ -184,7 +184,7 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
 
 async def test_renewal_keeps_its_issuer_when_default_issuer_changes() -> None:
     second = MemoryCa()
-    async with open_house(fallback={"second": second}) as server:
+    async with open_acme_test_server(fallback={"second": second}) as server:
         client = await server.registered()
         settings = server.world.services.settings
         for names in (("test", "second"), ("second", "test")):
@@ -198,18 +198,22 @@ async def test_renewal_keeps_its_issuer_when_default_issuer_changes() -> None:
 
 
 async def test_ca_rate_limit_is_reported_on_new_order() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         names = [parse_identifier("www.example.com")]
         ca_problem = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", "too many certificates")
         server.world.budgets.record_failure("test", names, IssuerRateLimited("too many", ca_problem, retry_after=7200))
         response, problem = await client.order("www.example.com")
-        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "7200")
+        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
+            429,
+            "rateLimited",
+            "7200",
+        )
         assert "would exceed a rate limit of the CA 'test'" in problem["detail"]
 
 
 async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         state = server.world.state
         budgets = server.world.budgets
         with_limits(server.world.base.context.settings, "letsencrypt")
@@ -227,7 +231,7 @@ async def test_renewal_in_ari_window_is_exempt_from_rate_limits() -> None:
 
 
 async def test_a_token_that_may_only_read_orders_nothing() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         tokens = server.world.state.tokens
         ((id, token),) = tokens.items()
@@ -240,7 +244,7 @@ async def test_a_token_that_may_only_read_orders_nothing() -> None:
 
 
 async def test_eab_credentials_need_token_with_domains_and_end_with_its_secret() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         unlimited = await server.token(domains=())
         refused = await server.http.post(f"/api/v1/token/{unlimited.id}/acme-key", headers={"X-API-Key": "admin"})
         assert (refused.status_code, "domains" in await refused.get_data(as_text=True)) == (400, True)
@@ -254,12 +258,12 @@ async def test_eab_credentials_need_token_with_domains_and_end_with_its_secret()
         params = {"id": token.id, "username": "alice", "scope": ["create"], "domains": ["*.example.com"]}
         await server.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})
         response, problem = await server.client().register(eab)
-        assert (response.status_code, kind(problem)) == (403, "unauthorized")
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "get new EAB credentials" in problem["detail"]
 
 
 async def test_token_holder_gets_only_own_eab_credentials() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         mine = await server.token()
         other = await server.token("bob")
         bearer = await server.http.put(
@@ -279,26 +283,30 @@ async def test_per_owner_request_limit_applies_to_acme_clients(monkeypatch: pyte
         "for_current_process",
         lambda: ConnectionLimits(max_connections=1, spare_connections=0, max_requests=1, max_requests_per_owner=0),
     )
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         response, problem = await client.order("www.example.com")
-        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (503, "serverInternal", "10")
+        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
+            503,
+            "serverInternal",
+            "10",
+        )
 
 
 async def test_new_account_requires_eab() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = server.client()
         response, problem = await client.post("new-account", {}, kid="")
-        assert (response.status_code, kind(problem)) == (403, "externalAccountRequired")
+        assert (response.status_code, problem_type(problem)) == (403, "externalAccountRequired")
         manual_path = next(
             word for word in problem["detail"].split() if word.startswith("/")
         )  # also served on the ACME listener
         assert b"## Get EAB credentials" in await (await server.http.get(manual_path)).get_data(as_text=False)
         response, problem = await client.post("new-account", {"onlyReturnExisting": True}, kid="")
-        assert (response.status_code, kind(problem)) == (400, "accountDoesNotExist")
+        assert (response.status_code, problem_type(problem)) == (400, "accountDoesNotExist")
         eab = await server.eab(await server.token())
         response, problem = await client.register({**eab, "hmac_key": encode_base64url(bytes(32))})
-        assert (response.status_code, kind(problem)) == (403, "unauthorized")
+        assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
 
 
 @pytest.mark.parametrize(
@@ -312,31 +320,31 @@ async def test_new_account_requires_eab() -> None:
     ],
 )
 async def test_misdirected_requests_are_refused(changes: dict[str, str], status: int, type: str) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         response, problem = await client.post("new-order", {"identifiers": []}, **changes)
-        assert (response.status_code, kind(problem)) == (status, type)
+        assert (response.status_code, problem_type(problem)) == (status, type)
         if type == "badNonce":  # acme.sh looks for these words
             assert "JWS has an invalid anti-replay nonce" in problem["detail"]
         assert server.acme.orders.list_account_orders(client.account.rpartition("/")[2]) == []
 
 
-async def repeated(house: House) -> tuple[Client, bytes]:
-    client = await house.registered()
+async def repeated(server: House) -> tuple[Client, bytes]:
+    client = await server.registered()
     body = client.key.sign_jws(f"{URL}/acme/new-order", b"{}", nonce=await client.nonce(), kid=client.account)
     return client, body
 
 
 async def test_replayed_request_is_rejected() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client, body = await repeated(server)
-        assert kind((await client.send("/acme/new-order", body))[1]) == "malformed"  # it has no names
-        assert kind((await client.send("/acme/new-order", body))[1]) == "badNonce"
+        assert problem_type((await client.send("/acme/new-order", body))[1]) == "malformed"  # it has no names
+        assert problem_type((await client.send("/acme/new-order", body))[1]) == "badNonce"
 
 
 @pytest.mark.parametrize("alg", ["none", "HS256", "RS256", 5, None])
 async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         header = {"alg": alg, "kid": client.account, "nonce": await client.nonce(), "url": f"{URL}/acme/new-order"}
         jws = {
@@ -345,7 +353,7 @@ async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
             "signature": "",
         }
         response, problem = await client.send("/acme/new-order", json.dumps(jws).encode())
-        assert (response.status_code, kind(problem)) == (
+        assert (response.status_code, problem_type(problem)) == (
             400,
             "malformed" if alg == "RS256" else "badSignatureAlgorithm",
         )
@@ -364,30 +372,30 @@ async def test_invalid_signature_algorithm_is_rejected(alg: object) -> None:
     ],
 )
 async def test_invalid_jws_body_is_malformed(body: bytes) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         response, problem = await server.client().send("/acme/new-order", body)
-        assert (response.status_code, kind(problem)) == (413 if len(body) > 65536 else 400, "malformed")
+        assert (response.status_code, problem_type(problem)) == (413 if len(body) > 65536 else 400, "malformed")
 
 
 async def test_a_csr_must_have_the_names_of_its_order() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
         for csr in (csr_for("other.example.com"), "AAAA", None):
             response, problem = await client.post(order["finalize"], {"csr": csr})
             assert response.status_code == 400
-            assert kind(problem) in {"badCSR", "malformed"}
+            assert problem_type(problem) in {"badCSR", "malformed"}
         assert not server.world.ca.placed
 
 
 async def test_a_key_that_the_ca_is_known_to_refuse_is_refused_with_its_csr() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         server.world.ca.said = IssuerMetadata(caa_identities=("letsencrypt.org",))
         client = await server.registered()
         _, order = await client.order("www.example.com")
         unsupported_csr = csr_for("www.example.com", key=ec.generate_private_key(ec.SECP521R1()))
         response, problem = await client.post(order["finalize"], {"csr": unsupported_csr})
-        assert (response.status_code, kind(problem)) == (400, "badCSR")
+        assert (response.status_code, problem_type(problem)) == (400, "badCSR")
         assert "does not accept keys of type ECDSA-521. Use one of: ECDSA-256" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
         assert order["status"] == "valid"
@@ -401,11 +409,11 @@ async def test_an_address_as_common_name_is_refused_before_the_ca_does_so(ca: st
     request = x509.CertificateSigningRequestBuilder(subject).add_extension(address, critical=False)
     pem = request.sign(generate_private_key(KeyType.EC256), hashes.SHA256()).public_bytes(Encoding.PEM)
     csr = base64.b64encode(pem).decode()
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         server.world.ca.said = IssuerMetadata(caa_identities=(ca,))
         with pytest.raises(AcmeProblem, match="an IP address as the common name") if refused else nullcontext():
             await server.acme.order_service.check_ca_accepts_csr("test", parse_csr(csr))
-        results = await preflight(server.world).check_request(ALICE, wish(domain="192.0.2.1", csr=csr))
+        results = await preflight(server.world).check_request(ALICE, certificate_params(domain="192.0.2.1", csr=csr))
         assert (
             any(result.ok is False and "common name" in result.detail for result in results if result.check == "key")
             is refused
@@ -416,23 +424,27 @@ async def test_order_forbidden_by_caa_is_rejected_early() -> None:
     records = {"example.com CAA": ['0 issue "other.test"'], "free.example.com CAA": ['0 issue "ca.test"']}
     ca = MemoryCa()
     ca.said = IssuerMetadata(caa_identities=("ca.test",))
-    async with open_house(ca=ca, lookup=MemoryLookup(records)) as server:
+    async with open_acme_test_server(ca=ca, lookup=MemoryLookup(records)) as server:
         client = await server.registered()
         response, problem = await client.order("free.example.com", "www.example.com")
-        assert (response.status_code, kind(problem)) == (403, "caa")
+        assert (response.status_code, problem_type(problem)) == (403, "caa")
         assert 'www.example.com: CAA 0 issue "other.test" at example.com is for a different CA' in problem["detail"]
         await client.certificate("free.example.com")
 
 
 async def test_own_order_limit_applies_unless_certificate_was_never_fetched() -> None:
-    async with open_house(common=CommonConfig(rate_limit_enabled=True)) as server:
+    async with open_acme_test_server(common=CommonConfig(rate_limit_enabled=True)) as server:
         client = await server.registered()
         await client.certificate("www.example.com")
         await client.certificate("other.example.com")
         assert (await client.order("www.example.com"))[0].status_code == 201  # no download has been recorded yet
         await server.world.services.fetches.flush()
         response, problem = await client.order("www.example.com")
-        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (429, "rateLimited", "3600")
+        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
+            429,
+            "rateLimited",
+            "3600",
+        )
         assert "this server's own order limit" in problem["detail"]
 
 
@@ -443,12 +455,12 @@ async def test_order_waits_for_short_rate_limit(autojump_clock: object) -> None:
         if step == "order" and (wait := next(times)):
             raise BudgetSpent("the limit is used up", retry_after=wait)
 
-    async with open_house(before=busy) as server:
+    async with open_acme_test_server(before=busy) as server:
         await (await server.registered()).certificate("www.example.com")
 
 
 async def test_disabled_acme_server_returns_404_naming_the_setting() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         token = await server.token()
         settings = server.world.services.settings
         settings.apply_config(attrs.evolve(settings.config, acme_server=AcmeServerConfig()))
@@ -481,24 +493,28 @@ def test_a_used_nonce_is_remembered_as_long_as_it_is_fresh() -> None:
 
 
 async def test_a_short_rsa_key_is_refused() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = Client(http=server.http, key=AccountKey.from_private_key(rsa.generate_private_key(65537, 1024)))
         response, problem = await client.register(await server.eab(await server.token()))
-        assert (response.status_code, kind(problem)) == (400, "badPublicKey")
+        assert (response.status_code, problem_type(problem)) == (400, "badPublicKey")
 
 
 async def test_orders_are_unavailable_while_older_nodes_can_lead(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: object
 ) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         monkeypatch.setattr(server.world.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
         response, problem = await client.order("www.example.com")
-        assert (response.status_code, kind(problem), response.headers["Retry-After"]) == (503, "serverInternal", "60")
+        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
+            503,
+            "serverInternal",
+            "60",
+        )
 
 
 async def test_csr_with_account_key_is_rejected() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         keys = [generate_private_key(KeyType.EC256), generate_private_key(KeyType.RSA2048)]
         clients = [Client(http=server.http, key=AccountKey.from_private_key(key)) for key in keys]
         for client in clients:
@@ -507,12 +523,12 @@ async def test_csr_with_account_key_is_rejected() -> None:
             _, order = await clients[0].order("www.example.com")
             csr = csr_for("www.example.com", key=key)
             response, problem = await clients[0].post(order["finalize"], {"csr": csr})
-            assert (response.status_code, kind(problem)) == (400, "badCSR")
+            assert (response.status_code, problem_type(problem)) == (400, "badCSR")
             assert "the key of an ACME account" in problem["detail"]
 
 
 async def test_csr_with_compromised_key_of_earlier_version_is_rejected() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         key = generate_private_key(KeyType.EC256)
         _, first = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
@@ -521,12 +537,12 @@ async def test_csr_with_compromised_key_of_earlier_version_is_rejected() -> None
         assert response.status_code == 200
         _, order = await client.order("www.example.com")
         response, problem = await client.post(order["finalize"], {"csr": csr_for("www.example.com", key=key)})
-        assert (response.status_code, kind(problem)) == (400, "badCSR")
+        assert (response.status_code, problem_type(problem)) == (400, "badCSR")
         assert "keyCompromise" in problem["detail"]
 
 
 async def test_unknown_paths_and_methods_get_acme_errors() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         for method, path, status in (
             ("GET", "new-order", 405),
@@ -534,7 +550,7 @@ async def test_unknown_paths_and_methods_get_acme_errors() -> None:
             ("PUT", "key-change", 405),
         ):
             response = await server.http.open(f"/acme/{path}", method=method)
-            assert (response.status_code, kind(await response.get_json())) == (status, "malformed")
+            assert (response.status_code, problem_type(await response.get_json())) == (status, "malformed")
             assert response.headers["Replay-Nonce"]
         assert (await client.post("new-nonce"))[0].status_code == 204
         response, directory = await client.post("directory")
@@ -543,7 +559,7 @@ async def test_unknown_paths_and_methods_get_acme_errors() -> None:
 
 
 async def test_invalid_punycode_label_is_rejected() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
-        assert kind((await client.order("xn--99999999999999.example.com"))[1]) == "rejectedIdentifier"
+        assert problem_type((await client.order("xn--99999999999999.example.com"))[1]) == "rejectedIdentifier"
         assert (await client.order("xn--bcher-kva.example.com"))[0].status_code == 201

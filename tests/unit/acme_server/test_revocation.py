@@ -30,7 +30,7 @@ from acme_manager.domain.token import Scope
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import Client, House, csr_for, der, open_house
+from tests.unit.acme_server.world import Client, House, csr_for, der, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 ADMIN = {"X-API-Key": "admin"}
@@ -41,7 +41,7 @@ def leaf(chain: str) -> x509.Certificate:
     return x509.load_pem_x509_certificate(chain.encode())
 
 
-def name_of(chain: str) -> str:
+def ari_id_of(chain: str) -> str:
     """Return the ID that a client uses for a certificate in `replaces` and ARI requests."""
     return f"{encode_base64url(b'issuer')}.{encode_base64url(encode_der_integer(leaf(chain).serial_number))}"
 
@@ -56,9 +56,9 @@ async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) ->
     return response.status_code, str(problem["type"]).rpartition(":")[2] if response.status_code >= 400 else ""
 
 
-def valid(house: House, *chains: str) -> list[bool]:
+def valid(server: House, *chains: str) -> list[bool]:
     """Return whether each certificate is unrevoked at the CA."""
-    return [not house.world.ca.has_revoked(chain) for chain in chains]
+    return [not server.world.ca.has_revoked(chain) for chain in chains]
 
 
 def for_api(csr: str) -> str:
@@ -66,20 +66,20 @@ def for_api(csr: str) -> str:
     return base64.b64encode(x509.load_der_x509_csr(decode_base64url(csr, "it")).public_bytes(Encoding.PEM)).decode()
 
 
-async def bearer(house: House, **more: Any) -> dict[str, str]:
+async def bearer(server: House, **more: Any) -> dict[str, str]:
     payload = {"username": "alice", "scope": ["create", "read", "update", "delete"], "duration": "1d", **more}
-    response = await house.http.post("/api/v1/token", json=payload, headers=ADMIN)
+    response = await server.http.post("/api/v1/token", json=payload, headers=ADMIN)
     return {"Authorization": f"Bearer {(await response.get_json())['token']}"}
 
 
-async def listed(house: House, headers: Mapping[str, str]) -> list[dict[str, Any]]:
-    return list(await (await house.http.get("/api/v1/certificate/metadata", headers=headers)).get_json())
+async def listed(server: House, headers: Mapping[str, str]) -> list[dict[str, Any]]:
+    return list(await (await server.http.get("/api/v1/certificate/metadata", headers=headers)).get_json())
 
 
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("named", [0, 1, 2])
 async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key: bool) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         keys = [generate_private_key(kind) for kind in (KeyType.EC256, KeyType.EC384, KeyType.EC256)]
         chains = [(await client.certificate(WWW, csr=csr_for(WWW, key=key)))[1] for key in keys]
@@ -92,7 +92,7 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
 
 
 async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
-    async with open_house(fallback={"other": (other := MemoryCa())}) as server:
+    async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
         server.world.ca.next_serial = other.next_serial = lambda: 3
         client = await server.registered()
         _, first = await client.certificate(WWW)
@@ -102,7 +102,7 @@ async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
 
 
 async def test_revoking_current_certificate_promotes_other_hosts_certificate() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         headers = await bearer(server)
         _, first = await client.certificate(WWW)
@@ -117,13 +117,13 @@ async def test_revoking_current_certificate_promotes_other_hosts_certificate() -
 
 @pytest.mark.parametrize("with_replaces", [False, True])
 async def test_replaced_certificate_is_not_promoted_after_revocation(with_replaces: bool) -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.world.ca.now = clock.now
         client = await server.registered()
         headers = await bearer(server, duration="90d")
         _, old = await client.certificate(WWW)
         clock.at += timedelta(days=0 if with_replaces else 60)
-        _, new = await client.certificate(WWW, **({"replaces": name_of(old)} if with_replaces else {}))
+        _, new = await client.certificate(WWW, **({"replaces": ari_id_of(old)} if with_replaces else {}))
         assert await revoke(client, new) == (200, "")
         assert (await listed(server, headers), valid(server, old, new)) == ([], [True, False])
         clock.at += timedelta(days=8)
@@ -132,7 +132,7 @@ async def test_replaced_certificate_is_not_promoted_after_revocation(with_replac
 
 
 async def test_other_accounts_need_delete_permission_to_revoke() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         _, chain = await (await server.registered()).certificate(WWW)
         assert await revoke(await server.registered(username="bob"), chain) == (403, "unauthorized")
         assert await revoke(await server.registered(scope=(Scope.CREATE,)), chain) == (403, "unauthorized")
@@ -150,7 +150,7 @@ async def test_other_accounts_need_delete_permission_to_revoke() -> None:
 async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
     record_change: str, by_key: bool, later: timedelta
 ) -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         headers = await bearer(server, duration="90d")
         key = generate_private_key(KeyType.EC256)
@@ -163,7 +163,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
                 await client.certificate(WWW)
         else:
             names = [WWW, "a.example.com"] if record_change == "more names" else ["b.example.com"]
-            await client.certificate(*names, replaces=name_of(chain))
+            await client.certificate(*names, replaces=ari_id_of(chain))
             assert len(server.world.state.certificates) == (1 if WWW in names else 2)
         clock.at += later
         server.acme.orders.remove_expired_orders()
@@ -173,7 +173,7 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
 
 
 async def test_already_revoked_follows_the_ca() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         headers = await bearer(server)
         _, by_owner = await client.certificate(WWW)
@@ -189,7 +189,7 @@ async def test_already_revoked_follows_the_ca() -> None:
 
 
 async def test_revocation_covers_versions_beyond_storage_retention() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         headers = await bearer(server)
         payload = {"domain": WWW, "issuer": "test"}
 
@@ -211,7 +211,7 @@ async def test_revocation_covers_versions_beyond_storage_retention() -> None:
 
 
 async def test_an_equal_update_writes_nothing() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         headers = await bearer(server)
         payload = {"domain": WWW, "issuer": "test", "labels": "team=web"}
         await server.http.post("/api/v1/certificate", json=payload, headers=headers)
@@ -243,7 +243,7 @@ class Case:
     ids=lambda case: case.made,
 )
 async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         services = server.world.services
         headers = await bearer(server)
         key = generate_private_key(KeyType.EC256)
@@ -309,7 +309,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
 
 
 async def test_compromised_key_is_rejected_in_new_orders() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate(WWW, csr=csr_for(WWW, key=key))
@@ -320,13 +320,13 @@ async def test_compromised_key_is_rejected_in_new_orders() -> None:
         await client.certificate(WWW)
 
 
-async def replace_all(house: House, reason: str) -> str:
+async def replace_all(server: House, reason: str) -> str:
     payload = OperationParams(all=True, revoke=True, reason=reason)
-    return (await house.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
+    return (await server.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
 
 
 async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         _, rsa = await client.certificate(WWW)
         _, ecdsa = await client.certificate(WWW)
@@ -334,7 +334,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         operations = server.world.operations
         id = await replace_all(server, "superseded")
         with capture_logs() as logs:
-            _, new = await client.certificate(WWW, replaces=name_of(ecdsa))
+            _, new = await client.certificate(WWW, replaces=ari_id_of(ecdsa))
         assert [len(line["serials"]) for line in logs if "serials" in line] == [1]
         assert valid(server, rsa, ecdsa, new) == [True, False, True]
         await operations.mark_finished(id)
@@ -350,7 +350,7 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
 
 
 async def test_key_compromise_revokes_current_certificate_without_replaces() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         _, rsa = await client.certificate(WWW)
         _, ecdsa = await client.certificate(WWW)
@@ -362,7 +362,7 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
 
 
 async def test_bulk_revocation_revokes_all_versions() -> None:
-    async with open_house(clock=(clock := MovableClock())) as server:
+    async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
         chains = [(await client.certificate(WWW))[1] for _ in range(12)]
         clock.at += timedelta(minutes=1)
@@ -374,7 +374,7 @@ async def test_bulk_revocation_revokes_all_versions() -> None:
 
 async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_its_own_key() -> None:
     """The operator of a compromised host may deactivate and revoke in either order."""
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         key = generate_private_key(KeyType.EC256)
         _, chain = await client.certificate("www.example.com", csr=csr_for("www.example.com", key=key))
@@ -387,7 +387,7 @@ async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_it
 
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
     """Anyone who sees a certificate knows its serial number and names, and can sign a lookalike."""
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = await server.registered()
         key = generate_private_key(KeyType.EC256)
         _, old = await client.certificate(WWW)

@@ -12,7 +12,7 @@ from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
-from tests.unit.acme_server.world import Client, House, open_house
+from tests.unit.acme_server.world import Client, House, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 CADDY = "Caddy/2.6.2 CertMagic acmez (linux; amd64)"
@@ -37,7 +37,7 @@ class Program:
 async def test_certificate_records_its_acme_client(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         client = server.client()
         client.http = Program(server.http)
         await client.register(await server.eab(await server.token()))
@@ -63,7 +63,7 @@ async def test_certificate_records_its_acme_client(
 
 async def test_a_client_that_registers_anew_at_each_start_has_one_certificate() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         services = server.world.services
         certificates = server.world.state.certificates
         eab = await server.eab(await server.token())
@@ -93,7 +93,7 @@ async def test_a_client_that_registers_anew_at_each_start_has_one_certificate() 
 
 async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         eab = await server.eab(await server.token())
         for program, after in ((Program(server.http), 0), (Program(server.http), 10), (server.http, 100)):
             clock.at += timedelta(minutes=after)
@@ -108,7 +108,7 @@ async def test_hosts_with_the_same_names_have_their_own_certificates() -> None:
 @pytest.mark.parametrize("apart_by", ["address", "token"])
 async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str) -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         certificates = server.world.state.certificates
         tokens = [await server.token(), await server.token()]
         for host in (0, 0, 1):  # the first one has lost its account
@@ -130,7 +130,7 @@ async def test_hosts_behind_one_proxy_have_their_own_certificates(apart_by: str)
 
 async def test_a_client_that_is_late_is_reported() -> None:
     clock = MovableClock()
-    async with open_house(clock=clock) as server:
+    async with open_acme_test_server(clock=clock) as server:
         await (await server.registered()).certificate("www.example.com")
         catalogue = server.world.services.catalogue
         with catalogue.watch_state():
@@ -138,26 +138,26 @@ async def test_a_client_that_is_late_is_reported() -> None:
             entry = await catalogue.get_entry(certificate.id)
             assert entry.plan is not None
             assert entry.timeline is not None
-            assert await late(server) == [0]
+            assert await client_late_metric(server) == [0]
             clock.at = max(entry.plan.end, entry.timeline.expiry - timedelta(days=30)) + timedelta(hours=23)
             assert (await catalogue.get_entry(certificate.id)).condition.code is ConditionCode.DUE
-            assert await late(server) == [0]
+            assert await client_late_metric(server) == [0]
             clock.at += timedelta(hours=1)
             condition = (await catalogue.build_overview(ALL_CERTIFICATES)).wrong[0].condition
             assert condition.code is ConditionCode.LATE
             assert "the ACME client has not renewed" in condition.sentence
-            assert await late(server) == [1]
+            assert await client_late_metric(server) == [1]
 
 
-async def late(house: House) -> list[int]:
+async def client_late_metric(server: House) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
-    text = b"".join(await house.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
+    text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]
 
 
 async def test_acme_client_certificate_can_be_labelled_but_not_reissued_by_api() -> None:
-    async with open_house() as server:
+    async with open_acme_test_server() as server:
         token = await server.token()
         client = server.client()
         await client.register(await server.eab(token))

@@ -126,7 +126,7 @@ class House:
 
 
 @asynccontextmanager
-async def open_house(*, serve: bool = True, wait: float = 20.0, **world: Any) -> AsyncIterator[House]:
+async def open_acme_test_server(*, serve: bool = True, wait: float = 20.0, **world: Any) -> AsyncIterator[House]:
     """Open a node with the ACME server enabled. If `serve` is false, orders are not processed."""
     async with open_world(**world) as opened:
         services = opened.services

@@ -423,13 +423,13 @@ def host(tmp_path: Path) -> Host:
     return Host(config=AgentConfig(common=common, certificates=(configured,)))
 
 
-async def asked(host: Host, folder: Path) -> tuple[int, str]:
+async def run_import(host: Host, folder: Path) -> tuple[int, str]:
     return await run_import_command(cast("AgentRunner", host), folder)
 
 
 async def test_import_is_printed_and_recorded(host: Host, tmp_path: Path) -> None:
     source = tmp_path / "letsencrypt" / "live" / "example.com" / "cert.pem"
-    assert await asked(host, tmp_path / "letsencrypt") == (OK, f"ca/example.com imported from {source}")
+    assert await run_import(host, tmp_path / "letsencrypt") == (OK, f"ca/example.com imported from {source}")
     imported = host.state_file.entries["ca/example.com"].imported
     assert imported is not None
     assert imported.source == str(source)
@@ -439,46 +439,48 @@ async def test_a_key_of_another_type_does_not_change_without_notice(host: Host, 
     """The host's clients may be too old for the default key type."""
     key = generate_private_key_pem("ec384")
     write(tmp_path / "other", {"cert.pem": leaf(key), "key.pem": key})
-    _, text = await asked(host, tmp_path / "other")
+    _, text = await run_import(host, tmp_path / "other")
     assert "the next certificate will get a new ec256 key, unless you set 'key_type: ec384'" in text
     (configured,) = host.config.certificates
     config = attrs.evolve(host.config, certificates=(attrs.evolve(configured, key_type="ec384"),))
-    _, text = await asked(attrs.evolve(host, config=config), tmp_path / "other")
+    _, text = await run_import(attrs.evolve(host, config=config), tmp_path / "other")
     assert text.endswith("cert.pem")
 
 
 async def test_unknown_issuer_is_reported_immediately(host: Host, tmp_path: Path) -> None:
-    _, text = await asked(attrs.evolve(host, offered=("le", "other")), tmp_path / "letsencrypt")
+    _, text = await run_import(attrs.evolve(host, offered=("le", "other")), tmp_path / "letsencrypt")
     assert "ca/example.com not imported" in text
     assert text.endswith("the server has no issuer 'ca' for this token: set 'issuer' to one of le, other")
-    _, text = await asked(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
+    _, text = await run_import(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "with an issuer (ca, other), and run -import again:" in text
-    code, text = await asked(attrs.evolve(host, offered=()), tmp_path / "letsencrypt")  # the server lists no issuers
+    code, text = await run_import(
+        attrs.evolve(host, offered=()), tmp_path / "letsencrypt"
+    )  # the server lists no issuers
     assert (code, "ca/example.com imported" in text) == (OK, True)
 
 
 async def test_without_a_server_nothing_is_imported(host: Host, tmp_path: Path) -> None:
-    code, text = await asked(attrs.evolve(host, server=FailedServerQuery("connection refused")), tmp_path)
+    code, text = await run_import(attrs.evolve(host, server=FailedServerQuery("connection refused")), tmp_path)
     assert (code, "connection refused" in text) == (UNREACHABLE, True)
     assert not host.state_file.entries
 
 
 async def test_import_is_refused_in_pull_only_mode(host: Host, tmp_path: Path) -> None:
-    code, text = await asked(attrs.evolve(host, flags=AgentFlags(pull_only=True)), tmp_path / "letsencrypt")
+    code, text = await run_import(attrs.evolve(host, flags=AgentFlags(pull_only=True)), tmp_path / "letsencrypt")
     assert (code, "Request the certificates on the server instead" in text) == (INVALID, True)
     assert not host.state_file.entries
 
 
 async def test_skipped_certificates_are_reported(host: Host, tmp_path: Path) -> None:
-    _, text = await asked(
+    _, text = await run_import(
         attrs.evolve(host, server={"ca/example.com": Certificate(owner="", issuer="ca", domain="example.com")}),
         tmp_path,
     )
     assert "ca/example.com not imported" in text
     assert "the server already has a different certificate" in text
-    _, text = await asked(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
+    _, text = await run_import(attrs.evolve(host, config=AgentConfig()), tmp_path / "letsencrypt")
     assert "issuer: CHANGE-ME" in text
     (tmp_path / "empty").mkdir()
-    code, text = await asked(host, tmp_path / "empty")
+    code, text = await run_import(host, tmp_path / "empty")
     assert (code, text.partition(" in ")[0]) == (INVALID, "no certificate with its private key was found")
     assert not host.state_file.entries

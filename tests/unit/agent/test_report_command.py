@@ -19,7 +19,7 @@ from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host
-from tests.unit.domain.test_pem_files import BEGIN, CHAIN, KEY, LEAF, made, pem, scan
+from tests.unit.domain.test_pem_files import BEGIN, CHAIN, KEY, LEAF, make_certificate, pem, scan
 
 __all__ = ["host"]
 
@@ -31,7 +31,7 @@ async def report(host: Host, *names: str, **environ: str) -> int:
     return await AgentSubcommands(runner=runner).run("report", names)
 
 
-def told(host: Host) -> list[tuple[str, str]]:
+def reported_certificates(host: Host) -> list[tuple[str, str]]:
     return [(discovered["place"], discovered["file"].partition(":")[2]) for discovered in host.server.found["found"]]
 
 
@@ -40,24 +40,24 @@ async def test_folder_reports_each_certificate_once_with_the_file_in_use(host: H
     for folder in (live, archive):
         folder.mkdir(parents=True)
     (archive / "cert1.pem").write_text(pem(LEAF))
-    (archive / "cert0.pem").write_text(pem(made("www.example.com", "www.example.com", by="E7", serial=76)))
+    (archive / "cert0.pem").write_text(pem(make_certificate("www.example.com", "www.example.com", by="E7", serial=76)))
     (live / "README").write_text("no certificate")
     (live / "cert.pem").symlink_to(archive / "cert1.pem")
     (live / "fullchain.pem").write_text(CHAIN)
     assert await report(host, str(host.folder / "letsencrypt")) == OK
-    assert told(host) == [("", str(live / "cert.pem"))]
+    assert reported_certificates(host) == [("", str(live / "cert.pem"))]
 
 
 async def test_unreadable_file_is_named_and_the_others_are_reported(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scan_file, odd, over = (host.folder / name for name in ("scan.xml", "odd", "over"))
-    scan_file.write_text(scan(pem(made("printer.example.com"))))
+    scan_file.write_text(scan(pem(make_certificate("printer.example.com"))))
     odd.write_text("nonsense")
-    over.write_text(pem(made("old.example.com", ends=BEGIN + timedelta(days=1))))
+    over.write_text(pem(make_certificate("old.example.com", ends=BEGIN + timedelta(days=1))))
     host.clock.at = BEGIN + timedelta(days=2)
     assert await report(host, str(odd), str(over), str(scan_file)) == INCOMPLETE
-    assert told(host) == [("10.0.0.4:443", "")]
+    assert reported_certificates(host) == [("10.0.0.4:443", "")]
     problems = capsys.readouterr().err
     assert f"{odd}: the file contains no certificate in PEM, DER, PKCS#7 or PKCS#12 format" in problems
     assert f"{over}: the file contains only certificates that have expired" in problems
@@ -93,7 +93,7 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
     queue = host.folder / "certspotter/acme-manager-queue"
     assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
     assert host.server.found["by"] == "certspotter"
-    assert told(host) == [("https://log.example/2026#7", str(saved))]
+    assert reported_certificates(host) == [("https://log.example/2026#7", str(saved))]
     assert await report(host, **state, EVENT="error", SUMMARY="a log is down") == OK
     assert "a log is down" in capsys.readouterr().err
 
@@ -111,7 +111,7 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
         with pytest.raises(ServerUnavailable):
             await report(host, **state)
     assert await report(host, **state) == OK
-    assert told(host) == [("https://log.example/2026#8", str(saved))]
+    assert reported_certificates(host) == [("https://log.example/2026#8", str(saved))]
     assert [*queue.iterdir()] == []
 
 
@@ -128,4 +128,4 @@ async def test_protected_keystore_in_a_folder_is_named_and_read_with_its_passwor
     (host.folder / "password").write_text("secret\n")
     flags = attrs.evolve(host.runner().flags, password_file=str(host.folder / "password"))
     assert await AgentSubcommands(runner=attrs.evolve(host.runner(), flags=flags)).run("report", [str(keystore)]) == OK
-    assert told(host) == [("", str(keystore))]
+    assert reported_certificates(host) == [("", str(keystore))]

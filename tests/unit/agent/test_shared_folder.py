@@ -25,7 +25,7 @@ NAME = "ca/www.example.com"
 
 
 @pytest.fixture
-def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+def run_host(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     """Run a host's agent. Return its exit code, and the hosts that reloaded services since the previous call."""
 
     async def run_on(name: str, *, trust: tuple[str, ...] = (), then: str = "true", **more: Any) -> tuple[int, str]:
@@ -44,76 +44,76 @@ def told(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
 
 
 async def test_each_host_reloads_once_after_another_host_changed_the_files(
-    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert await told("a") == (OK, "a")
-    await told("b")
-    assert [await told("a"), await told("b")] == [(OK, "")] * 2
+    assert await run_host("a") == (OK, "a")
+    await run_host("b")
+    assert [await run_host("a"), await run_host("b")] == [(OK, "")] * 2
     host.server.renew_by_itself(NAME)
-    assert [await told("b"), await told("a"), await told("a"), await told("b")] == [
+    assert [await run_host("b"), await run_host("a"), await run_host("a"), await run_host("b")] == [
         (OK, "b"),
         (OK, "a"),
         *[(OK, "")] * 2,
     ]
 
     # One more file, and a list of a CA.
-    assert [await told("a", formats=["der"]), await told("b", formats=["der"])] == [(OK, "a"), (OK, "b")]
+    assert [await run_host("a", formats=["der"]), await run_host("b", formats=["der"])] == [(OK, "a"), (OK, "b")]
     ca = CrlCa()
     host.server.trust_bundle = ca.root, ca.crl(host.clock.at)
     both = {"formats": ["der"], "trust": ("house",)}
-    assert [await told("b", **both), await told("a", **both), await told("b", **both)] == [
+    assert [await run_host("b", **both), await run_host("a", **both), await run_host("b", **both)] == [
         (OK, "b"),
         (OK, "a"),
         (OK, ""),
     ]
 
 
-async def test_failed_command_is_retried_only_on_its_host(host: Host, told: Callable[..., Any]) -> None:
-    await told("a")
-    await told("b")
+async def test_failed_command_is_retried_only_on_its_host(host: Host, run_host: Callable[..., Any]) -> None:
+    await run_host("a")
+    await run_host("b")
     host.server.renew_by_itself(NAME)
-    assert [await told("a"), await told("b", then="false")] == [(OK, "a"), (COMMAND_FAILED, "b")]
-    assert [await told("a"), await told("b", then="false")] == [(OK, ""), (COMMAND_FAILED, "b")]
-    assert [await told("b"), await told("b")] == [(OK, "b"), (OK, "")]
+    assert [await run_host("a"), await run_host("b", then="false")] == [(OK, "a"), (COMMAND_FAILED, "b")]
+    assert [await run_host("a"), await run_host("b", then="false")] == [(OK, ""), (COMMAND_FAILED, "b")]
+    assert [await run_host("b"), await run_host("b")] == [(OK, "b"), (OK, "")]
 
 
-async def test_renamed_host_resumes_pending_commands(host: Host, told: Callable[..., Any]) -> None:
-    assert await told("container1", then="false") == (COMMAND_FAILED, "container1")
-    assert [await told("container2"), await told("container3")] == [(OK, "container2"), (OK, "")]
+async def test_renamed_host_resumes_pending_commands(host: Host, run_host: Callable[..., Any]) -> None:
+    assert await run_host("container1", then="false") == (COMMAND_FAILED, "container1")
+    assert [await run_host("container2"), await run_host("container3")] == [(OK, "container2"), (OK, "")]
 
 
 async def test_services_reload_after_another_host_rolls_back(
-    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await told("a", rollback=True)
-    await told("b")
+    await run_host("a", rollback=True)
+    await run_host("b")
     command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.roll_back_certificate
 
     async def after_the_other(identity: str, tools: RunContext) -> PemBundle | None:
-        assert await told("a") == (OK, "a")
+        assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         return await go_back(identity, tools)
 
     host.server.renew_by_itself(NAME)
     monkeypatch.setattr(hooks, "roll_back_certificate", after_the_other)
-    assert (await told("b", then=command, rollback=True))[0] == COMMAND_FAILED
+    assert (await run_host("b", then=command, rollback=True))[0] == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == old
-    assert [await told("a"), await told("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
+    assert [await run_host("a"), await run_host("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
 
 
 @pytest.mark.parametrize("late", [False, True], ids=["after it", "when both install"])
 async def test_second_installation_of_the_same_version_leaves_the_first_intact(
-    host: Host, told: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool
+    host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool
 ) -> None:
-    await told("a")
-    await told("b")
+    await run_host("a")
+    await run_host("b")
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
     agent, install = host.runner(), PlanExecutor._install_and_record
 
     async def after_the_other(*what: Any) -> bool:
         monkeypatch.setattr(PlanExecutor, "_install_and_record", install)
-        assert await told("a") == (OK, "a")
+        assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         return await install(*what)
 
@@ -121,21 +121,21 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
         if late:
             monkeypatch.setattr(PlanExecutor, "_install_and_record", after_the_other)
         else:
-            assert await told("a") == (OK, "a")
+            assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
         assert (await agent.apply_plan(view)).exit_code == OK
         assert (host.folder / "told").read_text() == "a\nb\n"
-    assert [await told("a"), await told("b")] == [(OK, "")] * 2
+    assert [await run_host("a"), await run_host("b")] == [(OK, "")] * 2
     assert (
         CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
     )  # for a rollback
 
 
-async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, told: Callable[..., Any]) -> None:
-    await told("a")
-    await told("b")
+async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, run_host: Callable[..., Any]) -> None:
+    await run_host("a")
+    await run_host("b")
     key = {"key_type": "ec384"}
-    assert [await told("a", **key), await told("a", **key)] == [(OK, "a"), (OK, "")]
+    assert [await run_host("a", **key), await run_host("a", **key)] == [(OK, "a"), (OK, "")]
     assert host.server.revoked == []
-    assert [await told("b", **key), await told("a", **key)] == [(OK, "b"), (OK, "")]
+    assert [await run_host("b", **key), await run_host("a", **key)] == [(OK, "b"), (OK, "")]
     assert host.server.revoked == ["www.example.com"]

@@ -47,7 +47,7 @@ class Serving:
         return httpx.AsyncClient(base_url=self.url, verify=verify, trust_env=False, timeout=SOON, **options)
 
 
-async def no_names(asked: str) -> bytes:
+async def reject_challenge_lookup(asked: str) -> bytes:
     """Raise ChallengeNotFound, like a server without a pending tls-alpn-01 challenge."""
     raise ChallengeNotFound(asked)
 
@@ -62,7 +62,7 @@ async def serving(
     app: QuartTrio,
     flags: Flags | None = None,
     limits: ConnectionTimeouts | None = None,
-    validation: ChallengeCertificateLookup = no_names,
+    validation: ChallengeCertificateLookup = reject_challenge_lookup,
     tls: ServerTlsManager | None = None,
     more: Sequence[AdditionalTlsListener] = (),
 ) -> AsyncIterator[Serving]:

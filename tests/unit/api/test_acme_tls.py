@@ -27,7 +27,7 @@ ANSWER = "token.thumbprint"
 ACME = ("acme-tls/1",)
 
 
-async def certificates(asked: str) -> bytes:
+async def find_challenge_certificate(asked: str) -> bytes:
     for name in (NAME, "192.0.2.1", "2001:db8::1"):
         if asked == sni_name_for_identifier(parse_identifier(name)):
             return make_validation_certificate(parse_identifier(name), ANSWER)
@@ -45,11 +45,11 @@ async def open_tls(folder: Path, limits: ConnectionTimeouts | None = None) -> As
     ca.cert_pem.write_to_path(str(clients))
     # Only clients with a certificate get in: a CA has none.
     flags = Flags(tls_cert_file=str(chain), tls_key_file=str(key), tls_client_ca_file=str(clients))
-    async with open_api() as api, serving(api.app, flags, limits, validation=certificates) as served:
+    async with open_api() as api, serving(api.app, flags, limits, validation=find_challenge_certificate) as served:
         yield served, ssl.PEM_cert_to_DER_cert(leaf.cert_chain_pems[0].bytes().decode())
 
 
-async def shown(
+async def perform_handshake(
     address: str, name: str | None, protocols: tuple[str, ...], *, pieces: int = 1
 ) -> tuple[bytes | None, str | None]:
     """Return the certificate that the server presents and the negotiated ALPN protocol."""
@@ -83,7 +83,7 @@ async def test_challenge_certificate_is_presented_only_for_acme_protocol(tmp_pat
     async with open_tls(tmp_path) as (server, server_certificate):
         for name in (NAME, "192.0.2.1", "2001:db8::1"):
             identifier = parse_identifier(name)
-            der, protocol = await shown(server.address, sni_name_for_identifier(identifier), ACME)
+            der, protocol = await perform_handshake(server.address, sni_name_for_identifier(identifier), ACME)
             assert (protocol, der is not None) == ("acme-tls/1", True)
             certificate = x509.load_der_x509_certificate(der or b"")
             names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -92,15 +92,15 @@ async def test_challenge_certificate_is_presented_only_for_acme_protocol(tmp_pat
             digest = hashlib.sha256(ANSWER.encode()).digest()
             assert (acme_extension.critical, acme_extension.value.public_bytes()) == (True, b"\x04\x20" + digest)
         for protocols in (("h2", "http/1.1"), ("http/1.1",), ("acme-tls/1", "h2")):
-            der, protocol = await shown(server.address, NAME, protocols)
+            der, protocol = await perform_handshake(server.address, NAME, protocols)
             assert der == server_certificate
             assert protocol in {"h2", "http/1.1"}
 
 
 async def test_fragmented_client_hello_is_parsed(tmp_path: Path) -> None:
     async with open_tls(tmp_path) as (server, server_certificate):
-        assert (await shown(server.address, NAME, ("h2",), pieces=30))[0] == server_certificate
-        der, _ = await shown(server.address, NAME, ACME, pieces=30)
+        assert (await perform_handshake(server.address, NAME, ("h2",), pieces=30))[0] == server_certificate
+        der, _ = await perform_handshake(server.address, NAME, ACME, pieces=30)
         assert der not in {server_certificate, None}
 
 
@@ -108,7 +108,7 @@ async def test_fragmented_client_hello_is_parsed(tmp_path: Path) -> None:
 async def test_connection_closes_without_challenge_for_name(tmp_path: Path, name: str | None) -> None:
     async with open_tls(tmp_path) as (server, _):
         with pytest.raises(trio.BrokenResourceError):
-            await shown(server.address, name, ACME)
+            await perform_handshake(server.address, name, ACME)
 
 
 async def test_silent_client_times_out(tmp_path: Path) -> None:
@@ -123,9 +123,9 @@ async def test_silent_client_times_out(tmp_path: Path) -> None:
 async def test_dedicated_listener_accepts_only_acme_protocol(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     flags = Flags(tls_alpn_address=address)
-    async with open_api() as api, serving(api.app, flags, validation=certificates):
-        assert (await shown(address, NAME, ACME))[1] == "acme-tls/1"
+    async with open_api() as api, serving(api.app, flags, validation=find_challenge_certificate):
+        assert (await perform_handshake(address, NAME, ACME))[1] == "acme-tls/1"
         with pytest.raises(trio.BrokenResourceError):
-            await shown(address, NAME, ("h2",))
+            await perform_handshake(address, NAME, ("h2",))
         with pytest.raises(trio.BrokenResourceError):
-            await shown(address, NAME, ("acme-tls/1", "h2"))
+            await perform_handshake(address, NAME, ("acme-tls/1", "h2"))

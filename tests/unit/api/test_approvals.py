@@ -9,7 +9,7 @@ from tests.unit.api.world import ADMIN, open_api
 
 APPROVALS, QUESTION, CERTIFICATE = "/api/v1/approvals", "/api/v1/question", "/api/v1/certificate"
 NAME = "api.pay.example"
-WANTED = {"issuer": "test", "domain": NAME}
+REQUEST_BODY = {"issuer": "test", "domain": NAME}
 
 
 async def test_request_is_pending_until_it_is_approved():
@@ -17,11 +17,11 @@ async def test_request_is_pending_until_it_is_approved():
         await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         for _ in range(2):
-            response = await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
+            response = await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)
             problem = await response.get_json()
             assert (response.status_code, problem["type"]) == (403, "/problems/name-not-allowed")
         (request_id,) = problem["pending_approvals"]
-        response = await api.client.post(APPROVALS, json=WANTED | {"purpose": "Checkout"}, headers=shop)
+        response = await api.client.post(APPROVALS, json=REQUEST_BODY | {"purpose": "Checkout"}, headers=shop)
         (request,) = await response.get_json()
         assert request.items() >= {"id": request_id, "status": "pending", "purpose": "Checkout"}.items()
         assert (request["issuer"], request["teams"]) == ("test", ["pay"])
@@ -31,8 +31,8 @@ async def test_request_is_pending_until_it_is_approved():
             assert (await api.client.post(f"{APPROVALS}/{request_id}/{action}", headers=pay)).status_code == 200
             approval = await (await api.client.get(f"{APPROVALS}/{request_id}", headers=shop)).get_json()
             assert approval["status"] == approval["decisions"][0]["status"] == status
-        assert await (await api.client.post(APPROVALS, json=WANTED, headers=shop)).get_json() == []
-        assert (await api.client.post(CERTIFICATE, json=WANTED, headers=shop)).status_code == 201
+        assert await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json() == []
+        assert (await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)).status_code == 201
         assert (await api.client.post(f"{APPROVALS}/{request_id}/withdraw", headers=ADMIN)).status_code == 200
         assert sorted((entry["action"], entry["status"]) for entry in await entries(api)) == [
             ("approval.approve", 200),
@@ -49,9 +49,9 @@ async def test_invalid_and_unauthorized_requests_are_not_sent():
         await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop = api.token(*Scope, username="shop")
         for change in ({"issuer": "nowhere"}, {"domain": ""}, {"san": "a..b"}, {"purpose": "x" * 301}):
-            assert (await api.client.post(APPROVALS, json=WANTED | change, headers=shop)).status_code == 400
+            assert (await api.client.post(APPROVALS, json=REQUEST_BODY | change, headers=shop)).status_code == 400
         restricted = api.token(*Scope, username="blog", domains=("blog.example",))
-        assert (await api.client.post(APPROVALS, json=WANTED, headers=restricted)).status_code == 403
+        assert (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=restricted)).status_code == 403
         assert (await api.client.get(f"{APPROVALS}?status=open", headers=ADMIN)).status_code == 400
         assert await (await api.client.get(APPROVALS, headers=ADMIN)).get_json() == []
 
@@ -60,7 +60,7 @@ async def test_question_routes_keep_working():
     async with open_api() as api:
         await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
-        await api.client.post(CERTIFICATE, json=WANTED, headers=shop)
+        await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)
         (question,) = await (await api.client.get(QUESTION, headers=pay)).get_json()
         assert question.items() >= {"owner": "shop", "name": NAME, "of": ["pay"], "issuer": "test"}.items()
         assert question["asked_by"]

@@ -70,7 +70,7 @@ async def entries(api: Api, query: str = "", headers: dict[str, str] = ADMIN) ->
     return list(record["entries"])
 
 
-def brief(entry: dict[str, Any]) -> tuple[Any, ...]:
+def summarize_entry(entry: dict[str, Any]) -> tuple[Any, ...]:
     return entry["action"], entry.get("actor", ""), entry.get("object", ""), entry["status"]
 
 
@@ -100,7 +100,7 @@ async def test_entries_record_actor_action_and_object() -> None:
         await client.get("/api/v1/certificate/metadata", headers=bearer)
 
         key, actor, recorded = "alice/test/a.example", "token t-alice-", await entries(api)
-        assert [brief(entry) for entry in reversed(recorded)] == [
+        assert [summarize_entry(entry) for entry in reversed(recorded)] == [
             ("certificate.request", actor, key, 201),
             ("certificate.update", actor, key, 200),
             ("certificate.renew", actor, key, 200),
@@ -220,7 +220,7 @@ async def test_repeated_rejections_are_recorded_once() -> None:
             await api.client.post("/api/v1/token", json={}, headers={"X-API-Key": f"guess-{number}"})
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token(Scope.READ))
         recorded = await entries(api)
-        assert [brief(entry) for entry in recorded] == [
+        assert [summarize_entry(entry) for entry in recorded] == [
             ("certificate.request", "token t-alice-read", "alice/test/a.example", 403),
             ("token.create", "", "", 401),
         ]

@@ -18,7 +18,7 @@ from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.web.browser import administrator, owner
 
 EXPORT = "/api/v1/audit/export"
-MOST_IN_THE_MAP = 1000
+MAX_REPLICATED_ENTRIES = 1000
 
 
 async def fill(api: Api, count: int) -> None:
@@ -84,7 +84,7 @@ async def test_ui_export_uses_page_filters(autojump_clock: MockClock) -> None:
 async def test_interrupted_export_fails_on_client(version: dict[str, bool]) -> None:
     async with open_server() as server, audited(server.api):
         api = server.api
-        for number in range(MOST_IN_THE_MAP + 500):
+        for number in range(MAX_REPLICATED_ENTRIES + 500):
             api.world.audit.record_action(action="token.create", object=f"{number}", status=201)
             if number % 100 == 99:
                 await api.world.audit._try_store_pending()

@@ -8,19 +8,19 @@ from msgspec.structs import replace
 
 from acme_manager.domain.certificate import Certificate
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, NOW, MovableClock, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 
 PATH = "/api/v1/operations"
 
 
-async def make(api: Api) -> Certificate:
-    return (await api.world.certificates.request(ALICE, wish())).certificate
+async def create_certificate(api: Api) -> Certificate:
+    return (await api.world.certificates.request(ALICE, certificate_params())).certificate
 
 
 async def test_operation_can_be_previewed_started_paused_resumed_and_aborted() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        await make(api)
+        await create_certificate(api)
         clock.at = NOW + timedelta(hours=1)
         body = {"names": ["*.com"], "revoke": True, "reason": "superseded"}
         response = await api.client.post(f"{PATH}/replace", headers=ADMIN, json=body | {"preview": True})
@@ -60,7 +60,7 @@ async def test_operation_can_be_previewed_started_paused_resumed_and_aborted() -
 
 async def test_start_response_lists_unknown_serial_numbers() -> None:
     async with open_api() as api:
-        certificate = await make(api)
+        certificate = await create_certificate(api)
         response = await api.client.post(f"{PATH}/renew", headers=ADMIN, json={"serials": [certificate.serial, "c3"]})
         started = await response.get_json()
         assert (response.status_code, started["total"]) == (202, 1)
@@ -79,7 +79,7 @@ async def test_start_response_lists_unknown_serial_numbers() -> None:
 )
 async def test_empty_or_unknown_selection_is_rejected(body: dict[str, object], field: str) -> None:
     async with open_api() as api:
-        await make(api)
+        await create_certificate(api)
         response = await api.client.post(f"{PATH}/renew", headers=ADMIN, json=body)
         assert response.status_code == 400
         problem = await response.get_json()
@@ -98,6 +98,6 @@ async def test_operations_require_admin_and_unknown_id_is_not_found() -> None:
 
 async def test_operation_includes_certificate_from_go_version() -> None:
     async with open_api() as api:
-        api.world.state.publish_certificate(replace(await make(api), issued_at=0))
+        api.world.state.publish_certificate(replace(await create_certificate(api), issued_at=0))
         response = await api.client.post(f"{PATH}/renew", headers=ADMIN, json={"all": True})
         assert (await response.get_json())["total"] == 1

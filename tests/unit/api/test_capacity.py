@@ -40,7 +40,9 @@ def head(path: str, headers: Mapping[str, str]) -> bytes:
 
 
 @asynccontextmanager
-async def waiting(server: Server, headers: Mapping[str, str], count: int) -> AsyncIterator[list[trio.SocketStream]]:
+async def open_long_polls(
+    server: Server, headers: Mapping[str, str], count: int
+) -> AsyncIterator[list[trio.SocketStream]]:
     """Open `count` connections that long-poll for a change."""
     before = server.api.served("acme_manager_http_requests_in_flight") or 0
     streams = [await server.connect() for _ in range(count)]
@@ -55,7 +57,7 @@ async def waiting(server: Server, headers: Mapping[str, str], count: int) -> Asy
 async def test_other_clients_are_served_when_owner_reaches_limit() -> None:
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")
-        async with waiting(server, alice, SMALL.max_requests_per_owner) as streams:
+        async with open_long_polls(server, alice, SMALL.max_requests_per_owner) as streams:
             for headers in (alice, server.api.token(Scope.READ)):  # the limit applies to all tokens of the owner
                 refused = await client.get(WAIT, headers=headers)
                 assert (refused.status_code, refused.json()["type"]) == (503, "/problems/busy")
@@ -63,7 +65,7 @@ async def test_other_clients_are_served_when_owner_reaches_limit() -> None:
                 assert "'alice' has reached the limit of 5 concurrent requests" in refused.json()["detail"]
             for path, headers in (("/health", {}), ("/ready", {}), ("/api/v1/token", ADMIN), ("/api/v1/events", bob)):
                 assert (await client.get(path, headers=headers)).status_code == 200, path
-            async with waiting(server, bob, SMALL.max_requests - SMALL.max_requests_per_owner):
+            async with open_long_polls(server, bob, SMALL.max_requests - SMALL.max_requests_per_owner):
                 carol = server.api.token(username="carol")
                 assert (await client.get(WAIT, headers=carol)).status_code == 503
                 assert (await client.get("/api/v1/token", headers=ADMIN)).status_code == 200
@@ -91,7 +93,7 @@ async def test_new_connection_evicts_longest_idle_connection() -> None:
 async def test_full_node_asks_tokens_to_retry_and_serves_health() -> None:
     async with open_server() as server:
         owners = [server.api.token(username=name) for name in ("alice", "bob")]
-        async with waiting(server, owners[0], 4), waiting(server, owners[1], 4):
+        async with open_long_polls(server, owners[0], 4), open_long_polls(server, owners[1], 4):
             silent = [await server.connect() for _ in range(SMALL.max_connections - 8)]
             for path, headers, status in (
                 ("/api/v1/certificate/metadata", owners[0], b"503"),

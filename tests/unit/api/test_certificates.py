@@ -19,7 +19,7 @@ from tests.unit.api.world import open_api
 from tests.unit.services.world import MovableClock
 
 PATH = "/api/v1/certificate"
-WISH = {"domain": "example.com", "issuer": "test"}
+REQUEST_BODY = {"domain": "example.com", "issuer": "test"}
 
 
 def csr(*names: str) -> str:
@@ -34,21 +34,21 @@ def csr(*names: str) -> str:
 async def test_update_and_delete_report_certificates_still_valid() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        await client.post(PATH, json=WISH, headers=caller)
-        labelled = await client.put(PATH, json=WISH | {"labels": "a=b"}, headers=caller)
+        await client.post(PATH, json=REQUEST_BODY, headers=caller)
+        labelled = await client.put(PATH, json=REQUEST_BODY | {"labels": "a=b"}, headers=caller)
         assert "still_valid" not in await labelled.get_json()
-        still_valid = (await (await client.put(PATH, json=WISH | {"days": 30}, headers=caller)).get_json())[
+        still_valid = (await (await client.put(PATH, json=REQUEST_BODY | {"days": 30}, headers=caller)).get_json())[
             "still_valid"
         ]
         assert still_valid.startswith(
             '1 earlier version is still valid at the CA; the same request with "revoke": true'
         )
-        revoked = await client.put(PATH, json=WISH | {"days": 30, "revoke": True}, headers=caller)
+        revoked = await client.put(PATH, json=REQUEST_BODY | {"days": 30, "revoke": True}, headers=caller)
         assert "still_valid" not in await revoked.get_json()
-        await client.put(PATH, json=WISH, headers=caller)
+        await client.put(PATH, json=REQUEST_BODY, headers=caller)
         left = (await client.delete(f"{PATH}/test/example.com", headers=caller)).headers["Still-Valid"]
         assert left == "2 versions are still valid at the CA; the same request with revoke=true revokes them"
-        await client.post(PATH, json=WISH, headers=caller)
+        await client.post(PATH, json=REQUEST_BODY, headers=caller)
         deleted = await client.delete(f"{PATH}/test/example.com?revoke=true", headers=caller)
         assert (deleted.status_code, "Still-Valid" in deleted.headers) == (204, False)
         for never in ("a.example", "a%0Ab", ".."):
@@ -59,16 +59,16 @@ async def test_a_response_names_the_fields_that_were_ignored() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
         created = await client.post(
-            PATH, json=WISH | {"sans": "a.example.com", "keyType": "x", "é\n": 1}, headers=caller
+            PATH, json=REQUEST_BODY | {"sans": "a.example.com", "keyType": "x", "é\n": 1}, headers=caller
         )
         assert (created.status_code, created.headers["Ignored-Fields"]) == (201, "sans, keyType, é?")
-        assert "Ignored-Fields" not in (await client.put(PATH, json=WISH, headers=caller)).headers
+        assert "Ignored-Fields" not in (await client.put(PATH, json=REQUEST_BODY, headers=caller)).headers
 
 
 async def test_a_certificate_is_created_read_changed_and_deleted() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        created = await client.post(PATH, json=WISH | {"csr": csr("example.com")}, headers=caller)
+        created = await client.post(PATH, json=REQUEST_BODY | {"csr": csr("example.com")}, headers=caller)
         assert created.status_code == 201
         assert created.headers["Owner"] == "alice"
         assert created.content_type == "application/json"
@@ -84,7 +84,7 @@ async def test_a_certificate_is_created_read_changed_and_deleted() -> None:
         read = await client.get(f"{PATH}/test/example.com", headers=caller)
         assert (read.status_code, (await read.get_json())["cert"]) == (200, record["cert"])
 
-        changed = await client.put(PATH, json=WISH | {"csr": record["csr"], "labels": "team=a"}, headers=caller)
+        changed = await client.put(PATH, json=REQUEST_BODY | {"csr": record["csr"], "labels": "team=a"}, headers=caller)
         assert changed.status_code == 200
         assert (await changed.get_json())["labels"] == "team=a"
         assert (await changed.get_json())["cert"] == record["cert"]
@@ -97,7 +97,7 @@ async def test_a_certificate_is_created_read_changed_and_deleted() -> None:
 async def test_certificate_is_addressable_by_name() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        assert (await client.post(PATH, json=WISH | {"name": "web"}, headers=caller)).status_code == 201
+        assert (await client.post(PATH, json=REQUEST_BODY | {"name": "web"}, headers=caller)).status_code == 201
         for path in (f"{PATH}/web", f"{PATH}/any/thing?name=web"):
             response = await client.get(path, headers=caller)
             assert (response.status_code, (await response.get_json())["name"]) == (200, "web")
@@ -115,7 +115,7 @@ async def test_delete_accepts_all_spellings_of_revoke() -> None:
             ("?revoke=True", 3),
             ("?revoke=1", 4),
         ):  # including the earlier versions
-            assert (await client.post(PATH, json=WISH, headers=caller)).status_code == 201
+            assert (await client.post(PATH, json=REQUEST_BODY, headers=caller)).status_code == 201
             refused = await client.delete(f"{PATH}/test/example.com?revoke=ture", headers=caller)
             assert (refused.status_code, (await refused.get_json())["error"]) == (400, "'revoke' must be true or false")
             assert (await client.delete(f"{PATH}/test/example.com{query}", headers=caller)).status_code == 204
@@ -145,7 +145,7 @@ async def test_missing_scope_error_contains_only_requested_identity(
 ) -> None:
     async with open_api() as api:
         caller = api.token(*(set(Scope) - {scope}))
-        response = await api.client.open(path, method=method, json=WISH, headers=caller)
+        response = await api.client.open(path, method=method, json=REQUEST_BODY, headers=caller)
         document = await response.get_json()
         assert response.status_code == 403
         assert document["error"] == document["err"] == f"invalid scope, missing '{scope}' scope"
@@ -157,7 +157,7 @@ async def test_missing_scope_error_contains_only_requested_identity(
 async def test_server_generated_key_requires_read_scope() -> None:
     async with open_api() as api:
         creator = api.token(Scope.CREATE)
-        created = await api.client.post(PATH, json=WISH, headers=creator)
+        created = await api.client.post(PATH, json=REQUEST_BODY, headers=creator)
         assert created.status_code == 201
         assert "private_key" not in await created.get_json()
         read = await api.client.get(f"{PATH}/test/example.com", headers=api.token(Scope.READ))
@@ -169,15 +169,15 @@ async def test_server_generated_key_requires_read_scope() -> None:
 
 async def test_owners_do_not_see_each_other() -> None:
     async with open_api() as api:
-        assert (await api.client.post(PATH, json=WISH, headers=api.token())).status_code == 201
+        assert (await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())).status_code == 201
         other, before = api.token(username="bob"), dict(api.world.state.certificates.items())
         for method, path, body in (
             ("GET", "/test/{}", None),
             ("GET", "/metadata?issuer=test&domain={}", None),
             ("GET", "/attempts?issuer=test&domain={}", None),
             ("GET", "/reports?issuer=test&domain={}", None),
-            ("PUT", "", WISH),
-            ("POST", "/renew", WISH),
+            ("PUT", "", REQUEST_BODY),
+            ("POST", "/renew", REQUEST_BODY),
             ("DELETE", "/test/{}?revoke=true", None),
         ):
             outcomes = []
@@ -256,8 +256,8 @@ async def test_invalid_body_error_states_expected_value(method: str, body: bytes
 async def test_certificate_problems_include_go_fields() -> None:
     async with open_api() as api:
         caller, client = api.token(), api.client
-        assert (await client.post(PATH, json=WISH, headers=caller)).status_code == 201
-        twice = await client.post(PATH, json=WISH, headers=caller)
+        assert (await client.post(PATH, json=REQUEST_BODY, headers=caller)).status_code == 201
+        twice = await client.post(PATH, json=REQUEST_BODY, headers=caller)
         text = await twice.get_data(as_text=True)
         document = await twice.get_json()
         assert twice.status_code == 409
@@ -287,7 +287,7 @@ async def test_issuance_error_reaches_caller(error: Exception, status: int, wait
             raise error
 
         api.services.certificates.request = fail  # type: ignore[assignment, method-assign]
-        response = await api.client.post(PATH, json=WISH, headers=api.token())
+        response = await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())
         assert (response.status_code, response.headers.get("Retry-After")) == (status, wait)
         assert (await response.get_json())["err"] == str(error)
 
@@ -301,9 +301,9 @@ async def test_conflicting_concurrent_request_is_rejected() -> None:
 
     async with open_api(before=before) as api, trio.open_nursery() as nursery:
         caller = api.token()
-        nursery.start_soon(lambda: api.client.post(PATH, json=WISH, headers=caller))
+        nursery.start_soon(lambda: api.client.post(PATH, json=REQUEST_BODY, headers=caller))
         await reached.wait()
-        second = await api.client.post(PATH, json=WISH | {"san": "www.example.com"}, headers=caller)
+        second = await api.client.post(PATH, json=REQUEST_BODY | {"san": "www.example.com"}, headers=caller)
         go.set()
         assert second.status_code == 429
         assert int(second.headers["Retry-After"]) >= 1
@@ -319,10 +319,10 @@ async def test_username_invalid_in_header_does_not_break_response() -> None:
 
 async def test_manual_renewal_and_scheduled_renewal_in_list() -> None:
     async with open_api() as api:
-        first = await (await api.client.post(PATH, json=WISH, headers=api.token())).get_json()
-        refused = await api.client.post(f"{PATH}/renew", json=WISH, headers=api.token(Scope.CREATE))
+        first = await (await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())).get_json()
+        refused = await api.client.post(f"{PATH}/renew", json=REQUEST_BODY, headers=api.token(Scope.CREATE))
         assert refused.status_code == 403
-        renewed = await api.client.post(f"{PATH}/renew", json=WISH, headers=api.token(Scope.UPDATE))
+        renewed = await api.client.post(f"{PATH}/renew", json=REQUEST_BODY, headers=api.token(Scope.UPDATE))
         body = await renewed.get_json()
         assert renewed.status_code == 200
         assert body["renewal_count"] == 1
@@ -342,12 +342,12 @@ async def test_manual_renewal_and_scheduled_renewal_in_list() -> None:
         ({}, 400, "by its 'name', or by 'issuer' and 'domain'"),
         ({"issuer": "test"}, 400, "by its 'name', or by 'issuer' and 'domain'"),
         ({"name": "nobody"}, 404, "'alice/nobody' not found"),
-        (WISH, 403, "may not request: example.com"),
+        (REQUEST_BODY, 403, "may not request: example.com"),
     ],
 )
 async def test_rejected_renewal_includes_reason(body: dict[str, str], status: int, text: str) -> None:
     async with open_api() as api:
-        await api.client.post(PATH, json=WISH, headers=api.token())
+        await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())
         limited = api.token(Scope.UPDATE, domains=("*.example.org",))
         response = await api.client.post(f"{PATH}/renew", json=body, headers=limited)
         assert response.status_code == status
@@ -357,7 +357,7 @@ async def test_rejected_renewal_includes_reason(body: dict[str, str], status: in
 async def test_revocation_reason_is_sent_to_ca() -> None:
     async with open_api() as api:
         for number, reason in enumerate(("keycompromise", "4", "")):
-            params = WISH | {"name": f"n{number}"}
+            params = REQUEST_BODY | {"name": f"n{number}"}
             await api.client.post(PATH, json=params, headers=api.token())
             query = f"revoke=true&reason={reason}"
             assert (await api.client.delete(f"{PATH}/n{number}?{query}", headers=api.token())).status_code == 204
@@ -367,7 +367,7 @@ async def test_revocation_reason_is_sent_to_ca() -> None:
 @pytest.mark.parametrize("query", ["revoke=true&reason=7", "revoke=true&reason=nope", "reason=1"])
 async def test_invalid_or_unused_revocation_reason_is_rejected(query: str) -> None:
     async with open_api() as api:
-        await api.client.post(PATH, json=WISH | {"name": "n"}, headers=api.token())
+        await api.client.post(PATH, json=REQUEST_BODY | {"name": "n"}, headers=api.token())
         response = await api.client.delete(f"{PATH}/n?{query}", headers=api.token())
         assert response.status_code == 400
         assert (await response.get_json())["complaints"][0]["field"] == "reason"
@@ -378,17 +378,17 @@ async def test_update_and_delete_honor_if_match() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         caller, client = api.token(), api.client
-        await client.post(PATH, json=WISH, headers=caller)
+        await client.post(PATH, json=REQUEST_BODY, headers=caller)
         read = (await client.get(f"{PATH}/test/example.com", headers=caller)).headers["ETag"]
         (listed,) = await (await client.get(f"{PATH}/metadata", headers=caller)).get_json()
         assert read == f'"{listed["updated_at"]}"'
         clock.at += timedelta(seconds=1)
-        changed = await client.put(PATH, json=WISH | {"labels": "team=a"}, headers=caller | {"If-Match": read})
+        changed = await client.put(PATH, json=REQUEST_BODY | {"labels": "team=a"}, headers=caller | {"If-Match": read})
         assert changed.status_code == 200
         newer = changed.headers["ETag"]
         assert newer != read
 
-        late = await client.put(PATH, json=WISH | {"renewal_days": "9"}, headers=caller | {"If-Match": read})
+        late = await client.put(PATH, json=REQUEST_BODY | {"renewal_days": "9"}, headers=caller | {"If-Match": read})
         problem = await late.get_json()
         assert (late.status_code, late.headers["ETag"], problem["type"]) == (412, newer, "/problems/outdated")
         assert problem["changes"] == [{"field": "renewal_days", "now": ""}, {"field": "labels", "now": "team=a"}]
@@ -403,6 +403,8 @@ async def test_update_and_delete_honor_if_match() -> None:
         by_proxies = (f"W/{newer}", *(f'{newer[:-1]}-{packed}"' for packed in ("gzip", "br", "zstd")))
         for versions in (f'"1", {newer}', "*", *by_proxies):  # compressing proxies modify the ETag
             assert (
-                await client.put(PATH, json=WISH | {"labels": "team=a"}, headers=caller | {"If-Match": versions})
+                await client.put(
+                    PATH, json=REQUEST_BODY | {"labels": "team=a"}, headers=caller | {"If-Match": versions}
+                )
             ).status_code == 200
         assert (await client.delete(address, headers=caller | {"If-Match": newer})).status_code == 204

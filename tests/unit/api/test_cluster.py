@@ -17,7 +17,7 @@ from tests.unit.services.world import ALICE, NOW
 JSON = {"Accept": "application/json"}
 
 
-class Three(SingleNode):
+class ThreeNodeCluster(SingleNode):
     """A cluster with a leader, a follower and a dead node."""
 
     def __init__(self) -> None:
@@ -40,7 +40,7 @@ class Three(SingleNode):
 
 
 async def test_ring_returns_json_when_accepted() -> None:
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         response = await api.client.get("/ring", headers=JSON)
         record = await response.get_json()
         assert list(record) == ["shards", "now"]
@@ -62,7 +62,7 @@ async def test_ring_returns_json_when_accepted() -> None:
     ],
 )
 async def test_ring_redirects_only_browsers_to_ui(accept: str | None, status: int) -> None:
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         response = await api.client.get("/ring", headers={"Accept": accept} if accept else {})
         assert response.status_code == status
         if status == 303:
@@ -110,7 +110,7 @@ async def test_the_memberlist_has_everything_but_secrets() -> None:
 
 
 async def test_dead_member_can_be_forgotten() -> None:
-    async with open_api(replaced={"cluster": (cluster := Three())}) as api:
+    async with open_api(replaced={"cluster": (cluster := ThreeNodeCluster())}) as api:
         response = await api.client.post("/ring", form={"forget": "<b>node-3"}, headers=ADMIN)
         assert (response.status_code, response.headers["Location"], cluster.forgotten) == (302, "#", ["<b>node-3"])
 
@@ -128,7 +128,7 @@ async def test_dead_member_can_be_forgotten() -> None:
 async def test_invalid_forget_request_is_rejected(
     form: dict[str, str], headers: dict[str, str], status: int, words: str
 ) -> None:
-    async with open_api(replaced={"cluster": (cluster := Three())}) as api:
+    async with open_api(replaced={"cluster": (cluster := ThreeNodeCluster())}) as api:
         response = await api.client.post("/ring", form=form, headers=headers)
         assert response.status_code == status
         assert words in (await response.get_json())["detail"]
@@ -143,7 +143,7 @@ async def test_forgetting_unknown_member_returns_not_found() -> None:
 
 async def test_only_leader_forgets_member() -> None:
     async with (
-        open_server(replaced={"cluster": (leader := Three())}) as second,
+        open_server(replaced={"cluster": (leader := ThreeNodeCluster())}) as second,
         open_server(replaced={"cluster": Follower(second.url)}) as first,
         first.client() as client,
     ):

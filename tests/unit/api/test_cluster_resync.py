@@ -7,14 +7,14 @@ from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.errors import NoQuorum, StorageUnavailable
 from tests.unit.api.served import Follower
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 PATH = "/api/v1/operations/resync"
 
 
 async def test_resync_applies_manual_storage_changes() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         await api.world.storage.delete("certificates/alice/test/example.com")
         response = await api.client.post(PATH, headers=ADMIN)
         result = await response.get_json()

@@ -7,9 +7,9 @@ import pytest
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 
-SHOP = made("shop.example.com", "shop.example.com", by="Other CA")
+SHOP = make_certificate("shop.example.com", "shop.example.com", by="Other CA")
 SCAN = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "shop.example.com:443"}]}
 NEW_PATH = "/api/v1/discovery"
 OLD_PATH = "/api/v1/findings"

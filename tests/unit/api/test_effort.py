@@ -26,13 +26,13 @@ _PATHS = (
 )
 
 
-def _add(api: Api, owner: str, number: int) -> None:
+def _add_certificates(api: Api, owner: str, number: int) -> None:
     for index in range(number):
         certificate = Certificate(owner=owner, issuer="test", domain=f"host{index}.example", fingerprint=f"{index}")
         api.world.state.certificates.put(certificate.key, certificate)
 
 
-async def _calls(api: Api, path: str, headers: dict[str, str]) -> int:
+async def _count_calls(api: Api, path: str, headers: dict[str, str]) -> int:
     """Return the number of function calls needed to serve a request with warm caches."""
     for _ in range(2):
         assert (await api.client.get(path, headers=headers)).status_code == 200
@@ -48,18 +48,18 @@ async def _calls(api: Api, path: str, headers: dict[str, str]) -> int:
 async def test_query_cost_is_independent_of_other_owners() -> None:
     async with open_api() as api:
         headers = api.token()
-        _add(api, "alice", 5)
-        _add(api, "bob", 5)
-        before = {path: await _calls(api, path, headers) for path in _PATHS}
-        _add(api, "bob", _OTHERS)
+        _add_certificates(api, "alice", 5)
+        _add_certificates(api, "bob", 5)
+        before = {path: await _count_calls(api, path, headers) for path in _PATHS}
+        _add_certificates(api, "bob", _OTHERS)
         for path in _PATHS:
-            assert await _calls(api, path, headers) < before[path] + _OTHERS * 0.7, path
+            assert await _count_calls(api, path, headers) < before[path] + _OTHERS * 0.7, path
 
 
 async def test_page_cost_depends_on_page_size() -> None:
     async with open_api() as api:
         headers, path = api.token(), "/api/v1/certificate/metadata?limit=5"
-        _add(api, "alice", 10)
-        before = await _calls(api, path, headers)
-        _add(api, "alice", _OTHERS)
-        assert await _calls(api, path, headers) < before + _OTHERS * 0.7
+        _add_certificates(api, "alice", 10)
+        before = await _count_calls(api, path, headers)
+        _add_certificates(api, "alice", _OTHERS)
+        assert await _count_calls(api, path, headers) < before + _OTHERS * 0.7

@@ -3,7 +3,7 @@ from __future__ import annotations
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.services.world import ALICE, NOW, certificate_params
 
 ID = CertificateId("alice", "test", "example.com")
 URL = "/api/v1/certificate/test/example.com"
@@ -11,7 +11,7 @@ URL = "/api/v1/certificate/test/example.com"
 
 async def test_only_successful_fetches_are_recorded() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         good, bad = api.token(Scope.READ), api.token(Scope.CREATE)
         assert (await api.client.get(URL, headers={**bad, "User-Agent": "refused/1"})).status_code == 403
         assert (await api.client.get(URL + "x", headers={**good, "User-Agent": "lost/1"})).status_code == 404

@@ -40,11 +40,11 @@ def clock() -> MovableClock:
 async def api(clock: MovableClock) -> AsyncIterator[Api]:
     async with open_api(clock=clock) as opened:
         opened.world.findings.record_check("test", None)
-        keep(opened, issued(SHOP), issued(MAIL, age=10))
+        store_certificates(opened, issued(SHOP), issued(MAIL, age=10))
         yield opened
 
 
-def keep(api: Api, *certificates: Certificate) -> None:
+def store_certificates(api: Api, *certificates: Certificate) -> None:
     for certificate in certificates:
         api.world.state.certificates.put(certificate.id.key, certificate)
 
@@ -63,7 +63,7 @@ async def forecast(api: Api, headers: dict[str, str] = ADMIN) -> dict[str, Any]:
     return body
 
 
-async def monitored(api: Api) -> float:
+async def read_days_until_outage(api: Api) -> float:
     """Return the days until the next outage, according to the metric."""
     api.world.state.loaded.set()
     text = await (await api.client.get("/metrics")).get_data(as_text=True)
@@ -83,24 +83,24 @@ async def test_hanging_renewal_does_not_hide_expiry_and_invalid_date_is_not_expi
     api: Api,
 ) -> None:
     """As reported to cert-manager (7895) and to CertMate (786)."""
-    keep(api, issued("undated.example", expires="soon"))
+    store_certificates(api, issued("undated.example", expires="soon"))
     assert await forecast(api) == {"unseen": 3}
-    keep(api, issued(SHOP, age=91))
+    store_certificates(api, issued(SHOP, age=91))
     began = (NOW - DAY / 48).isoformat()
     record = json.dumps([{"began": began, "outcome": "running", "reason": "due", "steps": []}]).encode()
     api.world.cluster.put(f"attempt/alice/test/{SHOP}", record)
-    assert (await forecast(api))["until"] == await monitored(api) == -1
+    assert (await forecast(api))["until"] == await read_days_until_outage(api) == -1
 
 
 async def test_overdue_renewal_affects_forecast_and_metric(api: Api) -> None:
-    keep(api, issued(SHOP, age=80))
-    assert (await forecast(api))["until"] == await monitored(api) == 10
+    store_certificates(api, issued(SHOP, age=80))
+    assert (await forecast(api))["until"] == await read_days_until_outage(api) == 10
 
 
 async def test_intentionally_late_renewal_raises_no_alert(api: Api) -> None:
     """As reported to cert-utils-operator (180)."""
     late = {"renewal_days": "5", "renewal_date": format_go_time(NOW + 3 * DAY)}
-    keep(api, issued(SHOP, age=82, **late))
+    store_certificates(api, issued(SHOP, age=82, **late))
     assert "until" not in await forecast(api)
 
 
@@ -133,7 +133,7 @@ async def test_storage_outage_and_expiring_server_certificate_affect_all_owners(
 
 
 async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api) -> None:
-    keep(api, issued(SHOP, profile="classic", dns_challenge="route53"))
+    store_certificates(api, issued(SHOP, profile="classic", dns_challenge="route53"))
     api.world.findings.record_check("test", None, withdrawn={"classic": 1})
     result = await forecast(api)
     assert (result["until"], result["reason"]) == (60, "Renewals at issuer test will fail")
@@ -154,7 +154,7 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     api: Api,
 ) -> None:
     times = {"expires": format_go_time(NOW + 3 * DAY), "renewal_date": format_go_time(NOW + DAY)}
-    keep(api, issued("short.example", age=3, days=6, **times))
+    store_certificates(api, issued("short.example", age=3, days=6, **times))
     for days, until in ((2, None), (4, 3)):
         api.world.budgets.record_failure(
             "test", [], IssuerRateLimited("too many", retry_after=days * DAY.total_seconds())
@@ -169,8 +169,8 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
 
 
 async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api) -> None:
-    keep(api, *(issued(f"{number}.example", age=60, owner="bob") for number in range(40)))
-    keep(api, issued("last.example", age=59))
+    store_certificates(api, *(issued(f"{number}.example", age=60, owner="bob") for number in range(40)))
+    store_certificates(api, issued("last.example", age=59))
     config = api.services.settings.config
 
     def limit(**limits: TokenBucketLimit) -> None:
@@ -189,7 +189,7 @@ async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api
     assert "until" not in await forecast(api)
     limit(certificates_per_domain=TokenBucketLimit(1, 100 * DAY.total_seconds()))  # each certificate has its own domain
     assert "until" not in await forecast(api)
-    keep(api, *(issued(f"{number}.{SHOP}", age=60) for number in range(2)))
+    store_certificates(api, *(issued(f"{number}.{SHOP}", age=60) for number in range(2)))
     assert (await forecast(api))["until"] == 30
 
 
@@ -198,7 +198,7 @@ async def test_failing_renewal_forecasts_expiry_and_revocation_is_immediate(api:
     result = await forecast(api)
     assert (result["until"], result["certificate"]["domain"]) == (80, MAIL)
     assert "no" in result["reason"]
-    keep(api, issued(SHOP, revoked_at=to_unix_milliseconds(NOW - DAY)))
+    store_certificates(api, issued(SHOP, revoked_at=to_unix_milliseconds(NOW - DAY)))
     assert (await forecast(api))["until"] == -1
 
 
@@ -213,7 +213,7 @@ async def test_failing_renewal_forecasts_expiry_and_revocation_is_immediate(api:
 )
 async def test_outdated_host_forecasts_expiry_of_old_certificate(api: Api, facts: dict[str, Any], until: float) -> None:
     old = f"a0:{to_unix_milliseconds(NOW - 78 * DAY)}:{to_unix_milliseconds(NOW + 12 * DAY)}"
-    keep(api, issued(SHOP, others=old))
+    store_certificates(api, issued(SHOP, others=old))
     report(api, "web-1", **facts)
     result = await forecast(api)
     assert (result["until"], result["host"]) == (until, "web-1")
@@ -243,8 +243,8 @@ async def test_expiring_token_stops_delivery_unless_renewed(api: Api) -> None:
 
 
 async def test_owner_forecast_covers_own_certificates_and_metric_covers_all(api: Api) -> None:
-    keep(api, issued("old.example", age=88, owner="bob"))
+    store_certificates(api, issued("old.example", age=88, owner="bob"))
     api.world.state.renewals.put("bob/test/old.example", RenewalState(leaf="old.example", failures=3, cause="dns"))
     assert (await forecast(api))["until"] == 2
     assert "until" not in await forecast(api, api.token())
-    assert await monitored(api) == 2
+    assert await read_days_until_outage(api) == 2

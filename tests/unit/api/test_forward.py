@@ -57,7 +57,7 @@ async def follower(cluster: Follower, **options: Any) -> AsyncIterator[httpx.Asy
         yield client
 
 
-def same(one: httpx.Response, other: httpx.Response) -> bool:
+def are_responses_equal(one: httpx.Response, other: httpx.Response) -> bool:
     """Return True if two responses are equal apart from their per-request headers."""
     differing = {"date", "x-request-id", "x-acme-manager-stamp"}
     headers = [
@@ -139,7 +139,9 @@ async def test_response_is_identical_on_every_node() -> None:
         id = {"X-Request-ID": "same"}
         for method, path, options in calls:
             options["headers"] = {**options.get("headers", {}), **id}
-            assert same(await here.request(method, path, **options), await there.request(method, path, **options))
+            assert are_responses_equal(
+                await here.request(method, path, **options), await there.request(method, path, **options)
+            )
 
 
 async def test_leader_retry_after_is_passed_through() -> None:
@@ -445,7 +447,7 @@ async def test_stale_connections_are_not_reused_after_leader_restart() -> None:
         assert (len(first.scopes), len(second.scopes)) == (1, 1)
 
 
-class Endless:
+class HangingCertificateService:
     """A certificate service whose requests never finish."""
 
     async def request(self, *_: Any) -> None:
@@ -453,7 +455,7 @@ class Endless:
 
 
 async def test_leader_honors_caller_deadline() -> None:
-    async with pair(replaced={"certificates": Endless()}) as nodes:
+    async with pair(replaced={"certificates": HangingCertificateService()}) as nodes:
         headers = {**nodes.leader.api.token(), "X-Acme-Manager-Deadline": str(QUICK)}
         for node in (nodes.follower, nodes.leader):
             async with node.client() as client:

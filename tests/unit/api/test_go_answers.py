@@ -20,10 +20,10 @@ from acme_manager.domain.token import encode_bearer_token
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.integration.site import csr_for
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import nowhere
+from tests.unit.services.world import unreachable_dns
 
 RECORDED = json.loads((Path(__file__).parents[2] / "data/go-answers.json").read_text())
-ONLY_OF_SOME = {"[]", "name", "labels", "days", "renewal_days", "csr"}  # lists are unordered
+OPTIONAL_FIELDS = {"[]", "name", "labels", "days", "renewal_days", "csr"}  # lists are unordered
 OF_ANOTHER_NAME = {
     "create again, other SAN": ["a.example.test"],
     "create, SAN not in the CSR": ["d.example.test"],
@@ -130,7 +130,7 @@ MEANT: Mapping[str, Mapping[str, str]] = {
 
 
 @attrs.frozen
-class Answer:
+class RecordedResponse:
     status: int
     type: str
     text: str | None  # None if the body was too long to record
@@ -187,7 +187,7 @@ class Client:
         }
         return cls(api, callers)
 
-    async def send(self, recorded: Mapping[str, Any], token_id: str) -> Answer:
+    async def send(self, recorded: Mapping[str, Any], token_id: str) -> RecordedResponse:
         body = recorded.get("body")
         if isinstance(body, dict):
             csr = {"csr": self._csr(recorded["name"], body)} if body.get("csr") == "(a CSR)" else {}
@@ -202,7 +202,7 @@ class Client:
         kind = (
             response.headers["Content-Type"].partition(";")[0] if text else ""
         )  # the test client invents a content type for an empty body
-        return Answer(response.status_code, kind, text)
+        return RecordedResponse(response.status_code, kind, text)
 
     def _csr(self, name: str, body: Mapping[str, str]) -> str:
         names = OF_ANOTHER_NAME.get(name) or [body.get("domain", "d.example.test"), *body.get("san", "").split(",")]
@@ -218,7 +218,7 @@ def with_issuer(api: Api, name: str) -> None:
     config = attrs.evolve(settings.issuers["test"], name=name, http_challenge="", dns_challenge="memory")
     settings.apply_config(attrs.evolve(settings.config, issuers={name: config}))
     issuers.replace_all({name: ConfiguredIssuer(config, api.world.ca)})
-    original_solver, others = issuers._dns_solver, nowhere()
+    original_solver, others = issuers._dns_solver, unreachable_dns()
     issuers._dns_solver = lambda one, owner: (
         original_solver(one, owner) if one == "memory" else others.create_solver(one, owner)
     )
@@ -230,7 +230,9 @@ async def test_responses_match_go_version_except_for_intended_differences() -> N
         client, token_id, differing = await Client.of(api), "", dict[str, str]()
         for recorded in RECORDED:
             name = recorded["name"]
-            theirs = Answer(recorded["status"], recorded["type"], recorded.get("text"), recorded.get("fields") or {})
+            theirs = RecordedResponse(
+                recorded["status"], recorded["type"], recorded.get("text"), recorded.get("fields") or {}
+            )
             ours = await client.send(recorded, token_id)
             if name == "token":
                 token_id = ours.document["id"]
@@ -238,7 +240,7 @@ async def test_responses_match_go_version_except_for_intended_differences() -> N
                 differing[name] = str(ours).replace(token_id or "{id}", "{id}")
             elif recorded["path"] != "/swagger/doc.json":  # ours is OpenAPI 3
                 expected, there = theirs.members or members_of(theirs.document), members_of(ours.document)
-                assert {field for field in expected if there.get(field) != expected[field]} <= ONLY_OF_SOME, name
+                assert {field for field in expected if there.get(field) != expected[field]} <= OPTIONAL_FIELDS, name
                 if ours.status < 400 and theirs.type == "text/plain" and theirs.text is not None:
                     assert ours.text == theirs.text
                 elif ours.status >= 400 and theirs.document:

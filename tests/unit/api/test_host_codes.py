@@ -15,12 +15,12 @@ from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailabl
 from acme_manager.services.access.enrollment import get_token_host_name
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, MovableClock, wish
+from tests.unit.services.world import ALICE, MovableClock, certificate_params
 
 HOST = "/api/v1/invitation/host"
 
 
-async def code_for(api: Api, domain: str = "example.com") -> str:
+async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
     (certificate,) = [candidate for _, candidate in api.world.state.certificates.items() if candidate.domain == domain]
     code, _ = await api.services.host_codes.create_enrollment_code(certificate)
     return code.text
@@ -36,39 +36,41 @@ def tokens_of(api: Api, host: str) -> list[Token]:
     return [token for token in api.services.tokens.list_tokens() if get_token_host_name(token) == host]
 
 
-async def visible(api: Api, bearer: str) -> set[str]:
+async def list_visible_domains(api: Api, bearer: str) -> set[str]:
     response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
     return {certificate["domain"] for certificate in await response.get_json()}
 
 
 async def test_each_code_grants_host_one_more_certificate() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(domain="*.example.com", dns_challenge="rfc2136"))
+        await api.world.certificates.request(ALICE, certificate_params(domain="*.example.com", dns_challenge="rfc2136"))
         for domain in ("www.example.com", "other.example.com"):
-            await api.world.certificates.request(ALICE, wish(domain=domain))
-        code = await code_for(api, "*.example.com")
+            await api.world.certificates.request(ALICE, certificate_params(domain=domain))
+        code = await create_enrollment_code(api, "*.example.com")
         _, preview = await join(api, code, host="")
         assert (preview["owner"], preview["names"], preview["token"]) == ("alice", ["*.example.com"], "")
         assert preview["certificate"]["issuer"] == "test"
 
         status, enrollment = await join(api, code)
         assert status == 200
-        assert await visible(api, enrollment["token"]) == {"*.example.com"}
+        assert await list_visible_domains(api, enrollment["token"]) == {"*.example.com"}
         (token,) = tokens_of(api, "web-1")
         assert token.scope == (Scope.READ,)
         assert token.renewal is not None
 
-        status, again = await join(api, await code_for(api, "www.example.com"), bearer=enrollment["token"])
+        status, again = await join(
+            api, await create_enrollment_code(api, "www.example.com"), bearer=enrollment["token"]
+        )
         assert (status, again["token"]) == (200, "")
-        assert await visible(api, enrollment["token"]) == {"*.example.com", "www.example.com"}
+        assert await list_visible_domains(api, enrollment["token"]) == {"*.example.com", "www.example.com"}
         assert tokens_of(api, "web-1") != [token]
 
 
 async def test_used_or_expired_code_is_rejected_with_reason() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        await api.world.certificates.request(ALICE, wish())
-        used, late = await code_for(api), await code_for(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        used, late = await create_enrollment_code(api), await create_enrollment_code(api)
         await join(api, used)
         for host in ("web-2", ""):
             status, problem = await join(api, used, host)
@@ -87,8 +89,8 @@ async def test_used_or_expired_code_is_rejected_with_reason() -> None:
 
 async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        code, put = await code_for(api), api.world.storage.put
+        await api.world.certificates.request(ALICE, certificate_params())
+        code, put = await create_enrollment_code(api), api.world.storage.put
 
         async def fail(key: str, *args: Any, **named: Any) -> int:
             if key.startswith(failing):
@@ -107,8 +109,8 @@ async def test_a_code_can_be_used_again_after_storage_has_failed(monkeypatch: py
 
 async def test_host_keeps_existing_token_that_cannot_access_certificate() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        code = await code_for(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        code = await create_enrollment_code(api)
         for headers, reason in (
             (api.token(username="bob"), "an agent can have only one owner"),
             (
@@ -125,8 +127,8 @@ async def test_host_keeps_existing_token_that_cannot_access_certificate() -> Non
 
 async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        code = await code_for(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        code = await create_enrollment_code(api)
         metadata = api.services.certificates.get_metadata(
             next(iter(api.world.state.certificates.items()))[1].id, ALL_CERTIFICATES
         )
@@ -135,25 +137,25 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
         status, problem = await join(api, code)
         assert status == 404
         assert metadata.key in problem["detail"]
-        await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         own = api.services.certificates.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
             await api.services.host_codes.create_enrollment_code(own)
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
-    await api.world.certificates.update(ALICE, wish(domain=domain, **changes))
+    await api.world.certificates.update(ALICE, certificate_params(domain=domain, **changes))
 
 
 async def test_host_sees_only_its_certificate_after_names_change() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(san="old.example.com"))
-        _, enrollment = await join(api, await code_for(api))
+        await api.world.certificates.request(ALICE, certificate_params(san="old.example.com"))
+        _, enrollment = await join(api, await create_enrollment_code(api))
         await edit(api, san="new.example.com")
-        await api.world.certificates.request(ALICE, wish(domain="new.example.com"))
-        await api.world.certificates.request(ALICE, wish(domain="old.example.com"))
-        await api.world.certificates.request(ALICE, wish(name="second"))
-        assert await visible(api, enrollment["token"]) == {"example.com"}
+        await api.world.certificates.request(ALICE, certificate_params(domain="new.example.com"))
+        await api.world.certificates.request(ALICE, certificate_params(domain="old.example.com"))
+        await api.world.certificates.request(ALICE, certificate_params(name="second"))
+        assert await list_visible_domains(api, enrollment["token"]) == {"example.com"}
         response = await api.client.get("/api/v1/events", headers={"Authorization": f"Bearer {enrollment['token']}"})
         assert len((await response.get_json())["certificates"]) == 1
 
@@ -162,30 +164,30 @@ async def test_host_sees_only_its_certificate_after_names_change() -> None:
         assert (await api.services.tokens.replace_token(same))[0].certificates == token.certificates
         other = attrs.evolve(same, domains=("new.example.com",))
         _, bearer = await api.services.tokens.replace_token(other)
-        assert await visible(api, bearer) == {"new.example.com"}
+        assert await list_visible_domains(api, bearer) == {"new.example.com"}
 
 
 async def test_host_keeps_named_certificate_after_domain_change() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(name="shop"))
-        _, enrollment = await join(api, await code_for(api))
+        await api.world.certificates.request(ALICE, certificate_params(name="shop"))
+        _, enrollment = await join(api, await create_enrollment_code(api))
         await edit(api, "other.example", name="shop")
-        assert await visible(api, enrollment["token"]) == {"other.example"}
+        assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
 
 
 async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> None:
     """The certificate may have been deleted because its host was decommissioned."""
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        _, enrollment = await join(api, await code_for(api))
+        await api.world.certificates.request(ALICE, certificate_params())
+        _, enrollment = await join(api, await create_enrollment_code(api))
         for san, reached in (("", {"example.com"}), ("admin.example.com", set())):
             await api.client.delete("/api/v1/certificate/test/example.com", headers=api.token())
             await api.settle()
-            assert await visible(api, enrollment["token"]) == set()
-            await api.world.certificates.request(ALICE, wish(san=san))
-            assert await visible(api, enrollment["token"]) == reached
+            assert await list_visible_domains(api, enrollment["token"]) == set()
+            await api.world.certificates.request(ALICE, certificate_params(san=san))
+            assert await list_visible_domains(api, enrollment["token"]) == reached
             await api.services.host_tokens.bind_legacy_tokens()
-            assert await visible(api, enrollment["token"]) == reached
+            assert await list_visible_domains(api, enrollment["token"]) == reached
 
 
 async def test_previous_release_token_follows_its_original_certificates() -> None:
@@ -211,16 +213,18 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         api.world.state.tokens.publish("t-1", token_from_json("t-1", record))
         bearer = encode_bearer_token("t-1", "s")
         wildcard = {"dns_challenge": "rfc2136"}
-        await api.world.certificates.request(ALICE, wish(domain="*.example.com", san="example.com", **wildcard))
-        await api.world.certificates.request(ALICE, wish(domain="shop.example.com"))
-        await api.world.certificates.request(ALICE, wish(san="never.example.com"))
+        await api.world.certificates.request(
+            ALICE, certificate_params(domain="*.example.com", san="example.com", **wildcard)
+        )
+        await api.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+        await api.world.certificates.request(ALICE, certificate_params(san="never.example.com"))
         await edit(api, "shop.example.com", san="new.example.com")
-        assert await visible(api, bearer) == {"*.example.com"}
+        assert await list_visible_domains(api, bearer) == {"*.example.com"}
 
         assert await at.bind_legacy_tokens() == {"tokens": 1}
         assert await at.bind_legacy_tokens() == {"tokens": 0}
-        assert await visible(api, bearer) == {"*.example.com", "shop.example.com"}
+        assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}
         stored = (await api.world.storage.get("tokens/alice/t-1")).value
         assert stored == record | {"certificates": ["alice/test/*.example.com", "alice/test/shop.example.com"]}
         await edit(api, "*.example.com", san="more.example.com", **wildcard)
-        assert await visible(api, bearer) == {"*.example.com", "shop.example.com"}
+        assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}

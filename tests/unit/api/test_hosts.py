@@ -9,7 +9,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_certificate_name
 from tests.unit.api.served import Follower
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 REPORT, HOSTS = "/api/v1/certificate/report", "/api/v1/certificate/reports"
 WHERE = f"{HOSTS}?issuer=test&domain=example.com"
@@ -20,7 +20,7 @@ def body(host: str = "web1", **facts: Any) -> dict[str, Any]:
     return {"host": host, "version": "1.0", "certificates": [{**installed, **facts}]}
 
 
-async def tell(api: Api, report: dict[str, Any]) -> None:
+async def send_report(api: Api, report: dict[str, Any]) -> None:
     response = await api.client.post(REPORT, json=report, headers=api.token(Scope.CREATE))
     assert (response.status_code, await response.get_data()) == (204, b"")
     with api.services.worker_runs.record_run("hosts", 60, leader_only=True):  # the leader has loaded the other reports
@@ -29,11 +29,11 @@ async def tell(api: Api, report: dict[str, Any]) -> None:
 
 async def test_host_list_shows_installed_and_served_certificate() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, wish())
+        stored = await api.world.certificates.request(ALICE, certificate_params())
         current = stored.certificate.fingerprint
         served = {"ok": True, "serial": "04", "fingerprint": current, "at": "2026-11-24T12:00:02Z"}
-        await tell(api, body("web2", serial="03", installed_at="2026-11-24T12:00:00Z"))
-        await tell(api, body("web1", fingerprint=current, check="127.0.0.1:443", listed=True, served=served))
+        await send_report(api, body("web2", serial="03", installed_at="2026-11-24T12:00:00Z"))
+        await send_report(api, body("web1", fingerprint=current, check="127.0.0.1:443", listed=True, served=served))
         for where in (WHERE, WHERE.replace("example.com", "EXAMPLE.com")):
             response = await api.client.get(where, headers=api.token())
             assert response.status_code == 200
@@ -72,7 +72,7 @@ async def test_host_list_shows_installed_and_served_certificate() -> None:
 
 async def test_report_of_unknown_certificate_creates_no_metric_series() -> None:
     async with open_api() as api:
-        await tell(api, body(domain="made-up.example"))
+        await send_report(api, body(domain="made-up.example"))
         assert "made-up" not in await (await api.client.get("/metrics")).get_data(as_text=True)
         response = await api.client.get(f"{HOSTS}?issuer=test&domain=made-up.example", headers=api.token())
         assert response.status_code == 404
@@ -80,8 +80,8 @@ async def test_report_of_unknown_certificate_creates_no_metric_series() -> None:
 
 async def test_hosts_require_ownership_and_scope() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        await tell(api, body())
+        await api.world.certificates.request(ALICE, certificate_params())
+        await send_report(api, body())
         assert (await api.client.get(WHERE, headers=api.token(username="bob"))).status_code == 404
         assert (await api.client.get(WHERE, headers=api.token(Scope.CREATE))).status_code == 403
         assert (await api.client.get(WHERE)).status_code == 401
@@ -110,8 +110,8 @@ async def test_every_invalid_report_field_is_named(report: dict[str, Any], compl
 
 async def test_report_fields_follow_common_decoding_rules() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        await tell(
+        await api.world.certificates.request(ALICE, certificate_params())
+        await send_report(
             api, {"HOST": "a", "new": 1, "certificates": [body()["certificates"][0] | {"Served": None, "x": {}}]}
         )
         (host,) = await (await api.client.get(WHERE, headers=api.token())).get_json()
@@ -121,8 +121,8 @@ async def test_report_fields_follow_common_decoding_rules() -> None:
 
 async def test_unreachable_service_is_not_reported_as_outdated() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, wish())
-        await tell(api, body(fingerprint=stored.certificate.fingerprint, check="mail:25/smtp", unseen="busy"))
+        stored = await api.world.certificates.request(ALICE, certificate_params())
+        await send_report(api, body(fingerprint=stored.certificate.fingerprint, check="mail:25/smtp", unseen="busy"))
         (host,) = await (await api.client.get(WHERE, headers=api.token())).get_json()
         assert host["unseen"] == "busy"
         assert "served" not in host
@@ -145,8 +145,8 @@ def test_route_name_is_reserved_for_new_certificates() -> None:
 
 async def test_empty_host_list_is_not_returned_before_reports_are_loaded() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         response = await api.client.get(WHERE, headers=api.token())
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
-        await tell(api, body())
+        await send_report(api, body())
         assert (await api.client.get(WHERE, headers=api.token())).status_code == 200

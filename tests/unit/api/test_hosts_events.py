@@ -14,13 +14,13 @@ from acme_manager.domain.certificate import Certificate, compute_certificates_di
 from acme_manager.domain.token import Scope
 from tests.unit.api.served import SOON, open_server
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 EVENTS = "/api/v1/events"
 NOTHING = compute_certificates_digest([])
 
 
-def keep(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
+def store_certificate(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
     certificate = Certificate(owner=owner, issuer="test", domain="a.example", fingerprint=fingerprint, updated_at=7)
     api.world.state.certificates.put(certificate.id.key, certificate)
     return certificate
@@ -28,8 +28,8 @@ def keep(api: Api, fingerprint: str, owner: str = "alice") -> Certificate:
 
 async def test_poll_without_digest_returns_current_state_immediately() -> None:
     async with open_api() as api:
-        certificate = keep(api, "f")
-        keep(api, "g", owner="bob")
+        certificate = store_certificate(api, "f")
+        store_certificate(api, "g", owner="bob")
         with trio.fail_after(SOON):
             response = await api.client.get(f"{EVENTS}?certificate=", headers=api.token(Scope.DELETE))
         assert await response.get_json() == {
@@ -43,7 +43,7 @@ async def test_poll_without_digest_returns_current_state_immediately() -> None:
 
 async def test_digest_matches_metadata_list() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         event = await (await api.client.get(EVENTS, headers=api.token())).get_json()
         assert event["digest"] == compute_certificates_digest(
             api.world.certificates.list(CertificateAccessFilter("alice"))
@@ -62,10 +62,10 @@ async def test_poll_returns_on_change() -> None:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(poll)
                 await wait_all_tasks_blocked(0.05)
-                keep(api, "g", owner="bob")
+                store_certificate(api, "g", owner="bob")
                 await wait_all_tasks_blocked(0.05)
                 assert answers == []
-                certificate = keep(api, "f")
+                certificate = store_certificate(api, "f")
         assert (answers[0]["digest"], answers[0]["changed"]) == (compute_certificates_digest([certificate]), True)
 
 

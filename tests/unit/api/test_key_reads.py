@@ -19,7 +19,7 @@ from tests.unit.services.world import MovableClock
 PATH = "/api/v1/certificate/test/a.example"
 
 
-def switch(api: Api, *, on: bool) -> None:
+def set_key_read_auditing(api: Api, *, on: bool) -> None:
     settings = api.services.settings
     settings.apply_config(attrs.evolve(settings.config, common=attrs.evolve(settings.common, audit_key_reads=on)))
 
@@ -31,7 +31,7 @@ async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -
         await api.client.post("/api/v1/certificate", json=BODY, headers=alice)
         await api.client.get(PATH, headers=alice)
         assert await entries(api, "?action=key") == [], "nobody has asked for that"
-        switch(api, on=True)
+        set_key_read_auditing(api, on=True)
         for _ in range(3):
             assert "PRIVATE KEY" in await (await api.client.get(PATH, headers=alice)).get_data(as_text=True)
         await api.client.get(PATH, headers=other)
@@ -53,7 +53,7 @@ async def test_key_read_is_audited_with_daily_count(autojump_clock: MockClock) -
 
 async def test_host_generated_key_has_no_read_entry() -> None:
     async with open_api() as api, audited(api):
-        switch(api, on=True)
+        set_key_read_auditing(api, on=True)
         body = BODY | {"csr": csr_for("a.example")}
         assert (await api.client.post("/api/v1/certificate", json=body, headers=api.token())).status_code == 201
         assert (await api.client.get(PATH, headers=api.token())).status_code == 200
@@ -64,7 +64,7 @@ async def test_host_generated_key_has_no_read_entry() -> None:
 async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: MockClock) -> None:
     async with open_api() as api, run_in_background(api.world.audit.run_outbox_and_throttle):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
-        switch(api, on=True)
+        set_key_read_auditing(api, on=True)
         api.world.cluster.leading = leads
         await api.client.get(PATH, headers=api.token())
         await trio.sleep(5)

@@ -19,7 +19,7 @@ from tests.parts.tls import self_signed, server_files
 from tests.unit.api.served import SOON, Follower, Recorder, serving
 
 
-class Telling(Follower):
+class FollowerWithLeaderCertificate(Follower):
     """A cluster whose leader publishes a certificate."""
 
     def __init__(self, url: str, certificate: bytes = b"") -> None:
@@ -38,7 +38,7 @@ def flags(tmp_path: Path) -> Flags:
 
 
 @pytest.fixture(autouse=True)
-def quick_glances(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.02)
 
 
@@ -48,7 +48,7 @@ async def eventually(true: Callable[[], bool]) -> None:
             await trio.sleep(0.01)
 
 
-async def looked(cluster: Follower, tls: ServerTlsManager) -> str | None:
+async def check_forwarding(cluster: Follower, tls: ServerTlsManager) -> str | None:
     async with open_leader_forwarder(cluster, tls) as api:
         return (await api.check_leader_reachable())["forwarding"]
 
@@ -58,21 +58,21 @@ async def test_leader_is_authenticated_by_published_certificate(flags: Flags, *,
     flags = attrs.evolve(flags, tls_client_ca_file=flags.tls_cert_file if client_ca else "")
     tls, recorder = ServerTlsManager(flags), Recorder()
     async with serving(recorder.app, tls=tls) as leader:
-        assert await looked(Telling(leader.url, tls.certificate), tls) is None
+        assert await check_forwarding(FollowerWithLeaderCertificate(leader.url, tls.certificate), tls) is None
         requests = [(scope["method"], scope["path"]) for scope in recorder.scopes]
         assert requests == [("GET", "/health")]
 
 
 async def test_shared_certificate_is_fallback_for_leader_authentication(flags: Flags) -> None:
     async with serving(Recorder().app, tls=ServerTlsManager(flags)) as leader:
-        assert await looked(Telling(leader.url), ServerTlsManager(flags)) is None
+        assert await check_forwarding(FollowerWithLeaderCertificate(leader.url), ServerTlsManager(flags)) is None
 
 
 async def test_untrusted_leader_error_says_what_to_change(flags: Flags, tmp_path: Path) -> None:
     leader_tls = ServerTlsManager(flags)
     self_signed(tmp_path)
     async with serving(Recorder().app, tls=leader_tls) as leader:
-        error = await looked(Telling(leader.url), ServerTlsManager(flags))
+        error = await check_forwarding(FollowerWithLeaderCertificate(leader.url), ServerTlsManager(flags))
     assert error is not None
     assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in error
     assert "change `common.ring_keys` on all nodes" in error
@@ -86,7 +86,7 @@ async def test_unpublished_certificate_requires_trusted_ca(flags: Flags, tmp_pat
     own = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca) if trusted else flags.tls_cert_file))
     own_server = ServerTlsManager(flags)
     async with serving(Recorder().app, tls=leader_tls) as proxy:
-        cluster = Telling(proxy.url, own.certificate)
+        cluster = FollowerWithLeaderCertificate(proxy.url, own.certificate)
         async with open_leader_forwarder(cluster, own) as api:
             for _ in range(2):
                 error = (await api.check_leader_reachable())["forwarding"]
@@ -101,7 +101,7 @@ async def test_expired_certificate_still_authenticates_leader(tmp_path: Path) ->
     certificate, key = self_signed(tmp_path, expired=True)
     tls = ServerTlsManager(Flags(tls_cert_file=str(certificate), tls_key_file=str(key)))
     async with serving(Recorder().app, tls=tls) as leader:
-        assert await looked(Telling(leader.url, tls.certificate), tls) is None
+        assert await check_forwarding(FollowerWithLeaderCertificate(leader.url, tls.certificate), tls) is None
 
 
 async def test_renewed_certificate_is_published_once_served(flags: Flags, tmp_path: Path) -> None:
@@ -112,15 +112,20 @@ async def test_renewed_certificate_is_published_once_served(flags: Flags, tmp_pa
         self_signed(tmp_path)
         await eventually(lambda: cluster.get("member/node-b/tls") not in {None, first})
         published = cluster.get("member/node-b/tls")
-        assert await looked(Telling(leader.url, published), ServerTlsManager(flags)) is None
-        assert "verify failed" in (await looked(Telling(leader.url, first), ServerTlsManager(flags)) or "")
+        assert (
+            await check_forwarding(FollowerWithLeaderCertificate(leader.url, published), ServerTlsManager(flags))
+            is None
+        )
+        assert "verify failed" in (
+            await check_forwarding(FollowerWithLeaderCertificate(leader.url, first), ServerTlsManager(flags)) or ""
+        )
 
 
 async def test_rejected_client_certificate_is_reported(flags: Flags, tmp_path: Path) -> None:
     files = server_files(tmp_path)
     tls = ServerTlsManager(attrs.evolve(flags, tls_client_ca_file=str(files.ca)))
     async with serving(Recorder().app, tls=tls) as leader:
-        error = await looked(Telling(leader.url, tls.certificate), tls)
+        error = await check_forwarding(FollowerWithLeaderCertificate(leader.url, tls.certificate), tls)
     assert error is not None
     assert "does not accept this node's TLS certificate as a client certificate (self-signed certificate)" in error
 
@@ -131,8 +136,8 @@ async def test_leader_check_requires_healthy_leader() -> None:
 
     tls = ServerTlsManager(Flags())
     async with serving(Recorder(fail).app) as leader:
-        assert "returned status 502" in (await looked(Follower(leader.url), tls) or "")
-    assert "can't be reached" in (await looked(Follower(leader.url), tls) or "")
+        assert "returned status 502" in (await check_forwarding(Follower(leader.url), tls) or "")
+    assert "can't be reached" in (await check_forwarding(Follower(leader.url), tls) or "")
 
 
 async def test_leader_check_is_skipped_without_leader() -> None:

@@ -28,7 +28,7 @@ from tests.unit.api.world import ADMIN, open_api
 PAGE = {"Accept": "text/html,*/*;q=0.8"}
 
 
-class Switch(ServerTlsManager):
+class SwitchableTlsManager(ServerTlsManager):
     """TLS that is switched on and off while the server runs."""
 
     def __init__(self, ca: trustme.CA) -> None:
@@ -41,10 +41,10 @@ class Switch(ServerTlsManager):
 
 
 @asynccontextmanager
-async def open_switched() -> AsyncIterator[tuple[Switch, Serving, httpx.AsyncClient]]:
+async def open_switched() -> AsyncIterator[tuple[SwitchableTlsManager, Serving, httpx.AsyncClient]]:
     ca, trust = trustme.CA(), ssl.create_default_context()
     ca.configure_trust(trust)
-    tls = Switch(ca)
+    tls = SwitchableTlsManager(ca)
     async with (
         open_api() as api,
         serving(api.app, tls=tls) as server,

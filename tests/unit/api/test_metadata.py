@@ -39,7 +39,7 @@ async def api() -> AsyncIterator[Api]:
         yield opened
 
 
-async def found(api: Api, query: str) -> list[str]:
+async def search_certificates(api: Api, query: str) -> list[str]:
     response = await api.client.get(f"{PATH}{query}", headers=api.token(Scope.CREATE))
     assert response.status_code == 200, await response.get_data(as_text=True)
     records = await response.get_json()
@@ -49,7 +49,7 @@ async def found(api: Api, query: str) -> list[str]:
 
 
 async def test_any_token_lists_all_certificates_of_its_owner(api: Api) -> None:
-    assert await found(api, "") == ["a/one.example", "a/two.example", "b/one.example", "b/web.example"]
+    assert await search_certificates(api, "") == ["a/one.example", "a/two.example", "b/one.example", "b/web.example"]
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ async def test_any_token_lists_all_certificates_of_its_owner(api: Api) -> None:
     ],
 )
 async def test_filters_order_and_page_narrow_the_list(api: Api, query: str, expected: list[str]) -> None:
-    assert await found(api, query) == expected
+    assert await search_certificates(api, query) == expected
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ async def test_filters_order_and_page_narrow_the_list(api: Api, query: str, expe
 async def test_a_serial_number_is_found_as_any_tool_prints_it(api: Api, printed: str) -> None:
     certificate = Certificate(owner="alice", issuer="a", domain="numbered.example", serial="a5c0012f95c6a8b9d")
     api.world.state.certificates.put(certificate.id.key, certificate)
-    assert await found(api, f"?{urlencode({'q': printed})}") == ["a/numbered.example"]
+    assert await search_certificates(api, f"?{urlencode({'q': printed})}") == ["a/numbered.example"]
 
 
 @pytest.mark.parametrize(
@@ -116,12 +116,14 @@ async def test_names_are_found_whatever_their_spelling(api: Api, query: str, exp
     for domain in ("xn--mnchen-3ya.example", "Old.Example"):  # the second domain was stored by another program
         certificate = Certificate(owner="alice", issuer="a", domain=domain)
         api.world.state.certificates.put(certificate.id.key, certificate)
-    assert await found(api, query) == expected
+    assert await search_certificates(api, query) == expected
 
 
 @pytest.mark.parametrize("sort", SORTABLE_FIELDS)
 async def test_every_documented_sort_order_works(api: Api, sort: str) -> None:
-    assert sorted(await found(api, f"?sort={sort}")) == sorted(await found(api, f"?sort=-{sort}"))
+    assert sorted(await search_certificates(api, f"?sort={sort}")) == sorted(
+        await search_certificates(api, f"?sort=-{sort}")
+    )
 
 
 async def test_lookup_by_issuer_and_domain_reports_no_match(api: Api) -> None:
@@ -212,7 +214,7 @@ async def test_invalid_parameter_is_named(api: Api, query: str) -> None:
 async def test_malformed_stored_labels_match_nothing(api: Api) -> None:
     odd = Certificate(owner="alice", issuer="c", domain="odd.example", labels="not-a-name=1,team=x")
     api.world.state.certificates.put(odd.id.key, odd)
-    assert await found(api, "?label=team=x") == ["a/one.example"]
+    assert await search_certificates(api, "?label=team=x") == ["a/one.example"]
 
 
 async def test_cached_list_entry_tracks_record_warnings_and_renewal(api: Api) -> None:

@@ -15,7 +15,7 @@ from tests.unit.api.world import open_api
 LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 
 
-class Three(SingleNode):
+class ThreeNodeCluster(SingleNode):
     """A cluster whose third node joined without the gossip key, or has no TLS."""
 
     def describe_members(self) -> Sequence[Mapping[str, Any]]:
@@ -37,7 +37,7 @@ class Three(SingleNode):
 async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
     scheme: str, headers: dict[str, str], outside: str, told: str
 ) -> None:
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)

@@ -8,16 +8,16 @@ import trio
 from acme_manager.errors import StorageDenied
 from acme_manager.services.bulk_operations import actions
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator
 
 PATH = "/api/v1/operations/labels"
 ADMIN = {"X-API-Key": "admin"}
 
 
-async def make(api: Api, **labels: str) -> None:
+async def create_certificates(api: Api, **labels: str) -> None:
     for name, text in labels.items():
-        await api.services.certificates.request(ALICE, wish(domain=f"{name}.example.com", labels=text))
+        await api.services.certificates.request(ALICE, certificate_params(domain=f"{name}.example.com", labels=text))
 
 
 def labels_in(api: Api) -> dict[str, str]:
@@ -29,7 +29,7 @@ def labels_in(api: Api) -> dict[str, str]:
 
 async def test_selected_certificates_are_relabeled_without_orders() -> None:
     async with open_api() as api:
-        await make(api, a="env=test,team=x", b="env=test", c="env=prod")
+        await create_certificates(api, a="env=test,team=x", b="env=test", c="env=prod")
         placed, label_change = (
             len(api.world.ca.placed),
             {"labels": ["env=test"], "add": ["env=prod"], "remove": ["team"]},
@@ -51,7 +51,7 @@ async def test_selected_certificates_are_relabeled_without_orders() -> None:
 
 async def test_relabeling_reports_failed_and_remaining_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_api() as api:
-        await make(api, a="", b="")
+        await create_certificates(api, a="", b="")
         everything = {"all": True, "add": ["env=prod"]}
         api.world.storage.fail_next.append(StorageDenied("Vault denies update"))
         result = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
@@ -64,7 +64,7 @@ async def test_relabeling_reports_failed_and_remaining_certificates(monkeypatch:
 
 async def test_selected_certificates_are_relabeled_in_ui() -> None:
     async with open_api() as api:
-        await make(api, a="", b="", c="")
+        await create_certificates(api, a="", b="", c="")
         admin = await administrator(api)
         form = (await admin.get("certificates")).form("operation-preview")
         serials = tuple(certificate.serial for certificate in api.services.certificates.list(ALICE.read_access)[:2])

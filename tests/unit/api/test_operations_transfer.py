@@ -16,7 +16,7 @@ from acme_manager.domain.host_report import AgentHostReport, InstalledCertificat
 from acme_manager.errors import StorageDenied
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, wish
+from tests.unit.services.world import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import administrator
 
 CERTIFICATE = "/api/v1/certificate/test/example.com"
@@ -32,7 +32,7 @@ async def transfer(api: Api, to: str = "web", **more: object) -> dict[str, Any]:
 async def test_certificate_is_transferred_and_transferred_back() -> None:
     async with open_api() as api, audited(api):
         alice, web = api.token(), api.token(username="web")
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         first = api.world.state.certificates.get(THEIRS.key)
         await api.services.certificates.renew(THEIRS, "for a second one, beside the first")
         before, placed = await (await api.client.get(CERTIFICATE, headers=alice)).get_json(), len(api.world.ca.placed)
@@ -66,7 +66,7 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         web = api.token(username="web")
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         purge = api.world.storage.purge
 
         async def denied(key: str) -> None:
@@ -91,7 +91,7 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
 async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str) -> None:
     async with open_api() as api, audited(api):
         api.token(username="web")
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         if case == "a host":
             installed = InstalledCertificate(issuer="test", domain="example.com")
             api.services.reports.accept_report(
@@ -104,7 +104,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
             key = derive_key_identifier(api.world.state.certificates.get(THEIRS.key))
             api.world.state.disclosures.publish(THEIRS.key, KeyDisclosure(certificate=THEIRS.key, key=key, found_at=0))
         else:
-            await api.services.certificates.request(attrs.evolve(ALICE, username="web"), wish())
+            await api.services.certificates.request(attrs.evolve(ALICE, username="web"), certificate_params())
         result = await transfer(api, owners=["alice"])
         reasons = {
             "a host": "the host web1 uses this certificate",
@@ -123,7 +123,7 @@ async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str)
 async def test_invalid_transfer_is_rejected() -> None:
     async with open_api() as api:
         api.token(username="web-team")
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         assert "did you mean 'web-team'" in (await transfer(api, "web-taem"))["detail"]
         assert "this server's own" in (await transfer(api, "acme-server"))["detail"]
 
@@ -131,7 +131,7 @@ async def test_invalid_transfer_is_rejected() -> None:
 async def test_selected_certificates_are_transferred_in_ui() -> None:
     async with open_api() as api:
         api.token(username="web")
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
         form = (await admin.get("certificates")).form("operation-preview")
         (certificate,) = api.services.certificates.list(ALICE.read_access)

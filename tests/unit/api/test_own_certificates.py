@@ -11,7 +11,7 @@ import trio
 from acme_manager.domain.certificate import SERVER_OWNER
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import wish
+from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import administrator
 
 HOST = "acme.example.com"
@@ -19,10 +19,10 @@ OWN = {"domain": HOST, "issuer": "test", "name": HOST}
 
 
 @asynccontextmanager
-async def with_own() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
+async def open_api_with_server_certificate() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
     """Yield a node with a server certificate, and the headers of a legacy token that has the server's owner name."""
     async with open_api() as api:
-        await api.world.certificates.request(SERVER_CALLER, wish(**OWN))
+        await api.world.certificates.request(SERVER_CALLER, certificate_params(**OWN))
         headers = api.token(username=SERVER_OWNER)
         created = await api.client.post(
             "/api/v1/certificate", json={"domain": "theirs.example", "issuer": "test"}, headers=headers
@@ -32,7 +32,7 @@ async def with_own() -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
 
 
 async def test_token_with_server_owner_name_reads_only_its_own_certificates() -> None:
-    async with with_own() as (api, headers):
+    async with open_api_with_server_certificate() as (api, headers):
         for path in ("/api/v1/certificate/metadata", "/api/v1/events", "/certificates", "/ui/certificates"):
             text = await (await api.client.get(path, headers=headers)).get_data(as_text=True)
             assert "theirs.example" in text, path
@@ -42,7 +42,7 @@ async def test_token_with_server_owner_name_reads_only_its_own_certificates() ->
 
 
 async def test_server_certificates_appear_nonexistent_to_legacy_token() -> None:
-    async with with_own() as (api, headers):
+    async with open_api_with_server_certificate() as (api, headers):
         before = dict(api.world.state.certificates.items())
         calls: list[tuple[str, str, Any]] = [
             ("GET", "/{name}", None),
@@ -70,8 +70,8 @@ async def test_legacy_token_cannot_create_server_certificate() -> None:
 
 
 async def test_admin_and_server_can_change_server_certificates() -> None:
-    async with with_own() as (api, _):
-        changed = await api.world.certificates.update(SERVER_CALLER, wish(**OWN, labels="by=server"))
+    async with open_api_with_server_certificate() as (api, _):
+        changed = await api.world.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="by=server"))
         assert changed.certificate.labels == "by=server"
         admin = await administrator(api)
         page = await admin.get(f"certificate-update?owner={SERVER_OWNER}&name={HOST}")
@@ -80,7 +80,7 @@ async def test_admin_and_server_can_change_server_certificates() -> None:
 
 
 async def test_legacy_token_gets_no_events_for_server_certificates() -> None:
-    async with with_own() as (api, headers):
+    async with open_api_with_server_certificate() as (api, headers):
         first = await (await api.client.get("/api/v1/events", headers=headers)).get_json()
         async with trio.open_nursery() as nursery:
             ended = trio.Event()
@@ -92,6 +92,6 @@ async def test_legacy_token_gets_no_events_for_server_certificates() -> None:
 
             nursery.start_soon(wait)
             await trio.testing.wait_all_tasks_blocked()
-            await api.world.certificates.update(SERVER_CALLER, wish(**OWN, labels="a=b"))
+            await api.world.certificates.update(SERVER_CALLER, certificate_params(**OWN, labels="a=b"))
             await trio.testing.wait_all_tasks_blocked()
             assert not ended.is_set()

@@ -76,7 +76,7 @@ def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield from ((f"{name}/{where}", {name: body}) for where, body in bodies(inner[0], value))
 
 
-def everything(api: Api) -> str:
+def dump_node_data(api: Api) -> str:
     """Return all of the node's data in storage and in the shared map."""
     versions = [version.value for history in api.world.storage._histories.values() for version in history]
     return f"{versions} {list(api.world.cluster.items(''))}"
@@ -109,7 +109,7 @@ async def test_private_key_in_any_text_field_is_rejected_and_not_stored() -> Non
                             request_count += 1
         assert request_count > 150
         assert not is_there(str(logs))
-        assert not is_there(everything(api))
+        assert not is_there(dump_node_data(api))
 
 
 async def test_private_key_in_ignored_field_is_accepted() -> None:
@@ -144,7 +144,7 @@ async def test_private_key_in_url_is_rejected_and_not_logged() -> None:
                 assert "Location" not in response.headers
         body = key.splitlines()[1]
         assert body not in str(logs)
-        assert body not in everything(api)
+        assert body not in dump_node_data(api)
         response = await api.client.post("/ring", data=f"forget={quote(key)}".encode(), headers=ADMIN)
         assert response.status_code == 400
 

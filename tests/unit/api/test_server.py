@@ -31,12 +31,12 @@ from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.util.sockets import open_listeners
 from tests.integration.site import eventually
 from tests.parts.program import free_port
-from tests.unit.api.served import SOON, no_names, open_server, serving
+from tests.unit.api.served import SOON, open_server, reject_challenge_lookup, serving
 from tests.unit.api.world import ADMIN, open_api
 
 HEALTH = b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n"
 QUICK = 0.3  # seconds; the limit under test
-TWO_ENDS = (  # parsers may disagree on where these requests end
+AMBIGUOUS_LENGTH_REQUESTS = (  # parsers may disagree on where these requests end
     (b"Content-Length: 0\r\nContent-Length: 34", b"400"),
     (b"Content-Length: 0, 34", b"400"),
     (b"Content-Length: +34", b"400"),
@@ -139,7 +139,11 @@ async def test_port_in_use_error_names_flag() -> None:
         flags = Flags(listen_address=server.url.partition("//")[2])
         with pytest.raises(ConfigInvalid, match=r"-server\.listen-address: can't listen on"):
             await run_http_server(
-                api.app, flags, trio.Event(), tls=ServerTlsManager(flags), find_challenge_certificate=no_names
+                api.app,
+                flags,
+                trio.Event(),
+                tls=ServerTlsManager(flags),
+                find_challenge_certificate=reject_challenge_lookup,
             )
 
 
@@ -232,7 +236,7 @@ async def test_response_without_body_is_sent() -> None:
         assert len((await client.get("/swagger/swagger-ui-bundle.js")).content) > 1_000_000
 
 
-class Slow:
+class BlockingCertificateService:
     """A certificate service whose reads block until the test releases them."""
 
     def __init__(self) -> None:
@@ -249,7 +253,7 @@ class Slow:
 
 
 async def test_in_flight_request_completes_before_shutdown() -> None:
-    slow = Slow()
+    slow = BlockingCertificateService()
     async with open_server(ConnectionTimeouts(drain=60), replaced={"certificates": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
@@ -268,7 +272,7 @@ async def test_in_flight_request_completes_before_shutdown() -> None:
 
 
 async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
-    slow = Slow()
+    slow = BlockingCertificateService()
     async with open_server(ConnectionTimeouts(drain=QUICK), replaced={"certificates": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
@@ -283,7 +287,7 @@ async def test_hanging_request_delays_shutdown_only_by_drain_timeout() -> None:
 
 
 async def test_client_disconnect_cancels_read() -> None:
-    slow = Slow()
+    slow = BlockingCertificateService()
     async with open_server(replaced={"certificates": slow}) as server:
         stream = await server.connect()
         bearer = server.api.token()["Authorization"].encode()
@@ -392,7 +396,10 @@ async def test_a_body_that_does_not_arrive_in_time_is_a_408() -> None:
         (b"GET /h\xff HTTP/1.1\r\nHost: x\r\n\r\n", b"400"),
         (b"GET health HTTP/1.1\r\nHost: x\r\n\r\n", b"400"),
         (b"GET /health HTTP/1.1\r\nHost: x\r\nHost: y\r\n\r\n", b"400"),
-        *((b"GET /health HTTP/1.1\r\nHost: x\r\n" + length + b"\r\n\r\n", status) for length, status in TWO_ENDS),
+        *(
+            (b"GET /health HTTP/1.1\r\nHost: x\r\n" + length + b"\r\n\r\n", status)
+            for length, status in AMBIGUOUS_LENGTH_REQUESTS
+        ),
         (b"\x16\x03\x01\0\x05hello", b"400"),  # TLS on a plain HTTP port
     ],
 )

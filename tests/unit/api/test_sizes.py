@@ -29,7 +29,7 @@ from acme_manager.domain.sizes import (
 from tests.unit.api.world import ADMIN, open_api
 
 CERTIFICATE, TOKEN, OPERATION = "/api/v1/certificate", "/api/v1/token", "/api/v1/operations/renew"
-WISH = {"domain": "example.com", "issuer": "test"}
+REQUEST_BODY = {"domain": "example.com", "issuer": "test"}
 MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 
 
@@ -56,7 +56,9 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 async def test_oversized_request_is_rejected_without_side_effects(path: str, field: str, value: Any) -> None:
     async with open_api() as api:
         before = api.world.cluster.get_latest_stamp()
-        body = {CERTIFICATE: WISH, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {field: value}
+        body = {CERTIFICATE: REQUEST_BODY, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {
+            field: value
+        }
         response = await api.client.post(path, json=body, headers=api.token() if path == CERTIFICATE else ADMIN)
         assert (response.status_code, (await response.get_json())["complaints"][0]["field"]) == (400, field)
         assert len(await response.get_data(as_text=False)) < 5000
@@ -67,7 +69,7 @@ async def test_oversized_request_is_rejected_without_side_effects(path: str, fie
 
 async def test_check_endpoint_reports_size_limit() -> None:
     async with open_api() as api:
-        response = await api.client.post(f"{CERTIFICATE}/check", json=WISH | {"san": MANY}, headers=api.token())
+        response = await api.client.post(f"{CERTIFICATE}/check", json=REQUEST_BODY | {"san": MANY}, headers=api.token())
         assert (await response.get_json())["findings"] == [
             {
                 "check": "request",
@@ -81,7 +83,7 @@ async def test_error_about_many_names_is_short() -> None:
     san = ",".join(f"h{number}.example.org" for number in range(MAX_NAMES_PER_CERTIFICATE - 1))
     async with open_api() as api:
         limited = api.token(domains=("*.example.com",))
-        refused = await api.client.post(CERTIFICATE, json=WISH | {"san": san}, headers=limited)
+        refused = await api.client.post(CERTIFICATE, json=REQUEST_BODY | {"san": san}, headers=limited)
         assert refused.status_code == 403
         assert "example.com, h0.example.org" in (await refused.get_json())["detail"]
         assert len(await refused.get_data(as_text=False)) < 3000

@@ -13,12 +13,12 @@ from acme_manager.ports.storage import VersionedValue
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.served import Follower, open_server
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import FixedClock, open_world, token_wish, wish
+from tests.unit.services.world import FixedClock, certificate_params, open_world, token_params
 
 METADATA = "/api/v1/certificate/metadata"
 
 
-class Slow(MemoryStorage):
+class SlowStorage(MemoryStorage):
     """A storage that takes a second to read each certificate."""
 
     async def get(self, key: str, version: int | None = None) -> VersionedValue:
@@ -28,14 +28,14 @@ class Slow(MemoryStorage):
 
 
 async def test_waiting_owners_are_served_before_loading_completes(autojump_clock: MockClock) -> None:
-    storage, owners = Slow(FixedClock()), {"alice": 40, "bob": 20, "carol": 0}
+    storage, owners = SlowStorage(FixedClock()), {"alice": 40, "bob": 20, "carol": 0}
     async with open_world(storage) as world:
         bearers = {}
         for owner, count in owners.items():
-            _, bearers[owner] = await world.tokens.create_token(token_wish(username=owner))
+            _, bearers[owner] = await world.tokens.create_token(token_params(username=owner))
             token = next(candidate for _, candidate in world.state.tokens.items() if candidate.username == owner)
             for number in range(count):
-                await world.certificates.request(token, wish(name=f"n{number}"))
+                await world.certificates.request(token, certificate_params(name=f"n{number}"))
     async with open_api(storage=storage, load=False) as api, trio.open_nursery() as nursery:
         responses: dict[str, tuple[int, float]] = {}
 

@@ -8,7 +8,7 @@ from acme_manager.domain.team import Team
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import token_wish
+from tests.unit.services.world import token_params
 
 SHOP = "/api/v1/team/shop"
 OLD = {"guards": ["shop.example"], "agreed": ["a.pay.example"], "most_certificates": 3, "orders_a_week": 5}
@@ -77,7 +77,7 @@ async def test_deletion_revokes_tokens_only_on_request(query, status, token_owne
     async with open_api() as api, audited(api):
         await put(api, NEW)
         for owner in ("shop", "blog"):
-            await api.services.tokens.create_token(token_wish(username=owner))
+            await api.services.tokens.create_token(token_params(username=owner))
         assert (await api.client.delete(SHOP + query, headers=ADMIN)).status_code == status
         assert sorted(token.username for token in api.services.tokens.list_tokens()) == token_owners
         assert ("shop" in api.services.teams.list_teams()) == (status == 400)
@@ -90,7 +90,7 @@ async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeyp
         await put(api, NEW)
         tokens = api.services.tokens
         for _ in range(2):
-            await tokens.create_token(token_wish(username="shop"))
+            await tokens.create_token(token_params(username="shop"))
         revoke = tokens.revoke_token
 
         async def fail_on_last_token(token_id):

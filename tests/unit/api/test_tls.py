@@ -29,7 +29,7 @@ from acme_manager.errors import ConfigInvalid
 from tests.fakes.single_node import SingleNode
 from tests.parts.tls import self_signed
 from tests.unit.api.served import Recorder, serving
-from tests.unit.api.test_leader import Telling, eventually, looked
+from tests.unit.api.test_leader import FollowerWithLeaderCertificate, check_forwarding, eventually
 
 SECRET = bytes(range(32))
 OWN = TlsConfig(secret=SECRET)
@@ -60,7 +60,7 @@ def der(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(Encoding.DER)
 
 
-def certify(secret: bytes, *names: str) -> str:
+def issue_server_certificate(secret: bytes, *names: str) -> str:
     """Return the certificate that a CA issues for the server's CSR."""
     csr = x509.load_der_x509_csr(
         parse_csr(ServerIdentity(secret).build_csr([parse_identifier(name) for name in names])).der
@@ -77,7 +77,7 @@ def certify(secret: bytes, *names: str) -> str:
     )
 
 
-def seen(tls: ServerTlsManager, name: str | None = None) -> x509.Certificate:
+def get_served_certificate(tls: ServerTlsManager, name: str | None = None) -> x509.Certificate:
     assert tls.server_context is not None
     return x509.load_der_x509_certificate(perform_in_memory_handshake(tls.server_context, client(), name))
 
@@ -91,7 +91,7 @@ def test_secret_alone_yields_built_in_certificate() -> None:
         assert perform_in_memory_handshake(tls.server_context, client(authority), name)
     with pytest.raises(ssl.SSLCertVerificationError):
         perform_in_memory_handshake(tls.server_context, client(authority), "other.example.com")
-    assert compute_public_key_pin(encode_public_key_info(seen(tls))) == ServerIdentity(SECRET).pin
+    assert compute_public_key_pin(encode_public_key_info(get_served_certificate(tls))) == ServerIdentity(SECRET).pin
 
 
 def test_without_secret_and_files_there_is_no_tls() -> None:
@@ -104,28 +104,35 @@ def test_without_secret_and_files_there_is_no_tls() -> None:
 def test_ca_issued_certificate_is_selected_by_sni() -> None:
     """Clients that connect by IP address and trust the built-in certificate keep working."""
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME, "*.apps.example.com")), NAMES)
-    own = seen(tls, ACME)
-    tls.install_ordered_certificate(certify(SECRET, ACME, "*.apps.example.com"))
-    issued = seen(tls, ACME)
-    assert issued.issuer != own.issuer == seen(tls).issuer == seen(tls, "node-1").issuer
-    assert issued == seen(tls, "ACME.example.com") == seen(tls, "x.apps.example.com")
-    assert seen(tls, "x.y.apps.example.com") == own
+    own = get_served_certificate(tls, ACME)
+    tls.install_ordered_certificate(issue_server_certificate(SECRET, ACME, "*.apps.example.com"))
+    issued = get_served_certificate(tls, ACME)
+    assert (
+        issued.issuer
+        != own.issuer
+        == get_served_certificate(tls).issuer
+        == get_served_certificate(tls, "node-1").issuer
+    )
+    assert (
+        issued == get_served_certificate(tls, "ACME.example.com") == get_served_certificate(tls, "x.apps.example.com")
+    )
+    assert get_served_certificate(tls, "x.y.apps.example.com") == own
     assert encode_public_key_info(issued) == encode_public_key_info(own)
     assert tls.certificate == der(ServerIdentity(SECRET).ca_certificate) + der(issued)
 
 
 def test_certificate_with_ip_addresses_is_served_without_sni() -> None:
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=("192.0.2.1",)), NAMES)
-    own = seen(tls)
-    tls.install_ordered_certificate(certify(SECRET, "192.0.2.1"))
-    assert seen(tls) != own
+    own = get_served_certificate(tls)
+    tls.install_ordered_certificate(issue_server_certificate(SECRET, "192.0.2.1"))
+    assert get_served_certificate(tls) != own
 
 
 def test_certificate_for_different_key_is_not_served() -> None:
     """This happens after the secret changes, until the CA issues a new certificate."""
     tls = ServerTlsManager(Flags(), attrs.evolve(OWN, names=(ACME,)), NAMES)
-    tls.install_ordered_certificate(certify(bytes(32), ACME))
-    assert seen(tls, ACME) == seen(tls)
+    tls.install_ordered_certificate(issue_server_certificate(bytes(32), ACME))
+    assert get_served_certificate(tls, ACME) == get_served_certificate(tls)
 
 
 def test_built_in_certificate_covers_every_host_address(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -163,7 +170,7 @@ async def test_valid_settings_apply_immediately_and_invalid_are_ignored(tmp_path
     assert not tls.allows_plain_http
     certificate, key = self_signed(tmp_path)
     await change(TlsConfig(cert_file=certificate, key_file=key))
-    assert seen(tls) == x509.load_pem_x509_certificate(certificate.read_bytes())
+    assert get_served_certificate(tls) == x509.load_pem_x509_certificate(certificate.read_bytes())
     await change(TlsConfig())
     assert tls.server_context is None
 
@@ -172,11 +179,11 @@ async def test_built_in_certificate_is_rotated_before_expiry(monkeypatch: pytest
     monkeypatch.setattr(api_tls, "_POLL_INTERVAL_SECONDS", 0.01)
     time = Time()
     tls, published = ServerTlsManager(Flags(), OWN, NAMES, time), list[bytes]()
-    first = seen(tls)
+    first = get_served_certificate(tls)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(tls.watch_and_reload, lambda: published.append(tls.certificate))
         time.at += timedelta(days=181)
-        await eventually(lambda: seen(tls) != first)
+        await eventually(lambda: get_served_certificate(tls) != first)
         await eventually(lambda: len(published) > 1)
         nursery.cancel_scope.cancel()
     assert set(published) == {der(ServerIdentity(SECRET).ca_certificate)}
@@ -189,25 +196,46 @@ async def test_nodes_without_gossip_key_authenticate_by_shared_secret() -> None:
         ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), ["node-1"]),
     )
     async with serving(Recorder().app, tls=server_tls) as leader:
-        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), OWN, ["node-1"])) is None
-        assert "common.ring_keys" in str(await looked(Telling(leader.url), other))
-        assert await looked(Telling(leader.url, server_tls.certificate), other) is None
+        assert (
+            await check_forwarding(
+                FollowerWithLeaderCertificate(leader.url), ServerTlsManager(Flags(), OWN, ["node-1"])
+            )
+            is None
+        )
+        assert "common.ring_keys" in str(await check_forwarding(FollowerWithLeaderCertificate(leader.url), other))
+        assert await check_forwarding(FollowerWithLeaderCertificate(leader.url, server_tls.certificate), other) is None
 
 
 async def test_node_without_tls_reaches_node_with_tls() -> None:
     server_tls = ServerTlsManager(Flags(), OWN, NAMES)
     async with serving(Recorder().app, tls=server_tls) as leader:
-        assert await looked(Telling(leader.url, server_tls.certificate), ServerTlsManager(Flags())) is None
+        assert (
+            await check_forwarding(
+                FollowerWithLeaderCertificate(leader.url, server_tls.certificate), ServerTlsManager(Flags())
+            )
+            is None
+        )
 
 
 async def test_nodes_accept_each_other_with_client_ca(tmp_path: Path) -> None:
     trustme.CA().cert_pem.write_to_path(str(tmp_path / "clients.pem"))
     settings = attrs.evolve(OWN, client_ca_file=tmp_path / "clients.pem")
     async with serving(Recorder().app, tls=ServerTlsManager(Flags(), settings, NAMES)) as leader:
-        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), settings, NAMES)) is None
-        assert await looked(Telling(leader.url), ServerTlsManager(Flags(), OWN, NAMES)) is None
         assert (
-            await looked(Telling(leader.url), ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), NAMES)) is not None
+            await check_forwarding(
+                FollowerWithLeaderCertificate(leader.url), ServerTlsManager(Flags(), settings, NAMES)
+            )
+            is None
+        )
+        assert (
+            await check_forwarding(FollowerWithLeaderCertificate(leader.url), ServerTlsManager(Flags(), OWN, NAMES))
+            is None
+        )
+        assert (
+            await check_forwarding(
+                FollowerWithLeaderCertificate(leader.url), ServerTlsManager(Flags(), TlsConfig(secret=bytes(32)), NAMES)
+            )
+            is not None
         )
 
 

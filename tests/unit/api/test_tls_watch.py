@@ -15,7 +15,7 @@ from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.web.page import TLS_EXTENSION
 from tests.fakes.single_node import SingleNode
-from tests.unit.api.test_tls import certify
+from tests.unit.api.test_tls import issue_server_certificate
 from tests.unit.api.world import open_api
 from tests.unit.services.world import World, open_world
 
@@ -46,7 +46,7 @@ def watch(world: World, tls: TlsConfig, ring: SingleNode | None = None, **flags:
     )
 
 
-def shown(world: World) -> list[str]:
+def get_alert_titles(world: World) -> list[str]:
     return [
         alert.title for alert in compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=True)
     ]
@@ -71,7 +71,7 @@ async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str,
                 assert await watched.check_tls_status() == {}
         assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
         assert world.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("The API does not use TLS" in shown(world)) is exposed
+        assert ("The API does not use TLS" in get_alert_titles(world)) is exposed
 
 
 async def test_only_node_without_tls_reports_it_immediately() -> None:
@@ -93,7 +93,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert [(caller.owner, caller.program) for caller in api.world.services.plain.recent_callers()] == [
             ("alice", "acme-manager-client/0.1")
         ]
-        assert "The server still accepts requests without TLS" in shown(api.world)
+        assert "The server still accepts requests without TLS" in get_alert_titles(api.world)
         with api.world.services.catalogue.watch_state(), api.world.services.reports.subscribed():
             needs = api.world.services.alerts
             assert needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
@@ -114,7 +114,7 @@ async def test_login_page_explains_browser_certificate_warning() -> None:
         await watched.check_tls_status()
         assert warned in await page("https")
         assert warned in await page("https", "acme.example.com:8989")
-        watched.tls.install_ordered_certificate(certify(ON.secret, "acme.example.com"))
+        watched.tls.install_ordered_certificate(issue_server_certificate(ON.secret, "acme.example.com"))
         assert warned in await page("https")
         html = await page("https", "acme.example.com:8989")
         assert warned not in html

@@ -10,10 +10,10 @@ from acme_manager.domain.token import NEVER_EXPIRES, Scope, token_to_storage_rec
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import MovableClock, token_wish
+from tests.unit.services.world import MovableClock, token_params
 
 PATH = "/api/v1/token"
-RESTRICTED = token_wish(
+RESTRICTED = token_params(
     purpose="Anna, laptop",
     scope=("read",),
     duration="90d",

@@ -13,13 +13,13 @@ from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import MovableClock
 
 PATH = "/api/v1/token"
-WISH = {"username": "bob", "scope": ["read", "create"]}
+TOKEN_BODY = {"username": "bob", "scope": ["read", "create"]}
 
 
 async def test_token_is_created_used_replaced_and_revoked() -> None:
     async with open_api() as api:
         client = api.client
-        created = await client.post(PATH, json=WISH, headers=ADMIN)
+        created = await client.post(PATH, json=TOKEN_BODY, headers=ADMIN)
         record = await created.get_json()
         assert created.status_code == 201
         assert list(record) == sorted(record, key=str.lower) == [
@@ -40,7 +40,7 @@ async def test_token_is_created_used_replaced_and_revoked() -> None:
         by_id = await client.get(f"{PATH}/{record['id']}", headers=ADMIN)
         assert await by_id.get_json() == await own.get_json()
 
-        replaced = await client.put(PATH, json={**WISH, "id": record["id"], "scope": ["read"]}, headers=ADMIN)
+        replaced = await client.put(PATH, json={**TOKEN_BODY, "id": record["id"], "scope": ["read"]}, headers=ADMIN)
         assert replaced.status_code == 200
         assert (await replaced.get_json())["token"] != record["token"]
         stale = await client.get(f"{PATH}/self", headers={"Authorization": f"Bearer {record['token']}"})
@@ -53,7 +53,7 @@ async def test_token_is_created_used_replaced_and_revoked() -> None:
 
 async def test_allow_lists_are_returned_when_set() -> None:
     async with open_api() as api:
-        created = await api.client.post(PATH, json={**WISH, "domains": ["*.example.com"]}, headers=ADMIN)
+        created = await api.client.post(PATH, json={**TOKEN_BODY, "domains": ["*.example.com"]}, headers=ADMIN)
         record = await created.get_json()
         assert record["domains"] == ["*.example.com"]
         assert "issuers" not in record
@@ -83,7 +83,7 @@ async def test_only_the_administrator_manages_tokens(
     method: str, path: str, headers: dict[str, str], message: str
 ) -> None:
     async with open_api() as api:
-        response = await api.client.open(PATH + path, method=method, json=WISH, headers=headers)
+        response = await api.client.open(PATH + path, method=method, json=TOKEN_BODY, headers=headers)
         assert (response.status_code, (await response.get_json())["error"]) == (401, message)
         assert "X-API-Key" in response.headers["WWW-Authenticate"]
 
@@ -103,8 +103,8 @@ async def test_self_without_bearer_token_is_treated_as_id() -> None:
             "invalid scope value 'admin', must be in [create read update delete]",
         ),
         ({"username": "bob", "scope": "read"}, "'scope' must be a list of strings, not a string"),
-        ({**WISH, "rate_limit_max_requests": -1}, "rate_limit_max_requests must be non-negative"),
-        ({**WISH, "duration": "soon"}, "invalid duration for 'expires' parameter"),
+        ({**TOKEN_BODY, "rate_limit_max_requests": -1}, "rate_limit_max_requests must be non-negative"),
+        ({**TOKEN_BODY, "duration": "soon"}, "invalid duration for 'expires' parameter"),
     ],
 )
 async def test_invalid_body_gets_go_error_message(body: object, message: str) -> None:
@@ -117,7 +117,7 @@ async def test_invalid_body_gets_go_error_message(body: object, message: str) ->
 async def test_unknown_token_cannot_be_replaced_or_revoked() -> None:
     async with open_api() as api:
         for response in (
-            await api.client.put(PATH, json={**WISH, "id": "x"}, headers=ADMIN),
+            await api.client.put(PATH, json={**TOKEN_BODY, "id": "x"}, headers=ADMIN),
             await api.client.delete(f"{PATH}/x", headers=ADMIN),
         ):
             assert (response.status_code, (await response.get_json())["error"]) == (404, "token ID 'x' not found")
@@ -126,10 +126,10 @@ async def test_unknown_token_cannot_be_replaced_or_revoked() -> None:
 async def test_a_pattern_that_can_never_match_is_refused_and_a_unicode_one_matches() -> None:
     async with open_api() as api:
         lists = {"domains": ["blog.example.com:443", " www.example.com "], "issuers": ["le/prod"]}
-        response = await api.client.post(PATH, json={**WISH, **lists}, headers=ADMIN)
+        response = await api.client.post(PATH, json={**TOKEN_BODY, **lists}, headers=ADMIN)
         assert response.status_code == 400
         assert [error["field"] for error in (await response.get_json())["complaints"]] == ["domains", "issuers"]
-        created = await api.client.post(PATH, json={**WISH, "domains": [" bücher.example.com"]}, headers=ADMIN)
+        created = await api.client.post(PATH, json={**TOKEN_BODY, "domains": [" bücher.example.com"]}, headers=ADMIN)
         record = await created.get_json()
         assert record["domains"] == ["bücher.example.com"]
         headers = {"Authorization": f"Bearer {record['token']}"}
@@ -142,22 +142,22 @@ async def test_a_pattern_that_can_never_match_is_refused_and_a_unicode_one_match
 async def test_misnamed_restriction_creates_no_token() -> None:
     async with open_api() as api:
         for field_name in ("domain", "names", "sans"):
-            response = await api.client.post(PATH, json={**WISH, field_name: ["www.example.com"]}, headers=ADMIN)
+            response = await api.client.post(PATH, json={**TOKEN_BODY, field_name: ["www.example.com"]}, headers=ADMIN)
             assert response.status_code == 400
             assert "did you mean 'domains'?" in (await response.get_json())["detail"]
         assert api.services.tokens.list_tokens() == []
-        response = await api.client.post(PATH, json={**WISH, "name": "the web server's"}, headers=ADMIN)
+        response = await api.client.post(PATH, json={**TOKEN_BODY, "name": "the web server's"}, headers=ADMIN)
         assert response.status_code == 201
 
 
 async def test_replace_and_revoke_honor_if_match() -> None:
     async with open_api() as api:
         client = api.client
-        created = await client.post(PATH, json=WISH, headers=ADMIN)
+        created = await client.post(PATH, json=TOKEN_BODY, headers=ADMIN)
         id = (await created.get_json())["id"]
         read = (await client.get(f"{PATH}/{id}", headers=ADMIN)).headers["ETag"]
         assert read == created.headers["ETag"]
-        params = {**WISH, "id": id}
+        params = {**TOKEN_BODY, "id": id}
         limited = await client.put(PATH, json={**params, "domains": ["a.test"]}, headers=ADMIN | {"If-Match": read})
         newer = limited.headers["ETag"]
         assert (limited.status_code, newer != read) == (200, True)
@@ -174,7 +174,7 @@ async def test_replace_and_revoke_honor_if_match() -> None:
 
 async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
     async with open_api() as api:
-        params, tags = {**WISH, "id": (await make(api))["id"], "keep_secret": True}, list[str]()
+        params, tags = {**TOKEN_BODY, "id": (await create_token(api))["id"], "keep_secret": True}, list[str]()
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
             tags.append((await api.client.put(PATH, json={**params, **change}, headers=ADMIN)).headers["ETag"])
         assert len(set(tags)) == len(tags)
@@ -183,8 +183,8 @@ async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
             assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 
-async def make(api: Api, **wish: Any) -> dict[str, Any]:
-    response = await api.client.post(PATH, json={**WISH, **wish}, headers=ADMIN)
+async def create_token(api: Api, **wish: Any) -> dict[str, Any]:
+    response = await api.client.post(PATH, json={**TOKEN_BODY, **wish}, headers=ADMIN)
     assert response.status_code == 201
     return dict(await response.get_json())
 
@@ -192,7 +192,7 @@ async def make(api: Api, **wish: Any) -> dict[str, Any]:
 async def test_holder_gets_renewal_time_and_next_secret() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api, audited(api):
-        created = await make(api, duration="90d", renewable_for="1y")
+        created = await create_token(api, duration="90d", renewable_for="1y")
         assert created["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"
         first = {"Authorization": f"Bearer {created['token']}"}
         listed = await api.client.get("/api/v1/certificate/metadata", headers=first)
@@ -224,7 +224,7 @@ async def test_holder_gets_renewal_time_and_next_secret() -> None:
 
 async def test_admin_sets_token_renewal_period() -> None:
     async with open_api() as api:
-        created = await make(api, duration="90d")
+        created = await create_token(api, duration="90d")
         address = f"{PATH}/{created['id']}/renewal"
         updated = await api.client.put(address, json={"renewable_for": "1y"}, headers=ADMIN)
         assert (await updated.get_json())["renewable_until"] == "2027-11-24 12:00:00 +0000 UTC"

@@ -41,7 +41,7 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     return run
 
 
-def shown(said: str) -> str:
+def printed_key(said: str) -> str:
     match = re.search(r"shown only now:\n\n +(\S{43})\n", said)
     assert match, said
     return hash_secret(match[1])
@@ -53,10 +53,10 @@ def test_only_the_selected_key_is_replaced(run: Run) -> None:
     assert "The new API key of Anna, laptop" in output
     assert "accepts the new key instead of the old one once it reloads" in output
     assert " to the other nodes: 203.0.113.1, 203.0.113.2." in output
-    second = shown(output)
+    second = printed_key(output)
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=second)
     _, output = run("common.api_key_hash", "-offline")
-    assert Path("config.yml").read_text() == CONFIG.format(first=shown(output), second=second)
+    assert Path("config.yml").read_text() == CONFIG.format(first=printed_key(output), second=second)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_failure_changes_nothing(run: Run, words: tuple[str, ...], told: str) ->
 def test_key_is_added_for_a_colleague_or_after_the_last_key_is_lost(run: Run) -> None:
     _, output = run("Ben, phone", "-new")
     added = yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1]
-    assert added == {"hash": shown(output), "purpose": "Ben, phone"}
+    assert added == {"hash": printed_key(output), "purpose": "Ben, phone"}
     previous_config = Path("config.yml").read_text()
     assert "ben, phone already has an API key: omit -new to rotate it" in run("ben, phone", "-new")[1]
     Path("config.yml").write_text(previous_config.replace("Anna, laptop", "Ben, phone"))
@@ -92,6 +92,6 @@ def test_key_is_added_for_a_colleague_or_after_the_last_key_is_lost(run: Run) ->
     Path("config.yml").write_text(text.replace("laptop", "laptop\n      read_only: true"))
     _, output = run()
     assert yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1] == {
-        "hash": shown(output),
+        "hash": printed_key(output),
         "purpose": "me@example.com",
     }

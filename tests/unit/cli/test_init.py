@@ -20,7 +20,7 @@ from acme_manager.config import dotenv
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.setup.files import ServerInstallationPaths
 from tests.fakes.dns import MemoryLookup
-from tests.unit.services.world import unasked
+from tests.unit.services.world import fake_http01_probe
 
 VAULT = ("-storage=https://vault.example:8200", "-check=false")
 Run = Callable[..., tuple[int, str]]
@@ -248,7 +248,7 @@ def test_server_name_is_checked_for_reachability_before_the_next_steps(
 ) -> None:
     records = {f"{name}.example.com A": ["192.0.2.1"] for name in ("acme", "elsewhere")}
     monkeypatch.setattr(init, "DnsLookup", lambda _config: MemoryLookup(records))
-    monkeypatch.setattr(init, "check_http01_reachability", unasked)
+    monkeypatch.setattr(init, "check_http01_reachability", fake_http01_probe)
     assert run(*VAULT, "-contact=me@example.com")[0] == 0
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8, 127.0.0.1]")
     Path("config.yml").write_text(text)

@@ -23,12 +23,12 @@ VAULT = VaultConfig(url="https://vault", role_id="r", secret_id="s", secret_engi
 CONFIG = Config(common=CommonConfig(), issuers={"le": CA}, vault=VAULT, environ={"PROXY": "p", "GONE": "g"})
 
 
-def told(**sections: Any) -> list[str]:
+def describe_changes(**sections: Any) -> list[str]:
     return [str(change) for change in diff_configs(CONFIG, attrs.evolve(CONFIG, **sections))]
 
 
 def test_equal_configs_have_no_changes() -> None:
-    assert told(common=CommonConfig(), issuers={"le": attrs.evolve(CA)}) == []
+    assert describe_changes(common=CommonConfig(), issuers={"le": attrs.evolve(CA)}) == []
 
 
 def test_changes_show_non_secret_values() -> None:
@@ -39,7 +39,7 @@ def test_changes_show_non_secret_values() -> None:
         http_client_retry_status_code=(418, 425),
         cert_days_renewal="30",
     )
-    assert told(common=common) == [
+    assert describe_changes(common=common) == [
         "common.cert_days_renewal: 20-30 -> 30",
         "common.cert_timeout: 240 -> 300",
         "common.http_client_debug: false -> true",
@@ -49,7 +49,7 @@ def test_changes_show_non_secret_values() -> None:
 
 
 def test_changed_secrets_are_named_without_values() -> None:
-    changes = told(
+    changes = describe_changes(
         common=CommonConfig(api_key_hash="hash", ring_keys=("key",)),
         issuers={"le": attrs.evolve(CA, hmac="second secret", kid="l")},
         vault=attrs.evolve(VAULT, role_id="other", secret_id="new"),
@@ -70,7 +70,7 @@ def test_changed_secrets_are_named_without_values() -> None:
 
 def test_added_and_removed_sections_are_listed_by_name() -> None:
     plugin = Plugin(name="dns", path=Path("/bin/dns"), env={"TOKEN": "secret"})
-    assert told(issuers={"other": CA}, common=CommonConfig(plugins=(plugin,))) == [
+    assert describe_changes(issuers={"other": CA}, common=CommonConfig(plugins=(plugin,))) == [
         "common.plugins.dns: added",
         "issuer.le: removed",
         "issuer.other: added",

@@ -24,7 +24,7 @@ def read(folder: Path, storage: str, environ: Mapping[str, str]) -> Config:
     return load_config(file, environ)
 
 
-def complaints(folder: Path, storage: str, environ: Mapping[str, str]) -> dict[str, str]:
+def validation_errors(folder: Path, storage: str, environ: Mapping[str, str]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, storage, environ)
     return {error.where: error.message for error in caught.value.validation_errors}
@@ -62,7 +62,7 @@ def test_previous_secret_file_is_needed_only_during_rotation(tmp_path: Path) -> 
 
 def test_conflicting_secret_sources_are_named(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(ENCODED)
-    errors = complaints(
+    errors = validation_errors(
         tmp_path, f"{{embedded: {{secret_file: {tmp_path}/secret}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
     assert "keep only one of" in errors["storage.embedded.secret_file"]
@@ -70,17 +70,21 @@ def test_conflicting_secret_sources_are_named(tmp_path: Path) -> None:
 
 
 def test_invalid_secret_is_rejected_without_being_quoted(tmp_path: Path) -> None:
-    errors = complaints(tmp_path, "{embedded: {}}", {"ACME_MANAGER_STORAGE_SECRET": "password"})
+    errors = validation_errors(tmp_path, "{embedded: {}}", {"ACME_MANAGER_STORAGE_SECRET": "password"})
     assert "must be 32 bytes" in errors["storage.embedded.secret_file"]
     assert "password" not in errors["storage.embedded.secret_file"]
 
 
 def test_only_one_storage_may_be_configured(tmp_path: Path) -> None:
-    errors = complaints(tmp_path, f"{{vault: {VAULT}, embedded: {{}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
+    errors = validation_errors(
+        tmp_path, f"{{vault: {VAULT}, embedded: {{}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
+    )
     assert "keep the section that holds your data, and remove the other" in errors["storage.embedded"]
 
 
 @pytest.mark.parametrize("members", ["10.0.0.1", "[10.0.0.1:8200]", "[a b]"])
 def test_members_are_addresses(tmp_path: Path, members: str) -> None:
-    errors = complaints(tmp_path, f"{{embedded: {{members: {members}}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED})
+    errors = validation_errors(
+        tmp_path, f"{{embedded: {{members: {members}}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
+    )
     assert list(errors) == ["storage.embedded.members"]

@@ -26,7 +26,7 @@ def dns(environ: dict[str, str]) -> DnsConfig:
     return config
 
 
-def wrong(environ: dict[str, str]) -> dict[str, str]:
+def validation_errors(environ: dict[str, str]) -> dict[str, str]:
     errors: list[ValidationError] = []
     read_dns_config(environ, errors)
     return {error.where: error.message for error in errors}
@@ -102,7 +102,7 @@ def test_a_value_may_be_in_a_file_but_the_variable_itself_wins(tmp_path: Path) -
     ],
 )
 def test_unparsable_value_is_an_error_and_not_a_silent_default(name: str, value: str, remedy: str) -> None:
-    errors = wrong({name: value})
+    errors = validation_errors({name: value})
     assert list(errors) == [name]
     assert remedy in errors[name]
 
@@ -118,7 +118,7 @@ def test_unloadable_issuer_roots_are_errors(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("switch", ["ACME_MANAGER_DNS_PROPAGATIONDISABLEANS", "ACME_MANAGER_DNS_PROPAGATIONRNS"])
 def test_a_fixed_wait_excludes_the_switches_of_the_checks(switch: str) -> None:
-    errors = wrong({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "5", switch: "true"})
+    errors = validation_errors({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "5", switch: "true"})
     assert "replaces the DNS propagation check" in errors["ACME_MANAGER_DNS_PROPAGATIONWAIT"]
     assert dns({"ACME_MANAGER_DNS_PROPAGATIONWAIT": "0", switch: "true"}).propagation_wait == 0
 

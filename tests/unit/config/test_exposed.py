@@ -27,7 +27,7 @@ def folder() -> Iterator[Path]:
         yield folder
 
 
-def told(*files: Path) -> list[str]:
+def exposed_paths(*files: Path) -> list[str]:
     return [warning.where for warning in find_world_readable_secret_files(files)]
 
 
@@ -40,8 +40,10 @@ def test_file_is_exposed_if_it_is_world_readable_and_reachable(folder: Path) -> 
     for way, mode, open_to_all in ((0o755, 0o644, True), (0o755, 0o640, False), (0o750, 0o644, False)):
         inner.chmod(way)
         file.chmod(mode)
-        assert (told(file), told(link)) == (([str(file)], [str(link)]) if open_to_all else ([], [])), (way, mode)
-    assert told(folder / "gone", folder, inner) == []
+        assert (exposed_paths(file), exposed_paths(link)) == (
+            ([str(file)], [str(link)]) if open_to_all else ([], [])
+        ), (way, mode)
+    assert exposed_paths(folder / "gone", folder, inner) == []
 
 
 def test_after_the_remedy_only_the_server_can_read_the_file(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

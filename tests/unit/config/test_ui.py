@@ -30,7 +30,7 @@ def read(folder: Path, ui: Any) -> Config:
     return load_config(path, {}, strict=True)
 
 
-def complaints(folder: Path, ui: Any) -> dict[str, str]:
+def validation_errors(folder: Path, ui: Any) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(folder, ui)
     return {error.where: error.message for error in caught.value.validation_errors}
@@ -106,7 +106,7 @@ def test_the_slash_at_the_end_of_an_issuer_is_part_of_its_name(tmp_path: Path) -
     ],
 )
 def test_invalid_value_error_says_what_is_expected(tmp_path: Path, key: str, value: object, remedy: str) -> None:
-    errors = complaints(tmp_path, {**UI, key: value})
+    errors = validation_errors(tmp_path, {**UI, key: value})
     assert remedy in errors[f"ui.{key}"]
     assert len(errors) == 1
 
@@ -139,7 +139,7 @@ def test_invalid_identity_provider_error_says_what_is_expected(
     owner: dict[str, object] = {"group": "web-team", "owner": "web", "scope": ["read"]}
     oidc: dict[str, object] = {**OIDC, "owners": [owner]}
     (owner if "." in key else oidc)[key.rpartition(".")[2]] = value
-    errors = complaints(tmp_path, {**UI, "oidc": oidc})
+    errors = validation_errors(tmp_path, {**UI, "oidc": oidc})
     assert remedy in errors[f"ui.oidc.{key}"]
     assert len(errors) == 1
 

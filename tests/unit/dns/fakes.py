@@ -26,14 +26,14 @@ class MemoryProvider:
         return PropagationTiming(timeout=5.0, interval=1.0)
 
     async def put_txt(self, name: str, value: str) -> None:
-        await self._work("put", name, value)
+        await self._simulate_call("put", name, value)
         self.records.add((name, value))
 
     async def remove_txt(self, name: str, value: str) -> None:
-        await self._work("remove", name, value)
+        await self._simulate_call("remove", name, value)
         self.records.discard((name, value))
 
-    async def _work(self, action: str, name: str, value: str) -> None:
+    async def _simulate_call(self, action: str, name: str, value: str) -> None:
         self.calls.append((action, name, value))
         self.busy += 1
         self.busiest = max(self.busy, self.busiest)

@@ -22,7 +22,7 @@ _LOADS = re.compile(rb"\x48\x8d\x1d(.{4})\xb9(.{4})(?:\x48\xbf(.{8})|\xbf(.{4}))
 _NAME = re.compile(rb"[A-Z0-9_]+_(?:PROPAGATION_TIMEOUT|POLLING_INTERVAL)")
 _VERSION = re.compile(rb"github\.com/go-acme/lego/v\d+\tv([0-9.]+)\t")
 _HEAD = re.compile(r"^(\S+) (\S+) [0-9]+/[0-9]+", re.MULTILINE)
-_OTHERS = PropagationTiming(timeout=60, interval=2)  # lego's, for providers without variables of their own
+_DEFAULT_TIMING = PropagationTiming(timeout=60, interval=2)  # lego's, for providers without variables of their own
 _LOADED = 1
 _EXECUTABLE = 1
 
@@ -90,8 +90,8 @@ def updated(text: str, library: bytes) -> str:
                 default,
             )
             for name, default in (
-                ("PROPAGATION_TIMEOUT", _OTHERS.timeout),
-                ("POLLING_INTERVAL", _OTHERS.interval),
+                ("PROPAGATION_TIMEOUT", _DEFAULT_TIMING.timeout),
+                ("POLLING_INTERVAL", _DEFAULT_TIMING.interval),
             )
         )
         return f"{head[1]} {head[2]} {timeout:g}/{interval:g}"

@@ -39,11 +39,11 @@ from tests.unit.services.world import FixedClock
 NAME = "_acme-challenge.www.corp.example"
 
 
-def sets(*credentials: DnsCredentials) -> dict[str, DnsCredentials]:
+def by_name(*credentials: DnsCredentials) -> dict[str, DnsCredentials]:
     return {entry.name: entry for entry in credentials}
 
 
-def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsCredentials:
+def make_credentials(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsCredentials:
     return DnsCredentials(name=name, provider=provider, zones=zones, **more)
 
 
@@ -61,18 +61,20 @@ def a_set(name: str, *zones: str, provider: str = "memory", **more: Any) -> DnsC
 def test_credentials_are_selected_by_name_or_longest_matching_zone(
     requested: str, expected: DnsProviderBinding
 ) -> None:
-    credential_sets = sets(
-        a_set("wide", "example"),
-        a_set("corp", "corp.example"),
-        a_set("elsewhere", "www.corp.test"),
-        a_set("other-example", "example", provider="other"),
-        a_set("unbound"),
+    credential_sets = by_name(
+        make_credentials("wide", "example"),
+        make_credentials("corp", "corp.example"),
+        make_credentials("elsewhere", "www.corp.test"),
+        make_credentials("other-example", "example", provider="other"),
+        make_credentials("unbound"),
     )
     assert select_provider_bindings(credential_sets, requested, NAME, "alice") == [expected]
 
 
 def test_credentials_are_limited_to_their_zones_and_owners() -> None:
-    credential_sets = sets(a_set("corp", "corp.example", owners=("team-*",)), a_set("wide", "example"))
+    credential_sets = by_name(
+        make_credentials("corp", "corp.example", owners=("team-*",)), make_credentials("wide", "example")
+    )
     assert select_provider_bindings(credential_sets, AUTO, NAME, "team-web") == [DnsProviderBinding("memory", "corp")]
     assert select_provider_bindings(credential_sets, AUTO, NAME, "alice") == [DnsProviderBinding("memory", "wide")]
     with pytest.raises(
@@ -86,7 +88,7 @@ def test_credentials_are_limited_to_their_zones_and_owners() -> None:
 
 
 def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
-    credential_sets = sets(a_set("corp", "example.com", owners=("team-*",)))
+    credential_sets = by_name(make_credentials("corp", "example.com", owners=("team-*",)))
     with pytest.raises(DnsFailed, match=r"; did you mean '_acme-challenge\.example\.com'\?"):
         select_provider_bindings(credential_sets, AUTO, "_acme-challenge.exmaple.com", "team-web")
     with pytest.raises(DnsFailed, match=r"dns_credentials in config\.yml$"):
@@ -94,7 +96,7 @@ def test_a_mistyped_zone_is_suggested_if_the_owner_may_use_it() -> None:
 
 
 def test_credentials_are_hidden_from_other_owners() -> None:
-    credential_sets = sets(a_set("corp", owners=("bob",)), a_set("rfc2136", owners=("bob",)))
+    credential_sets = by_name(make_credentials("corp", owners=("bob",)), make_credentials("rfc2136", owners=("bob",)))
     factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=credential_sets)
     refusals = []
     for name in ("corp", "gone"):
@@ -108,7 +110,9 @@ def test_credentials_are_hidden_from_other_owners() -> None:
 
 
 def test_owner_match_is_case_sensitive_only_if_both_spellings_exist() -> None:
-    credential_sets = sets(a_set("corp", owners=("eve", "team-*")), a_set("sloppy", owners=("EVE",)))
+    credential_sets = by_name(
+        make_credentials("corp", owners=("eve", "team-*")), make_credentials("sloppy", owners=("EVE",))
+    )
     factory = DnsSolverFactory(DnsConfig(), {}, DnsMetrics(CollectorRegistry()), credentials=credential_sets)
     assert {factory.create_solver("corp", owner).type for owner in ("eve", "Eve", "team-a", "Team-A")} == {"dns-01"}
     twins = {"eve": ["Eve"], "Eve": ["eve"]}
@@ -119,7 +123,7 @@ def test_owner_match_is_case_sensitive_only_if_both_spellings_exist() -> None:
     assert {factory.create_solver("sloppy", owner).type for owner in twins} == {"dns-01"}, (
         "nobody knows which one is meant"
     )
-    zoned = sets(a_set("corp", "corp.example", owners=("eve",)), a_set("wide", "example"))
+    zoned = by_name(make_credentials("corp", "corp.example", owners=("eve",)), make_credentials("wide", "example"))
     chosen = {
         owner: select_provider_bindings(zoned, AUTO, NAME, owner, factory.find_confusable_owners)[0].credentials
         for owner in twins
@@ -128,7 +132,7 @@ def test_owner_match_is_case_sensitive_only_if_both_spellings_exist() -> None:
 
 
 @attrs.define
-class Place:
+class RecordingProviderFactory:
     """Creates in-memory providers and records the variables that each was created with."""
 
     made: list[tuple[str, Mapping[str, str]]] = attrs.field(factory=list)
@@ -142,12 +146,12 @@ class Place:
         offline = DnsConfig(follow_cname=False, ask_authoritative=False)
         registry = DnsProviderRegistry([BuiltInProviderSource({"memory": self.factory, "other": self.factory})])
         environ = {"SECRET_OF_THE_PROCESS": "p"}
-        return DnsSolverFactory(offline, environ, DnsMetrics(CollectorRegistry()), registry, sets(*credentials))
+        return DnsSolverFactory(offline, environ, DnsMetrics(CollectorRegistry()), registry, by_name(*credentials))
 
 
 async def test_one_order_in_two_zones_is_written_with_two_sets_and_removed_by_another_process() -> None:
-    recorder = Place()
-    both = (a_set("a", "a.test", env={"WHO": "a"}), a_set("b", "b.test", env={"WHO": "b"}))
+    recorder = RecordingProviderFactory()
+    both = (make_credentials("a", "a.test", env={"WHO": "a"}), make_credentials("b", "b.test", env={"WHO": "b"}))
     solver = recorder.solvers(*both).create_solver("memory", "alice")
     challenges = [
         Challenge(parse_identifier(f"www.{zone}"), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")
@@ -166,9 +170,9 @@ async def test_one_order_in_two_zones_is_written_with_two_sets_and_removed_by_an
 
 
 async def test_nothing_is_written_unless_every_secret_can_be_read() -> None:
-    recorder = Place()
-    broken = a_set("b", "b.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = recorder.solvers(a_set("a", "a.test", env={"WHO": "a"}), broken).create_solver("memory")
+    recorder = RecordingProviderFactory()
+    broken = make_credentials("b", "b.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
+    solver = recorder.solvers(make_credentials("a", "a.test", env={"WHO": "a"}), broken).create_solver("memory")
     challenges = [Challenge(parse_identifier(zone), "dns-01", zone, f"{zone}.key") for zone in ("a.test", "b.test")]
     planned = await solver.plan_records(challenges)
     with pytest.raises(DnsFailed, match="DNS credentials 'b': TOKEN from file:/nowhere/token: No such file"):
@@ -178,10 +182,10 @@ async def test_nothing_is_written_unless_every_secret_can_be_read() -> None:
 
 
 async def test_failure_of_additional_credentials_does_not_fail_order() -> None:
-    recorder = Place()
-    good = a_set("a", "a.test", env={"WHO": "a"})
-    gone = a_set("b", "a.test", env={"WHO": "b"})
-    unread = a_set("c", "a.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
+    recorder = RecordingProviderFactory()
+    good = make_credentials("a", "a.test", env={"WHO": "a"})
+    gone = make_credentials("b", "a.test", env={"WHO": "b"})
+    unread = make_credentials("c", "a.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
     solver = recorder.solvers(good, gone, unread).create_solver("memory")
     planned = await solver.plan_records([Challenge(parse_identifier("a.test"), "dns-01", "t", "t.key")])
     recorder.providers["b"] = MemoryProvider(foreign={"_acme-challenge.a.test"})
@@ -210,7 +214,7 @@ async def test_values_come_from_the_file_from_vault_and_from_the_configuration(t
     storage = Vault()
     await storage.put("dns/corp", {"token": "t0ken", "TTL": 60, "A": "of the whole set"}, expected=0)
     (tmp_path / "key").write_text("from a file\n")
-    credentials = a_set(
+    credentials = make_credentials(
         "corp",
         env={"A": "of the configuration"},
         env_from={"B": SecretSource(str(tmp_path / "key")), "C": SecretSource("dns/corp", "token")},
@@ -225,7 +229,7 @@ async def test_a_secret_is_read_again_after_five_seconds(autojump_clock: MockClo
     storage = Vault()
     await storage.put("dns/corp", {"T": "old"}, expected=0)
     secrets = DnsCredentialsReader(storage)
-    credentials = a_set("corp", vault="dns/corp")
+    credentials = make_credentials("corp", vault="dns/corp")
     assert await secrets.read_variables(credentials) == {"T": "old"}
     await storage.put("dns/corp", {"T": "new"}, expected=1)
     await trio.sleep(5)
@@ -259,7 +263,7 @@ async def test_error_names_credentials_variable_and_source_but_no_value(more: di
     storage = Vault()
     await storage.put("dns/corp", {"odd": ["s3cret"], "fine": "s3cret"}, expected=0)
     with pytest.raises(DnsFailed) as caught:
-        await DnsCredentialsReader(storage).read_variables(a_set("corp", **more))
+        await DnsCredentialsReader(storage).read_variables(make_credentials("corp", **more))
     assert str(caught.value) == f"DNS credentials 'corp': {message}"
 
 
@@ -270,13 +274,15 @@ async def test_reload_with_invalid_credentials_is_rejected_without_leaking_secre
         common=CommonConfig(),
         issuers={"le": issuer},
         vault=vault,
-        dns_credentials=sets(a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "192.0.2.1"})),
+        dns_credentials=by_name(make_credentials("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "192.0.2.1"})),
     )
     factory = DnsSolverFactory(old.dns, {}, DnsMetrics(CollectorRegistry()), credentials=old.dns_credentials)
-    bad = a_set("corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "a b", "RFC2136_TSIG_SECRET": "s3cret"})
-    gone = a_set("lost", provider="nope", vault="v")
+    bad = make_credentials(
+        "corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "a b", "RFC2136_TSIG_SECRET": "s3cret"}
+    )
+    gone = make_credentials("lost", provider="nope", vault="v")
     with pytest.raises(ConfigInvalid) as caught, capture_logs() as logs:
-        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=sets(bad, gone))):
+        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=by_name(bad, gone))):
             pytest.fail("it was taken to be ready")
     assert sorted(error.where for error in caught.value.validation_errors) == [
         "dns_credentials.corp.env",

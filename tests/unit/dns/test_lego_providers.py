@@ -28,7 +28,7 @@ for name in json.load(sys.stdin):
     said = json.loads(cmd(json.dumps({"action": "configure", "provider": name, "credentials": {}})))
     print(json.dumps([name, said.get("error", "")]), flush=True)
 """
-ASKS_THE_NETWORK = {"azure", "azuredns", "gcloud"}  # these fetch the machine's credentials at setup
+NEEDS_NETWORK = {"azure", "azuredns", "gcloud"}  # these fetch the machine's credentials at setup
 
 
 def test_there_are_more_than_200_providers_and_no_name_is_used_twice() -> None:
@@ -39,7 +39,7 @@ def test_there_are_more_than_200_providers_and_no_name_is_used_twice() -> None:
 
 
 def test_provider_table_matches_lego_names_and_required_variables() -> None:
-    names = sorted(set(load_lego_providers()) - ASKS_THE_NETWORK)
+    names = sorted(set(load_lego_providers()) - NEEDS_NETWORK)
     command = [sys.executable, "-I", "-c", PROBE]
     env = {"HOME": "/nonexistent"}
     done = subprocess.run(command, input=json.dumps(names), env=env, capture_output=True, text=True, check=True)

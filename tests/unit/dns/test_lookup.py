@@ -72,7 +72,7 @@ _acme-challenge.one CNAME one.wild.test.
     assert await ServedLookup({"example.test": zone, **others}).find_txt_record_targets(name) == tuple(targets)
 
 
-class HalfReached(ServedLookup):
+class OneFamilyUnreachableLookup(ServedLookup):
     """Has routes for both IP families, but loses the queries to name servers over the family `lost`."""
 
     lost = 0
@@ -102,7 +102,7 @@ async def test_name_servers_are_asked_at_an_address_that_this_host_can_reach(
         return ip_address(server.address).version in routed
 
     monkeypatch.setattr("acme_manager.dns.query.has_route", has_route)
-    lookup = HalfReached({"example.test": "ns AAAA 2001:db8::1"})
+    lookup = OneFamilyUnreachableLookup({"example.test": "ns AAAA 2001:db8::1"})
     lookup.lost = lost
     servers = await lookup.find_authoritative_servers("www.example.test")
     assert [server.address for server in servers] == [expected_address]
@@ -140,7 +140,7 @@ async def test_servfail_falls_back_to_parent_names() -> None:
         await lookup.find_txt_record_targets("_acme-challenge.www.example.org")
 
 
-class BehindRouter(ServedLookup):
+class SplitHorizonLookup(ServedLookup):
     """The resolver hides `home.test` for its own network, while the server of `test` refers to the public server."""
 
     async def ask(self, server: DnsServer, name: str, kind: RdataType, *, recurse: bool, **more: Any) -> Message:
@@ -155,7 +155,7 @@ class BehindRouter(ServedLookup):
 
 
 async def test_zone_hidden_by_resolver_is_found_through_parent_referral(autojump_clock: MockClock) -> None:
-    lookup = BehindRouter({"test": "", "world.test": "", "home.test": ""})
+    lookup = SplitHorizonLookup({"test": "", "world.test": "", "home.test": ""})
     name = "_acme-challenge.nas.home.test"
     assert await lookup.find_zone(name) == "home.test"
     for _ in range(2):
@@ -164,7 +164,7 @@ async def test_zone_hidden_by_resolver_is_found_through_parent_referral(autojump
         await trio.sleep(301)  # the cache expires
 
 
-class Reported(ServedLookup):
+class RecordingLookup(ServedLookup):
     """Records the names that resolvers were asked for. If `lost` is set, only resolvers can be reached."""
 
     remembered: set[str]
@@ -186,7 +186,7 @@ async def test_target_lookup_does_not_cause_negative_caching(autojump_clock: Moc
     """A CA in the same network uses the same resolvers, and would get their cached negative answer."""
     name = "_acme-challenge.www.example.test"
     config = DnsConfig(resolvers=(("127.0.0.1", 53),), propagation_wait=wait)
-    lookup = Reported({"example.test": "www A 192.0.2.7"}, config)
+    lookup = RecordingLookup({"example.test": "www A 192.0.2.7"}, config)
     lookup.remembered = set()
     assert await lookup.find_txt_record_targets(name) == (name,)
     assert name not in lookup.remembered

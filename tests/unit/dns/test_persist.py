@@ -21,7 +21,7 @@ AT = datetime(2026, 1, 1, tzinfo=UTC)
 NOW = int(AT.timestamp())
 ACCOUNT = "https://ca.test/acct/1"
 GRANT = DnsPersistGrant(issuers=("ca.test", "other.test"), account=ACCOUNT)
-WIDE = replace(GRANT, wildcard=True)
+WILDCARD_GRANT = replace(GRANT, wildcard=True)
 
 
 class At:
@@ -61,9 +61,9 @@ def challenge(name: str, *, wildcard: bool = False, issuers: tuple[str, ...] = G
         (GRANT, "ca.test", False),
         (GRANT, f"ca.test; accounturi={ACCOUNT}; accounturi={ACCOUNT}", False),
         (GRANT, "", False),
-        (WIDE, f"ca.test; accounturi={ACCOUNT}", False),
-        (WIDE, f"ca.test; ACCOUNTURI={ACCOUNT}; Policy=WildCard", True),
-        (WIDE, f"ca.test; accounturi={ACCOUNT}; policy=all", False),
+        (WILDCARD_GRANT, f"ca.test; accounturi={ACCOUNT}", False),
+        (WILDCARD_GRANT, f"ca.test; ACCOUNTURI={ACCOUNT}; Policy=WildCard", True),
+        (WILDCARD_GRANT, f"ca.test; accounturi={ACCOUNT}; policy=all", False),
     ],
 )
 def test_record_value_grants_authorization(grant: DnsPersistGrant, value: str, granted: bool) -> None:
@@ -75,7 +75,7 @@ def test_arbitrary_text_grants_nothing(value: str) -> None:
     assert GRANT.is_granted_by(value, AT) is False
 
 
-@pytest.mark.parametrize("grant", [GRANT, WIDE])
+@pytest.mark.parametrize("grant", [GRANT, WILDCARD_GRANT])
 def test_suggested_record_grants_authorization(grant: DnsPersistGrant) -> None:
     assert grant.is_granted_by(grant.format_txt_value(), AT)
 

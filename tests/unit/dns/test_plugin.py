@@ -41,7 +41,7 @@ NAME = "_acme-challenge.www.example.com"
 LOOKUP = MemoryLookup({}, zones=("example.com",))
 
 
-def said(text: bytes) -> Mapping[str, Any]:
+def parse_output(text: bytes) -> Mapping[str, Any]:
     return parse_masked_json_object(text, SecretMasker({}))
 
 
@@ -119,23 +119,23 @@ async def test_plugin_timeout_error_names_the_plugin(tmp_path: Path) -> None:
     "text", [b"", b"[]", b"{", b"[" * 100_000, b'{"error": 5}', b'{"error": "  "}', b"\xff\xfe", b'{"error": NaN}']
 )
 def test_invalid_plugin_output_is_ignored(text: bytes) -> None:
-    assert parse_plugin_failure(said(text)) is None
-    assert parse_plugin_description(said(text)) is None
+    assert parse_plugin_failure(parse_output(text)) is None
+    assert parse_plugin_description(parse_output(text)) is None
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1"])
 def test_a_reason_is_read_in_any_encoding(encoding: str) -> None:
     text = '{"error": "Zugriff verweigert für example.com", "cause": "credentials"}'.encode(encoding)
-    result = parse_plugin_failure(said(text))
+    result = parse_plugin_failure(parse_output(text))
     assert result is not None
     assert result.cause == "credentials"
     assert result.error.startswith("Zugriff verweigert f")
 
 
 def test_description_ignores_other_versions_and_invalid_members() -> None:
-    assert parse_plugin_description(said(b'{"version": 2, "name": "x"}')) is None
+    assert parse_plugin_description(parse_output(b'{"version": 2, "name": "x"}')) is None
     text = b'{"version": 1, "name": 5, "required": ["A", 5], "timing": {"timeout": -1, "interval": true}}'
-    result = parse_plugin_description(said(text))
+    result = parse_plugin_description(parse_output(text))
     assert result is not None
     assert (result.name, result.required, result.timeout, result.interval) == ("", ("A",), 0.0, 0.0)
 
@@ -144,7 +144,7 @@ DESCRIBED = """[ "$1" = describe ] || exit 1; echo x >>"$COUNT"
 echo '{"version": 1, "summary": "Mine", "timing": {"timeout": 300, "interval": 7}}'"""
 
 
-async def described(descriptions: DnsPluginDescriptionCache, *plugins: Plugin) -> None:
+async def wait_for_descriptions(descriptions: DnsPluginDescriptionCache, *plugins: Plugin) -> None:
     """Configure the plugins, and wait until the description of each is cached."""
     descriptions.reconfigure(config(*plugins))
     with trio.fail_after(PATIENCE):
@@ -165,14 +165,14 @@ async def test_description_is_cached_and_refreshed_after_change_or_start_failure
     async with trio.open_nursery() as nursery:
         nursery.start_soon(descriptions.refresh_descriptions_forever)
         with capture_logs() as logs, trio.fail_after(PATIENCE):
-            await described(descriptions, configured_plugin, silent)
+            await wait_for_descriptions(descriptions, configured_plugin, silent)
             descriptions.reconfigure(config(configured_plugin, silent, late))
             while not (warned := [line for line in logs if line["log_level"] == "warning"]):  # noqa: ASYNC110 as above
                 await trio.sleep(0.01)
         assert warned[0]["event"].startswith("can't read the plugin's description")
         assert warned[0]["plugin"] == "late"
         away.rename(late.path)
-        await described(descriptions, configured_plugin, silent, late)
+        await wait_for_descriptions(descriptions, configured_plugin, silent, late)
         source = ConfiguredPluginSource(plugin_runner(), descriptions).with_config(
             config(configured_plugin, silent, late)
         )
@@ -183,9 +183,9 @@ async def test_description_is_cached_and_refreshed_after_change_or_start_failure
             "late": PropagationTiming(),
         }  # fmt: skip
 
-        await described(descriptions, configured_plugin)
+        await wait_for_descriptions(descriptions, configured_plugin)
         changed = attrs.evolve(configured_plugin, timeout=3.0)
-        await described(descriptions, changed)
+        await wait_for_descriptions(descriptions, changed)
         assert (descriptions.get_description(configured_plugin), descriptions.get_description(changed) is None) == (
             None,
             False,
@@ -199,7 +199,7 @@ async def test_description_masks_variable_values(tmp_path: Path) -> None:
     configured_plugin = plugin(tmp_path, body, env={"API_TOKEN": "planted-secret"})
     descriptions = DnsPluginDescriptionCache(plugin_runner())
     async with run_in_background(descriptions.refresh_descriptions_forever):
-        await described(descriptions, configured_plugin)
+        await wait_for_descriptions(descriptions, configured_plugin)
     result = descriptions.get_description(configured_plugin)
     assert result is not None
     assert (result.name, result.summary) == ("****", "uses ****")

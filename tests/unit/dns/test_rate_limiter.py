@@ -17,30 +17,30 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
 from acme_manager.errors import DnsFailed
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.dns.test_solver import OFFLINE, traces
-from tests.unit.services.world import ALICE, open_world, wish
+from tests.unit.dns.test_solver import OFFLINE, challenge_records
+from tests.unit.services.world import ALICE, certificate_params, open_world
 
 
 @attrs.define
-class Busy(MemoryProvider):
+class BusyProvider(MemoryProvider):
     """A provider that fails each change for which `refuses` returns an error."""
 
     refuses: Callable[[], DnsFailed | None] = lambda: None
 
-    async def _work(self, action: str, name: str, value: str) -> None:
+    async def _simulate_call(self, action: str, name: str, value: str) -> None:
         refusal = self.refuses()
-        await MemoryProvider._work(self, action, name, value)
+        await MemoryProvider._simulate_call(self, action, name, value)
         if refusal := refusal or self.refuses():
             raise refusal
 
 
 @pytest.fixture
-def provider() -> Busy:
-    return Busy(delay=0.1)
+def provider() -> BusyProvider:
+    return BusyProvider(delay=0.1)
 
 
 @pytest.fixture
-def shared(provider: Busy) -> DnsSolverFactory:
+def solver_factory(provider: BusyProvider) -> DnsSolverFactory:
     registry = DnsProviderRegistry([BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: provider})])
     return DnsSolverFactory(OFFLINE, {}, DnsMetrics(CollectorRegistry()), registry)
 
@@ -50,54 +50,54 @@ def unavailable(retry_after: float | None = None) -> DnsFailed:
 
 
 async def test_concurrency_adapts_to_provider_and_is_remembered(
-    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable() if provider.busy > 2 else None
-    many = traces(*(f"v{number}" for number in range(40)))
-    async with shared.create_solver("memory").present(many):
+    many = challenge_records(*(f"v{number}" for number in range(40)))
+    async with solver_factory.create_solver("memory").present(many):
         assert len(provider.records) == 40
     assert provider.records == set()
-    assert shared.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
+    assert solver_factory.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
 
     provider.calls.clear()
-    async with shared.create_solver("memory").present(many):
+    async with solver_factory.create_solver("memory").present(many):
         pass
     assert len(provider.calls) == 80  # nothing was refused
 
     await trio.sleep(600)
-    async with shared.create_solver("memory").present(many):
+    async with solver_factory.create_solver("memory").present(many):
         pass
     assert provider.busiest == 16
     assert (
-        shared.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
+        solver_factory.record_state.rate_limiters[DnsProviderBinding("memory")].max_concurrency == 2
     )  # 4 were tried again, and refused
 
 
 async def test_outage_is_retried_for_half_of_order_timeout(
-    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 60
     provider.refuses = lambda: unavailable() if trio.current_time() < ends else None
     with trio.fail_after(200):
-        async with shared.create_solver("memory").present(traces("a", "b")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a", "b")):
             assert len(provider.records) == 2
 
     provider.refuses = unavailable
     began = trio.current_time()
     with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked"):
-        async with shared.create_solver("memory").present(traces("a", "b")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a", "b")):
             raise AssertionError("not reached")
     assert 30 < trio.current_time() - began < 60
 
 
 async def test_retry_after_pauses_all_orders(
-    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     ends = trio.current_time() + 30
     provider.refuses = lambda: unavailable(ends - trio.current_time()) if trio.current_time() < ends else None
 
     async def order(name: str) -> None:
-        async with shared.create_solver("memory").present(traces(name)):
+        async with solver_factory.create_solver("memory").present(challenge_records(name)):
             assert trio.current_time() >= ends
 
     async with trio.open_nursery() as nursery:
@@ -108,14 +108,14 @@ async def test_retry_after_pauses_all_orders(
 
 
 async def test_retry_after_beyond_order_timeout_fails_immediately(
-    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: unavailable(300)
     for after in (0, 100):
         await trio.sleep(after)
         began = trio.current_time()
         with trio.fail_after(100), pytest.raises(DnsFailed, match="database is locked") as caught:
-            async with shared.create_solver("memory").present(traces("a")):
+            async with solver_factory.create_solver("memory").present(challenge_records("a")):
                 raise AssertionError("not reached")
         assert trio.current_time() - began < 6
         assert caught.value.retry_after == pytest.approx(300 - after, abs=10)
@@ -123,23 +123,25 @@ async def test_retry_after_beyond_order_timeout_fails_immediately(
 
 
 async def test_permanent_error_is_not_retried(
-    shared: DnsSolverFactory, provider: Busy, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: BusyProvider, autojump_clock: MockClock
 ) -> None:
     provider.refuses = lambda: DnsFailed("the key is wrong", cause="credentials")
     with pytest.raises(DnsFailed, match="the key is wrong"):
-        async with shared.create_solver("memory").present(traces("a")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a")):
             raise AssertionError("not reached")
     assert [call[0] for call in provider.calls] == ["put"]  # there is nothing to remove
 
 
-async def test_nothing_is_ordered_while_the_provider_takes_no_records(shared: DnsSolverFactory, provider: Busy) -> None:
+async def test_nothing_is_ordered_while_the_provider_takes_no_records(
+    solver_factory: DnsSolverFactory, provider: BusyProvider
+) -> None:
     provider.delay, provider.refuses = 0, lambda: unavailable(300)
     with pytest.raises(DnsFailed):
-        async with shared.create_solver("memory").present(traces("a")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a")):
             raise AssertionError("not reached")
     async with open_world() as world:
-        world.base.issuers._dns_solver = shared.create_solver
+        world.base.issuers._dns_solver = solver_factory.create_solver
         with pytest.raises(DnsFailed, match="database is locked") as caught:
-            await world.certificates.request(ALICE, wish(dns_challenge="memory"))
+            await world.certificates.request(ALICE, certificate_params(dns_challenge="memory"))
         assert caught.value.retry_after == pytest.approx(300, abs=10)
         assert world.ca.requests == []

@@ -18,7 +18,7 @@ from acme_manager.dns.responses import (
 NAME = "_acme-challenge.www.example.test"
 
 
-def answer(
+def make_response(
     answer: str = "", authority: str = "", rcode: dns.rcode.Rcode = dns.rcode.NOERROR, flags: dns.flags.Flag = AA
 ) -> dns.message.Message:
     message = dns.message.make_response(dns.message.make_query(NAME, "TXT"))
@@ -41,11 +41,11 @@ SOA = "SOA ns1.example.test. host.example.test. 1 60 60 600 1"
 
 
 def test_a_record_in_two_strings_is_one_value() -> None:
-    assert evaluate_txt_response(answer(f'{NAME}. 5 IN TXT "ab" "cd"'), {"abcd"}).has_all_values
+    assert evaluate_txt_response(make_response(f'{NAME}. 5 IN TXT "ab" "cd"'), {"abcd"}).has_all_values
 
 
 def test_all_expected_values_must_be_present_and_others_are_allowed() -> None:
-    response = answer(f'{NAME}. 5 IN TXT "a"\n{NAME}. 5 IN TXT "b"')
+    response = make_response(f'{NAME}. 5 IN TXT "a"\n{NAME}. 5 IN TXT "b"')
     assert evaluate_txt_response(response, {"a"}).has_all_values
     assert evaluate_txt_response(response, {"a", "b"}).has_all_values
     partly = evaluate_txt_response(response, {"a", "c"})
@@ -56,15 +56,15 @@ def test_all_expected_values_must_be_present_and_others_are_allowed() -> None:
 @pytest.mark.parametrize(
     ("message", "description"),
     [
-        (answer(rcode=dns.rcode.NXDOMAIN), "reports that the name does not exist (NXDOMAIN)"),
-        (answer(rcode=dns.rcode.REFUSED), "refuses the query (REFUSED)"),
-        (answer(rcode=dns.rcode.SERVFAIL), "fails to answer the query (SERVFAIL)"),
-        (answer(rcode=dns.rcode.NOTIMP), "returns NOTIMP"),
-        (answer(), "returns no TXT record"),
-        (answer(f"{NAME}. 5 IN CNAME elsewhere.test."), "returns a CNAME to elsewhere.test"),
-        (answer(f'{NAME}. 5 IN TXT "old"'), "returns other values: 'old'"),
+        (make_response(rcode=dns.rcode.NXDOMAIN), "reports that the name does not exist (NXDOMAIN)"),
+        (make_response(rcode=dns.rcode.REFUSED), "refuses the query (REFUSED)"),
+        (make_response(rcode=dns.rcode.SERVFAIL), "fails to answer the query (SERVFAIL)"),
+        (make_response(rcode=dns.rcode.NOTIMP), "returns NOTIMP"),
+        (make_response(), "returns no TXT record"),
+        (make_response(f"{NAME}. 5 IN CNAME elsewhere.test."), "returns a CNAME to elsewhere.test"),
+        (make_response(f'{NAME}. 5 IN TXT "old"'), "returns other values: 'old'"),
         (
-            answer("\n".join(f'{NAME}. 5 IN TXT "v{number}"' for number in range(5))),
+            make_response("\n".join(f'{NAME}. 5 IN TXT "v{number}"' for number in range(5))),
             "returns other values: 'v0', 'v1', 'v2' and 2 more",
         ),
     ],
@@ -80,15 +80,15 @@ NOBODY = dns.flags.Flag(0)
 @pytest.mark.parametrize(
     ("message", "kind"),
     [
-        (answer(rcode=dns.rcode.NXDOMAIN), "is_record_missing"),
-        (answer(f'{NAME}. 5 IN TXT "old"'), "is_record_missing"),
-        (answer(rcode=dns.rcode.REFUSED), "is_inconclusive"),
-        (answer(rcode=dns.rcode.SERVFAIL), "is_inconclusive"),
-        (answer(authority=". 5 IN NS a.root-servers.test.", flags=NOBODY), "is_inconclusive"),
-        (answer(rcode=dns.rcode.NXDOMAIN, flags=NOBODY), "is_cached"),
-        (answer(authority=f"example.test. 5 IN {SOA}", flags=NOBODY), "is_cached"),
-        (answer(f'{NAME}. 5 IN TXT "old"', flags=NOBODY), "is_cached"),
-        (answer(f'{NAME}. 5 IN TXT "wanted"', flags=NOBODY), "has_all_values"),
+        (make_response(rcode=dns.rcode.NXDOMAIN), "is_record_missing"),
+        (make_response(f'{NAME}. 5 IN TXT "old"'), "is_record_missing"),
+        (make_response(rcode=dns.rcode.REFUSED), "is_inconclusive"),
+        (make_response(rcode=dns.rcode.SERVFAIL), "is_inconclusive"),
+        (make_response(authority=". 5 IN NS a.root-servers.test.", flags=NOBODY), "is_inconclusive"),
+        (make_response(rcode=dns.rcode.NXDOMAIN, flags=NOBODY), "is_cached"),
+        (make_response(authority=f"example.test. 5 IN {SOA}", flags=NOBODY), "is_cached"),
+        (make_response(f'{NAME}. 5 IN TXT "old"', flags=NOBODY), "is_cached"),
+        (make_response(f'{NAME}. 5 IN TXT "wanted"', flags=NOBODY), "has_all_values"),
     ],
 )
 def test_only_authoritative_response_proves_record_is_missing(message: dns.message.Message, kind: str) -> None:
@@ -101,30 +101,30 @@ def test_only_authoritative_response_proves_record_is_missing(message: dns.messa
 
 
 def test_only_noerror_and_nxdomain_are_usable() -> None:
-    assert is_usable_response(answer())
-    assert is_usable_response(answer(rcode=dns.rcode.NXDOMAIN))
-    assert not is_usable_response(answer(rcode=dns.rcode.SERVFAIL))
+    assert is_usable_response(make_response())
+    assert is_usable_response(make_response(rcode=dns.rcode.NXDOMAIN))
+    assert not is_usable_response(make_response(rcode=dns.rcode.SERVFAIL))
 
 
 def test_zone_is_read_from_soa_in_answer_or_authority() -> None:
-    assert get_zone_from_soa(answer(f"example.test. 5 IN {SOA}"), "example.test") == "example.test"
+    assert get_zone_from_soa(make_response(f"example.test. 5 IN {SOA}"), "example.test") == "example.test"
     assert (
-        get_zone_from_soa(answer(authority=f"EXAMPLE.test. 5 IN {SOA}", rcode=dns.rcode.NXDOMAIN), NAME)
+        get_zone_from_soa(make_response(authority=f"EXAMPLE.test. 5 IN {SOA}", rcode=dns.rcode.NXDOMAIN), NAME)
         == "example.test"
     )
-    assert get_zone_from_soa(answer(authority=f". 5 IN {SOA}"), NAME) == ""
+    assert get_zone_from_soa(make_response(authority=f". 5 IN {SOA}"), NAME) == ""
 
 
 def test_soa_of_cname_target_is_ignored() -> None:
-    assert get_zone_from_soa(answer(f"{NAME}. 5 IN CNAME web.test.", f"test. 5 IN {SOA}"), NAME) is None
+    assert get_zone_from_soa(make_response(f"{NAME}. 5 IN CNAME web.test.", f"test. 5 IN {SOA}"), NAME) is None
 
 
 def test_soa_of_unrelated_zone_is_ignored() -> None:
-    assert get_zone_from_soa(answer(authority=f"other.test. 5 IN {SOA}"), NAME) is None
+    assert get_zone_from_soa(make_response(authority=f"other.test. 5 IN {SOA}"), NAME) is None
 
 
 def test_cname_target_is_resolved_one_step() -> None:
-    chain = answer(f"{NAME}. 5 IN CNAME B.test.\nb.test. 5 IN CNAME c.test.")
+    chain = make_response(f"{NAME}. 5 IN CNAME B.test.\nb.test. 5 IN CNAME c.test.")
     assert (get_cname_target(chain, NAME), get_cname_target(chain, "b.test"), get_cname_target(chain, "c.test")) == (
         "b.test",
         "c.test",
@@ -134,10 +134,12 @@ def test_cname_target_is_resolved_one_step() -> None:
 
 def test_a_referral_points_below_the_zone_and_towards_the_name() -> None:
     assert (
-        get_referral_zone(answer(authority="www.example.test. 5 IN NS ns.test."), NAME, "example.test")
+        get_referral_zone(make_response(authority="www.example.test. 5 IN NS ns.test."), NAME, "example.test")
         == "www.example.test"
     )
-    assert get_referral_zone(answer(authority="example.test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert get_referral_zone(answer(authority="other.example.test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert get_referral_zone(answer(authority="test. 5 IN NS ns.test."), NAME, "example.test") is None
-    assert get_referral_zone(answer(authority=f"example.test. 5 IN {SOA}"), NAME, "") is None
+    assert get_referral_zone(make_response(authority="example.test. 5 IN NS ns.test."), NAME, "example.test") is None
+    assert (
+        get_referral_zone(make_response(authority="other.example.test. 5 IN NS ns.test."), NAME, "example.test") is None
+    )
+    assert get_referral_zone(make_response(authority="test. 5 IN NS ns.test."), NAME, "example.test") is None
+    assert get_referral_zone(make_response(authority=f"example.test. 5 IN {SOA}"), NAME, "") is None

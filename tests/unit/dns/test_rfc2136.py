@@ -13,7 +13,7 @@ NAMESERVER = {"RFC2136_NAMESERVER": "192.0.2.1"}
 SECRET = "c2VjcmV0IG9mIHRoZSBrZXk="
 
 
-def complaints(environ: dict[str, str], name: str = "rfc2136") -> dict[str, str]:
+def validation_errors(environ: dict[str, str], name: str = "rfc2136") -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read_rfc2136_settings(environ, name)
     assert SECRET not in str(caught.value)
@@ -44,12 +44,12 @@ def test_the_name_server_is_a_host_with_or_without_port(text: str, host: str, po
 
 @pytest.mark.parametrize("text", ["ns:", ":53", "ns:dns", "ns:0", "ns:65536", "[::1]:", "[::1]x53", "[::1"])
 def test_invalid_name_server_is_rejected(text: str) -> None:
-    assert "not of the form host or host:port" in complaints({"RFC2136_NAMESERVER": text})["RFC2136_NAMESERVER"]
+    assert "not of the form host or host:port" in validation_errors({"RFC2136_NAMESERVER": text})["RFC2136_NAMESERVER"]
 
 
 def test_missing_name_server_error_names_variable_of_requested_provider() -> None:
-    assert "is not set" in complaints({})["RFC2136_NAMESERVER"]
-    assert "is not set" in complaints({}, "dnsupdate")["DNSUPDATE_NAMESERVER"]
+    assert "is not set" in validation_errors({})["RFC2136_NAMESERVER"]
+    assert "is not set" in validation_errors({}, "dnsupdate")["DNSUPDATE_NAMESERVER"]
 
 
 def test_both_families_of_variables_work_and_the_providers_own_wins() -> None:
@@ -69,7 +69,7 @@ def test_all_invalid_variables_are_reported_together() -> None:
         "RFC2136_TSIG_SECRET": f"%{SECRET}",
         "RFC2136_TSIG_ALGORITHM": "hmac-md5",
     }
-    errors = complaints(environ)
+    errors = validation_errors(environ)
     assert set(errors) == set(environ) - {"RFC2136_NAMESERVER", "RFC2136_TSIG_KEY"}
     assert "hmac-sha256" in errors["RFC2136_TSIG_ALGORITHM"]
 
@@ -115,9 +115,9 @@ def test_a_key_file_without_a_key_or_that_is_not_there_is_refused(tmp_path: Path
     (tmp_path / "key").write_text(f'secret "{SECRET}";')
     assert (
         "contains no key statement"
-        in complaints({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "key")})["RFC2136_TSIG_FILE"]
+        in validation_errors({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "key")})["RFC2136_TSIG_FILE"]
     )
-    missing = complaints({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "none")})["RFC2136_TSIG_FILE"]
+    missing = validation_errors({**NAMESERVER, "RFC2136_TSIG_FILE": str(tmp_path / "none")})["RFC2136_TSIG_FILE"]
     assert "can't be read: No such file" in missing
 
 
@@ -129,5 +129,5 @@ def test_a_file_variable_is_read_without_its_final_newline_and_loses_to_the_plai
 
 def test_a_file_that_can_not_be_read_names_the_variable(tmp_path: Path) -> None:
     (tmp_path / "octets").write_bytes(b"\xff\xfe\x00")
-    errors = complaints({"RFC2136_NAMESERVER_FILE": str(tmp_path / "octets")})
+    errors = validation_errors({"RFC2136_NAMESERVER_FILE": str(tmp_path / "octets")})
     assert "is not a text file" in errors["RFC2136_NAMESERVER_FILE"]

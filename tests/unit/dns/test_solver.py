@@ -44,20 +44,20 @@ def registry() -> CollectorRegistry:
 
 
 @pytest.fixture
-def shared(provider: MemoryProvider, registry: CollectorRegistry) -> DnsSolverFactory:
+def solver_factory(provider: MemoryProvider, registry: CollectorRegistry) -> DnsSolverFactory:
     return DnsSolverFactory(OFFLINE, {}, DnsMetrics(registry), memory_registry(provider))
 
 
 @pytest.fixture
-def solver(shared: DnsSolverFactory) -> Dns01Solver:
-    return shared.create_solver("memory")
+def solver(solver_factory: DnsSolverFactory) -> Dns01Solver:
+    return solver_factory.create_solver("memory")
 
 
 def memory_registry(provider: MemoryProvider) -> DnsProviderRegistry:
     return DnsProviderRegistry([BuiltInProviderSource({"memory": lambda _name, _environ, _lookup: provider})])
 
 
-def traces(*values: str, provider: str = "memory") -> list[Any]:
+def challenge_records(*values: str, provider: str = "memory") -> list[Any]:
     return [TxtRecord(provider, f"_acme-challenge.{value}.test", value).to_challenge_record() for value in values]
 
 
@@ -74,7 +74,7 @@ async def test_ip_address_is_rejected(solver: Dns01Solver) -> None:
 
 
 async def test_duplicate_record_is_written_once(solver: Dns01Solver, provider: MemoryProvider) -> None:
-    async with solver.present(traces("a", "a")):
+    async with solver.present(challenge_records("a", "a")):
         pass
     assert [call[0] for call in provider.calls] == ["put", "remove"]
 
@@ -84,7 +84,7 @@ async def test_failed_present_removes_exactly_the_attempted_records(
 ) -> None:
     provider.failing.add(("put", "v3"))
     with pytest.raises(DnsFailed, match="can't put v3"):
-        async with solver.present(traces(*(f"v{number}" for number in range(40)))):
+        async with solver.present(challenge_records(*(f"v{number}" for number in range(40)))):
             raise AssertionError("not reached")
     assert provider.records == set()
     put = {value for action, _, value in provider.calls if action == "put"}
@@ -95,7 +95,7 @@ async def test_failed_present_removes_exactly_the_attempted_records(
 async def test_several_failures_are_raised_as_one_not_as_a_group(solver: Dns01Solver, provider: MemoryProvider) -> None:
     provider.failing = {("put", value) for value in "abc"}
     with pytest.raises(DnsFailed):
-        async with solver.present(traces("a", "b", "c")):
+        async with solver.present(challenge_records("a", "b", "c")):
             raise AssertionError("not reached")
 
 
@@ -104,7 +104,7 @@ async def test_a_removal_that_fails_is_logged_and_counted_and_the_others_go_on(
 ) -> None:
     provider.failing.add(("remove", "a"))
     with capture_logs() as logs:
-        async with solver.present(traces("a", "b")):
+        async with solver.present(challenge_records("a", "b")):
             pass
     assert provider.records == {("_acme-challenge.a.test", "a")}
     assert [entry["name"] for entry in logs] == ["_acme-challenge.a.test"]
@@ -116,7 +116,7 @@ async def test_unexpected_removal_error_does_not_mask_original_error(
     solver: Dns01Solver, provider: MemoryProvider
 ) -> None:
     async def fail_inside() -> None:
-        async with solver.present(traces("a")):
+        async with solver.present(challenge_records("a")):
             provider.broken = True
             raise KeyError("body")
 
@@ -128,7 +128,7 @@ async def test_a_removal_that_hangs_is_given_up_and_reported(
     solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     with capture_logs() as logs:
-        async with solver.present(traces("a")):
+        async with solver.present(challenge_records("a")):
             provider.delay = 3600
             began = trio.current_time()
         assert trio.current_time() - began == pytest.approx(REMOVAL_TIMEOUT_SECONDS)
@@ -139,14 +139,14 @@ async def test_cancelled_removal_gets_a_grace_period(
     solver: Dns01Solver, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     with capture_logs(), trio.move_on_after(20) as scope:
-        async with solver.present(traces("a")):
+        async with solver.present(challenge_records("a")):
             provider.delay = 3600
     assert scope.cancelled_caught
     assert trio.current_time() == pytest.approx(scope.deadline + CANCELLED_REMOVAL_TIMEOUT_SECONDS)
 
 
 async def test_former_leader_leaves_records_to_new_leader(solver: Dns01Solver, provider: MemoryProvider) -> None:
-    async with solver.present(traces("a")):
+    async with solver.present(challenge_records("a")):
         solver._factory.is_leader = lambda: False
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
@@ -156,7 +156,7 @@ async def test_cancelled_present_removes_attempted_records(
 ) -> None:
     provider.delay = 2
     with trio.move_on_after(1) as scope:
-        async with solver.present(traces("a", "b")):
+        async with solver.present(challenge_records("a", "b")):
             raise AssertionError("not reached")
     assert scope.cancelled_caught
     assert sorted(call[0] for call in provider.calls) == ["put", "put", "remove", "remove"]
@@ -167,16 +167,16 @@ async def test_changes_run_with_bounded_concurrency(
 ) -> None:
     provider.delay = 1
     began = trio.current_time()
-    async with solver.present(traces(*(str(number) for number in range(64)))):
+    async with solver.present(challenge_records(*(str(number) for number in range(64)))):
         assert trio.current_time() - began == pytest.approx(4)
     assert provider.busiest == 16
 
 
 async def test_shared_record_is_removed_by_last_order(
-    shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     async def order(seconds: float) -> None:
-        async with shared.create_solver("memory").present(traces("a")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a")):
             await trio.sleep(seconds)
             assert provider.records == {("_acme-challenge.a.test", "a")}
 
@@ -188,33 +188,33 @@ async def test_shared_record_is_removed_by_last_order(
 
 
 async def test_present_during_removal_of_same_record_keeps_the_record(
-    shared: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
+    solver_factory: DnsSolverFactory, provider: MemoryProvider, autojump_clock: MockClock
 ) -> None:
     provider.delay = 1
 
     async def first() -> None:
-        async with shared.create_solver("memory").present(traces("a")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a")):
             pass  # removal lasts from 1 s to 2 s
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(first)
         await trio.sleep(1.5)
-        async with shared.create_solver("memory").present(traces("a")):
+        async with solver_factory.create_solver("memory").present(challenge_records("a")):
             assert provider.records == {("_acme-challenge.a.test", "a")}
     assert provider.records == set()
 
 
 async def test_removal_tries_all_records_then_reports_failures(solver: Dns01Solver, provider: MemoryProvider) -> None:
-    provider.records = {(record["name"], record["value"]) for record in traces("a", "b", "c")}
+    provider.records = {(record["name"], record["value"]) for record in challenge_records("a", "b", "c")}
     provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed, match="can't remove a"):
-        await solver.remove_records(traces("a", "b", "c"))
+        await solver.remove_records(challenge_records("a", "b", "c"))
     assert provider.records == {("_acme-challenge.a.test", "a")}
 
 
 async def test_removing_record_of_unknown_provider_fails_with_reason(solver: Dns01Solver) -> None:
     with pytest.raises(DnsFailed, match="can't be changed: DNS provider 'gone' does not exist"):
-        await solver.remove_records(traces("a", provider="gone"))
+        await solver.remove_records(challenge_records("a", provider="gone"))
 
 
 async def test_invalid_challenge_record_is_rejected(solver: Dns01Solver) -> None:
@@ -226,18 +226,18 @@ async def test_fixed_wait_replaces_propagation_check(provider: MemoryProvider, a
     config = DnsConfig(follow_cname=False, propagation_wait=90.0)
     factory = DnsSolverFactory(config, {}, DnsMetrics(CollectorRegistry()), memory_registry(provider))
     began = trio.current_time()
-    async with factory.create_solver("memory").present(traces("a")):
+    async with factory.create_solver("memory").present(challenge_records("a")):
         assert trio.current_time() - began == pytest.approx(90)
 
 
 async def test_changes_are_counted_by_outcome_from_zero(
-    shared: DnsSolverFactory, solver: Dns01Solver, provider: MemoryProvider, registry: CollectorRegistry
+    solver_factory: DnsSolverFactory, solver: Dns01Solver, provider: MemoryProvider, registry: CollectorRegistry
 ) -> None:
-    shared.validate_provider(DnsProviderReference(("issuer", "test", "dns_challenge"), "memory", {}))
+    solver_factory.validate_provider(DnsProviderReference(("issuer", "test", "dns_challenge"), "memory", {}))
     assert registry.get_sample_value("acme_manager_dns_records_left_behind_total", {"provider": "memory"}) == 0
     provider.failing.add(("put", "a"))
     with pytest.raises(DnsFailed):
-        async with solver.present(traces("a")):
+        async with solver.present(challenge_records("a")):
             pass
 
     def count(action: str, outcome: str) -> float | None:
@@ -247,20 +247,24 @@ async def test_changes_are_counted_by_outcome_from_zero(
     assert (count("put", "failed"), count("remove", "ok"), count("remove", "failed")) == (1, 1, 0)
 
 
-def test_unknown_provider_error_lists_available_providers(shared: DnsSolverFactory) -> None:
+def test_unknown_provider_error_lists_available_providers(solver_factory: DnsSolverFactory) -> None:
     with pytest.raises(InvalidRequest, match="DNS provider 'other' does not exist; available providers: memory"):
-        shared.create_solver("other")
+        solver_factory.create_solver("other")
 
 
-async def test_reference_counts_are_dropped_after_removal(solver: Dns01Solver, shared: DnsSolverFactory) -> None:
-    async with solver.present(traces("a", "b")):
-        assert len(shared.record_state.ref_counts) == 2
-    assert len(shared.record_state.ref_counts) == 0
+async def test_reference_counts_are_dropped_after_removal(
+    solver: Dns01Solver, solver_factory: DnsSolverFactory
+) -> None:
+    async with solver.present(challenge_records("a", "b")):
+        assert len(solver_factory.record_state.ref_counts) == 2
+    assert len(solver_factory.record_state.ref_counts) == 0
 
 
-async def test_record_falls_back_to_wildcard_cname_target(shared: DnsSolverFactory, provider: MemoryProvider) -> None:
-    shared.lookup = ServedLookup({"example.test": "* CNAME www.cloud.test.", "cloud.test": "www A 192.0.2.8"})
-    solver = shared.create_solver("memory")
+async def test_record_falls_back_to_wildcard_cname_target(
+    solver_factory: DnsSolverFactory, provider: MemoryProvider
+) -> None:
+    solver_factory.lookup = ServedLookup({"example.test": "* CNAME www.cloud.test.", "cloud.test": "www A 192.0.2.8"})
+    solver = solver_factory.create_solver("memory")
     own = "_acme-challenge.example.test"
     planned = await solver.plan_records([Challenge(parse_identifier("example.test"), "dns-01", "t", "t.key")])
     async with solver.present(planned):
@@ -275,15 +279,15 @@ async def test_record_falls_back_to_wildcard_cname_target(shared: DnsSolverFacto
     assert provider.records == set()
 
     provider.records = records  # the process died
-    await shared.create_solver("memory").remove_records(planned)
+    await solver_factory.create_solver("memory").remove_records(planned)
     assert provider.records == set()
-    assert shared.record_state.leftover_records == {}
+    assert solver_factory.record_state.leftover_records == {}
 
     provider.foreign.add("www.cloud.test")
     with pytest.raises(DnsFailed, match=f"{own} is in no zone of ours"):
         async with solver.present(planned):
             raise AssertionError("not reached")
-    assert shared.record_state.leftover_records == {}
+    assert solver_factory.record_state.leftover_records == {}
 
 
 class ZonedProvider(MemoryProvider):
@@ -338,7 +342,7 @@ async def test_duplicate_record_error_is_ignored_if_record_is_visible(
     provider.refusal = "status code: 422, DUPLICATE_RECORD: another record with the same attributes exists"
     reached = False
     with nullcontext() if visible else pytest.raises(DnsFailed, match=r"returns other values: 'b'.*DUPLICATE_RECORD"):
-        async with factory.create_solver("memory").present(traces("a")):
+        async with factory.create_solver("memory").present(challenge_records("a")):
             reached = True
     assert reached == visible
     assert provider.records == set()

@@ -40,7 +40,7 @@ async def echo() -> AsyncIterator[Echo]:
         nursery.cancel_scope.cancel()
 
 
-async def ask(streams: DnsTcpConnectionPool, server: Echo) -> None:
+async def send_echo_request(streams: DnsTcpConnectionPool, server: Echo) -> None:
     async def talk(stream: trio.SocketStream) -> None:
         await stream.send_all(b"?")
         if not (response := await stream.receive_some()):
@@ -60,11 +60,11 @@ async def test_connections_are_kept_until_the_last_order_has_ended(echo: Echo) -
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         with streams.keep_alive():
-            await ask(streams, echo)
-        await ask(streams, echo)
+            await send_echo_request(streams, echo)
+        await send_echo_request(streams, echo)
         assert (echo.connections, echo.open) == (1, 1)
     await until_closed(echo)
-    await ask(streams, echo)
+    await send_echo_request(streams, echo)
     await until_closed(echo)
     assert echo.connections == 2
 
@@ -74,7 +74,7 @@ async def test_a_connection_that_the_server_has_closed_is_not_used_again(echo: E
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         for _ in range(3):
-            await ask(streams, echo)
+            await send_echo_request(streams, echo)
             await until_closed(echo)
     assert echo.connections == 3
 
@@ -97,10 +97,10 @@ async def test_a_connection_that_the_server_closes_as_it_is_used_is_replaced(
     echo.most = 1
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
-        await ask(streams, echo)
+        await send_echo_request(streams, echo)
         await until_closed(echo)
         monkeypatch.setattr("trio.socket.SocketType.is_readable", lambda _: False)  # the close has not arrived yet
-        await ask(streams, echo)
+        await send_echo_request(streams, echo)
     assert echo.connections == 2
 
 
@@ -108,10 +108,10 @@ async def test_idle_connections_are_closed_during_keep_alive(echo: Echo) -> None
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(ask, streams, echo)
-            nursery.start_soon(ask, streams, echo)
+            nursery.start_soon(send_echo_request, streams, echo)
+            nursery.start_soon(send_echo_request, streams, echo)
         assert echo.open == 2
         idle = streams._idle_streams[echo.place]
         idle[0] = (0.0, idle[0][1])  # it has been idle for too long
-        await ask(streams, echo)
+        await send_echo_request(streams, echo)
         assert len(idle) == 1

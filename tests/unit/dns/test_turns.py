@@ -102,7 +102,7 @@ def solvers(provider: SmallProvider) -> DnsSolverFactory:
     return factory
 
 
-def traces(*values: str, name: str = ALIAS, provider: str = "small") -> list[ChallengeRecord]:
+def challenge_records(*values: str, name: str = ALIAS, provider: str = "small") -> list[ChallengeRecord]:
     return [TxtRecord(provider, name, value).to_challenge_record() for value in values]
 
 
@@ -128,7 +128,7 @@ async def test_every_value_is_presented_regardless_of_provider_capacity(
 ) -> None:
     provider = SmallProvider(keeps=keeps)
     factory = solvers(provider)
-    turns_seen = await take_turns(factory, traces(*"abcde"))
+    turns_seen = await take_turns(factory, challenge_records(*"abcde"))
     assert [len(turn) for turn in turns_seen] == turns
     assert sorted(value for turn in turns_seen for value in turn) == [*"abcde"]
     assert provider.values == []
@@ -138,10 +138,10 @@ async def test_every_value_is_presented_regardless_of_provider_capacity(
 async def test_provider_capacity_is_detected_once(autojump_clock: MockClock) -> None:
     provider = SmallProvider()
     factory = solvers(provider)
-    await take_turns(factory, traces("a", "b"))
+    await take_turns(factory, challenge_records("a", "b"))
     provider.calls.clear()
     began = trio.current_time()
-    assert await take_turns(factory, traces("c", "d", name="other.auth.test")) == [["c"], ["d"]]
+    assert await take_turns(factory, challenge_records("c", "d", name="other.auth.test")) == [["c"], ["d"]]
     assert [call[::2] for call in provider.calls] == [("put", "c"), ("remove", "c"), ("put", "d"), ("remove", "d")]
     assert trio.current_time() - began == 1 + TTL + 1
 
@@ -150,7 +150,7 @@ async def test_next_turn_waits_for_ttl_of_previous_value(autojump_clock: MockClo
     factory = solvers(SmallProvider())
     solver = factory.create_solver("small")
     times = []
-    remaining: Sequence[ChallengeRecord] = traces("a", "b")
+    remaining: Sequence[ChallengeRecord] = challenge_records("a", "b")
     while remaining:
         async with solver.present(remaining) as remaining:
             times.append(trio.current_time())
@@ -161,10 +161,10 @@ async def test_next_turn_waits_for_ttl_of_previous_value(autojump_clock: MockClo
 async def test_orders_for_one_name_take_turns_too(autojump_clock: MockClock) -> None:
     provider = SmallProvider()
     factory = solvers(provider)
-    await take_turns(factory, traces("a", "b"))
+    await take_turns(factory, challenge_records("a", "b"))
     async with trio.open_nursery() as nursery:
         for value in "cdef":
-            nursery.start_soon(take_turns, factory, traces(value))
+            nursery.start_soon(take_turns, factory, challenge_records(value))
     assert provider.values == []
 
 
@@ -174,20 +174,20 @@ async def test_many_orders_can_share_one_cname_target(autojump_clock: MockClock)
     async with trio.open_nursery() as nursery:
         for order in range(5):
             nursery.start_soon(
-                take_turns, factory, traces(*(f"{order}-{value}" for value in range(90)), provider="rfc2136")
+                take_turns, factory, challenge_records(*(f"{order}-{value}" for value in range(90)), provider="rfc2136")
             )
     assert provider.values == []
 
 
 async def test_names_take_turns_if_provider_keeps_one_value_per_domain(autojump_clock: MockClock) -> None:
-    records = [*traces("a", name="one.auth.test"), *traces("b", name="two.auth.test")]
+    records = [*challenge_records("a", name="one.auth.test"), *challenge_records("b", name="two.auth.test")]
     turns_seen = await take_turns(solvers(SmallProvider(shared=True)), records)
     assert sorted(turns_seen) == [["a"], ["b"]]
 
 
 async def test_a_value_that_is_missing_for_another_reason_fails_the_order(autojump_clock: MockClock) -> None:
     provider = SmallProvider(keeps=9)
-    records = [*traces("a", "b"), *traces("c", name="one.frozen.test")]
+    records = [*challenge_records("a", "b"), *challenge_records("c", name="one.frozen.test")]
     with pytest.raises(DnsFailed, match=r"does not return the TXT record of one\.frozen\.test"):
         await take_turns(solvers(provider), records)
     assert provider.values == []

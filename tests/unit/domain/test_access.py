@@ -10,7 +10,7 @@ from acme_manager.domain.certificate import (
     Certificate,
 )
 
-ONE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example, Bücher.example")
+CERTIFICATE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example, Bücher.example")
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,7 @@ ONE = Certificate(owner="alice", issuer="le", domain="a.example", san="b.example
 )
 def test_filter_covers_certificate_only_if_all_names_match(access: CertificateAccessFilter, covered: bool) -> None:
     for _ in range(2):
-        assert access.covers(ONE) is covered
+        assert access.covers(CERTIFICATE) is covered
 
 
 @pytest.mark.parametrize("fields", [{"domain": ""}, {"domain": "a b"}, {"domain": "a.example", "san": "b..example"}])
@@ -59,7 +59,9 @@ def test_token_named_like_server_owner_cannot_access_server_certificates() -> No
 
 def test_host_token_covers_its_certificate_keys_regardless_of_domains() -> None:
     access = CertificateAccessFilter("alice", ("old.example",), keys=("alice/le/a.example",))
-    assert [access.covers(certificate) for certificate in (ONE, Certificate(owner="alice", domain="old.example"))] == [
+    assert [
+        access.covers(certificate) for certificate in (CERTIFICATE, Certificate(owner="alice", domain="old.example"))
+    ] == [
         True,
         False,
     ]
@@ -71,7 +73,7 @@ def test_any_restriction_list_makes_filter_restricted(limits: dict[str, tuple[st
 
 
 def test_identifiers_are_unique_with_primary_name_first() -> None:
-    assert list(map(str, ONE.identifiers)) == ["a.example", "b.example", "xn--bcher-kva.example"]
+    assert list(map(str, CERTIFICATE.identifiers)) == ["a.example", "b.example", "xn--bcher-kva.example"]
 
 
 @pytest.mark.parametrize(

@@ -27,25 +27,25 @@ from acme_manager.domain.condition import Severity
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC).timestamp()
 MINUTE = 60.0
-PATIENCE = 900.0
+DELAY_SECONDS = 900.0
 
 
-def trouble(key: str = "issuer le", **facts: object) -> Alert:
+def make_alert(key: str = "issuer le", **facts: object) -> Alert:
     return Alert(**{"key": key, "tone": Severity.WARN, "title": "Issuer le is down", "detail": "Refused.", **facts})  # type: ignore[arg-type]
 
 
-def told(
-    steps: str, ledger: NotificationState | None = None, start: float = START, **facts: object
+def simulate_notifications(
+    steps: str, state: NotificationState | None = None, start: float = START, **facts: object
 ) -> Iterator[tuple[NotificationState, int, Notification]]:
     """Yield the notifications sent in five-minute steps, in each of which the alert is active (`x`) or not (`.`)."""
-    ledger = ledger or NotificationState()
+    state = state or NotificationState()
     for number, step in enumerate(steps):
         now = start + number * 5 * MINUTE
-        alerts = {"issuer le": trouble(**facts)} if step == "x" else {}
-        ledger = track_active_alerts(ledger, alerts, now, PATIENCE)
-        for notification in list_due_notifications(ledger, alerts, now, PATIENCE):
-            ledger = mark_notification_delivered(ledger, notification, now)
-            yield ledger, number, notification
+        alerts = {"issuer le": make_alert(**facts)} if step == "x" else {}
+        state = track_active_alerts(state, alerts, now, DELAY_SECONDS)
+        for notification in list_due_notifications(state, alerts, now, DELAY_SECONDS):
+            state = mark_notification_delivered(state, notification, now)
+            yield state, number, notification
 
 
 @pytest.mark.parametrize(
@@ -64,14 +64,14 @@ def told(
     ],
 )
 def test_alert_is_notified_after_delay_and_again_when_resolved(steps: str, sent: list[tuple[int, str]]) -> None:
-    assert [(number, notification.kind) for _, number, notification in told(steps)] == sent
+    assert [(number, notification.kind) for _, number, notification in simulate_notifications(steps)] == sent
 
 
 def test_alert_active_since_before_the_delay_is_notified_immediately() -> None:
     since = datetime.fromtimestamp(START, UTC) - timedelta(hours=1)
-    ((_, number, notification),) = told("x", since=since)
+    ((_, number, notification),) = simulate_notifications("x", since=since)
     assert number == 0
-    assert len([*told("xxx", urgent=True, worse=since)]) == 1
+    assert len([*simulate_notifications("xxx", urgent=True, worse=since)]) == 1
     assert "Active since 24 Nov 2026 11:00 UTC." in notification.text
 
 
@@ -82,10 +82,10 @@ def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
         now = START + minutes * MINUTE
         worse = datetime.fromtimestamp(START + max(expired) * MINUTE, UTC) if expired else None
         by = datetime.fromtimestamp(START + 99 * MINUTE, UTC)
-        alerts = {"issuer le": trouble(worse=worse, by=by, title=f"{len(expired)} have expired")}
-        state = track_active_alerts(state, alerts, now, PATIENCE)
+        alerts = {"issuer le": make_alert(worse=worse, by=by, title=f"{len(expired)} have expired")}
+        state = track_active_alerts(state, alerts, now, DELAY_SECONDS)
         sent = []
-        for notification in list_due_notifications(state, alerts, now, PATIENCE):
+        for notification in list_due_notifications(state, alerts, now, DELAY_SECONDS):
             state = mark_notification_delivered(state, notification, now)
             sent.append(notification)
         return state, sent
@@ -100,8 +100,8 @@ def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
     assert (nothing, soon, len(again)) == ([], [], 1)
     assert len({first.id, second.id, third.id}) == 3
     assert len({sent_notification.id.partition("-")[0] for sent_notification in (first, second, third)}) == 1
-    gone = track_active_alerts(state, {}, START + 40 * MINUTE, PATIENCE)
-    (resolved,) = list_due_notifications(gone, {}, START + 40 * 60 * MINUTE, PATIENCE)
+    gone = track_active_alerts(state, {}, START + 40 * MINUTE, DELAY_SECONDS)
+    (resolved,) = list_due_notifications(gone, {}, START + 40 * 60 * MINUTE, DELAY_SECONDS)
     assert (resolved.id, resolved.title) == (first.id + "-over", "Resolved: 3 have expired")
     assert ["clients will get TLS errors from" in sent_notification.text for sent_notification in (first, second)] == [
         True,
@@ -117,23 +117,25 @@ def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
 
 
 def test_next_leader_resends_unconfirmed_notification_with_same_id() -> None:
-    alerts = {"issuer le": trouble()}
-    state = track_active_alerts(NotificationState(), alerts, START, PATIENCE)
-    (first,) = list_due_notifications(state, alerts, START + 1000, PATIENCE)
+    alerts = {"issuer le": make_alert()}
+    state = track_active_alerts(NotificationState(), alerts, START, DELAY_SECONDS)
+    (first,) = list_due_notifications(state, alerts, START + 1000, DELAY_SECONDS)
     state = track_active_alerts(
-        mark_notifications_attempted(state, [first], START + 1000), alerts, START + 2000, PATIENCE
+        mark_notifications_attempted(state, [first], START + 1000), alerts, START + 2000, DELAY_SECONDS
     )
-    (second,) = list_due_notifications(state, alerts, START + 2000, PATIENCE)
+    (second,) = list_due_notifications(state, alerts, START + 2000, DELAY_SECONDS)
     assert first == second
     assert mark_notifications_attempted(state, [second], START + 2000) == state, "nothing has to be stored again"
     assert (
-        list_due_notifications(mark_notification_delivered(state, second, START + 2000), alerts, START + 3000, PATIENCE)
+        list_due_notifications(
+            mark_notification_delivered(state, second, START + 2000), alerts, START + 3000, DELAY_SECONDS
+        )
         == []
     )
 
 
 def test_resolution_is_notified_after_unconfirmed_delivery() -> None:
-    alerts = {"issuer le": trouble()}
+    alerts = {"issuer le": make_alert()}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     (notification,) = list_due_notifications(state, alerts, START, 0.0)
     state = track_active_alerts(mark_notifications_attempted(state, [notification], START), {}, START + 1, 0.0)
@@ -143,7 +145,7 @@ def test_resolution_is_notified_after_unconfirmed_delivery() -> None:
 
 
 def test_notification_links_to_the_troubleshooting_entry():
-    alerts = {"issuer le": trouble(runbook_key="ca_unavailable")}
+    alerts = {"issuer le": make_alert(runbook_key="ca_unavailable")}
     (notification,) = list_due_notifications(
         track_active_alerts(NotificationState(), alerts, START, 0.0), alerts, START, 0.0, "https://acme.example.com"
     )
@@ -152,7 +154,7 @@ def test_notification_links_to_the_troubleshooting_entry():
 
 
 def test_notification_has_cause_start_time_deadline_and_link() -> None:
-    alerts = {"issuer le": trouble(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
+    alerts = {"issuer le": make_alert(page="issuers", by=datetime(2026, 11, 28, 14, tzinfo=UTC))}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     (notification,) = list_due_notifications(state, alerts, START, 0.0, "https://acme.example.com")
     assert notification.title == "Issuer le is down"
@@ -172,10 +174,10 @@ def test_notification_has_cause_start_time_deadline_and_link() -> None:
     ],
 )
 def test_resolved_or_dismissed_notification_states_active_period(dismissed: bool, title: str, text: str) -> None:
-    *_, (state, _, _) = told("xxxx")
-    state = track_active_alerts(state, {}, START + 30 * MINUTE, PATIENCE)
+    *_, (state, _, _) = simulate_notifications("xxxx")
+    state = track_active_alerts(state, {}, START + 30 * MINUTE, DELAY_SECONDS)
     (notification,) = list_due_notifications(
-        state, {}, START + 90 * MINUTE, PATIENCE, is_dismissed=lambda _key: dismissed
+        state, {}, START + 90 * MINUTE, DELAY_SECONDS, is_dismissed=lambda _key: dismissed
     )
     assert notification.title == f"{title}: Issuer le is down"
     assert notification.text.startswith(f"{text}. It was active from 24 Nov 2026 12:00 UTC to 24 Nov 2026 12:30 UTC.")
@@ -184,9 +186,10 @@ def test_resolved_or_dismissed_notification_states_active_period(dismissed: bool
 def test_alerts_with_same_cause_share_a_notification() -> None:
     severities = {"a": Severity.GOOD, "b": Severity.WARN, "c": Severity.WARN}
     alerts = {
-        key: trouble(key, title=f"{key} fails", cause="a typo", tone=severity) for key, severity in severities.items()
+        key: make_alert(key, title=f"{key} fails", cause="a typo", tone=severity)
+        for key, severity in severities.items()
     }
-    alerts["d"] = trouble("d")
+    alerts["d"] = make_alert("d")
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     notification, other = list_due_notifications(state, alerts, START, 0.0)
     assert (notification.title, notification.about) == ("a fails, and 2 more with the same cause", ["a", "b", "c"])
@@ -199,7 +202,7 @@ def test_alerts_with_same_cause_share_a_notification() -> None:
 
 
 def test_many_simultaneous_alerts_share_a_notification() -> None:
-    alerts = {str(number): trouble(str(number), title=f"Problem {number}") for number in range(200)}
+    alerts = {str(number): make_alert(str(number), title=f"Problem {number}") for number in range(200)}
     alerts["7"] = replace(alerts["7"], tone=Severity.GOOD)
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     (notification,) = list_due_notifications(state, alerts, START, 0.0)
@@ -221,7 +224,7 @@ def test_many_simultaneous_alerts_share_a_notification() -> None:
 
 def test_state_tracks_a_stable_set_of_the_200_most_severe_alerts() -> None:
     many = {
-        str(number): trouble(str(number), tone=Severity.BAD if number > 900 else Severity.WARN)
+        str(number): make_alert(str(number), tone=Severity.BAD if number > 900 else Severity.WARN)
         for number in range(1000)
     }
     state = track_active_alerts(NotificationState(), many, START, 0.0)
@@ -231,13 +234,13 @@ def test_state_tracks_a_stable_set_of_the_200_most_severe_alerts() -> None:
 
 
 def test_resolution_recorded_with_future_timestamp_is_still_notified() -> None:
-    *_, (state, _, _) = told("xxxx")
-    state = track_active_alerts(state, {}, START + 9999 * MINUTE, PATIENCE)
-    assert [number for _, number, _ in told("....", state, START + 20 * MINUTE)] == [3]
+    *_, (state, _, _) = simulate_notifications("xxxx")
+    state = track_active_alerts(state, {}, START + 9999 * MINUTE, DELAY_SECONDS)
+    assert [number for _, number, _ in simulate_notifications("....", state, START + 20 * MINUTE)] == [3]
 
 
 def test_alert_that_ends_as_scheduled_sends_no_resolution() -> None:
-    alerts = {"token": trouble("token", until=datetime.fromtimestamp(START + 100, UTC))}
+    alerts = {"token": make_alert("token", until=datetime.fromtimestamp(START + 100, UTC))}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     state = mark_notification_delivered(state, list_due_notifications(state, alerts, START, 0.0)[0], START)
     assert (
@@ -252,7 +255,7 @@ def test_alert_that_ends_as_scheduled_sends_no_resolution() -> None:
 
 
 def test_alerts_that_cannot_be_evaluated_are_not_resolved() -> None:
-    alerts = {"issuer le": trouble()}
+    alerts = {"issuer le": make_alert()}
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     state = mark_notification_delivered(state, list_due_notifications(state, alerts, START, 0.0)[0], START)
     assert (
@@ -264,10 +267,10 @@ def test_alerts_that_cannot_be_evaluated_are_not_resolved() -> None:
 
 
 def test_notification_sent_without_leader_is_not_repeated_by_other_nodes() -> None:
-    alerts: Mapping[str, Alert] = {"leader": trouble("leader", episode="17")}
-    ours, theirs = (track_active_alerts(NotificationState(), alerts, START + late, PATIENCE) for late in (0, 7))
+    alerts: Mapping[str, Alert] = {"leader": make_alert("leader", episode="17")}
+    ours, theirs = (track_active_alerts(NotificationState(), alerts, START + late, DELAY_SECONDS) for late in (0, 7))
     (notification,), (same,) = (
-        list_due_notifications(node_state, alerts, START + 1000, PATIENCE) for node_state in (ours, theirs)
+        list_due_notifications(node_state, alerts, START + 1000, DELAY_SECONDS) for node_state in (ours, theirs)
     )
     assert notification.id == same.id
     ours = mark_notification_delivered(ours, notification, START + 1000)
@@ -276,7 +279,7 @@ def test_notification_sent_without_leader_is_not_repeated_by_other_nodes() -> No
             merge_states_from_other_nodes(theirs, [ours], START + 1001, is_leader=False),
             alerts,
             START + 1001,
-            PATIENCE,
+            DELAY_SECONDS,
         )
         == []
     )
@@ -293,20 +296,24 @@ def test_notification_sent_without_leader_is_not_repeated_by_other_nodes() -> No
         merge_states_from_other_nodes(NotificationState(), [ours], START + 1100, is_leader=True),
         {},
         START + 1100,
-        PATIENCE,
+        DELAY_SECONDS,
     )
-    (resolved,) = list_due_notifications(leader, {}, START + 2000, PATIENCE)
+    (resolved,) = list_due_notifications(leader, {}, START + 2000, DELAY_SECONDS)
     assert resolved.id == f"{notification.id}-over"
     leader = merge_states_from_other_nodes(
         mark_notification_delivered(leader, resolved, START + 2000), [ours], START + 2001, is_leader=True
     )
     assert (
-        list_due_notifications(track_active_alerts(leader, {}, START + 4000, PATIENCE), {}, START + 4000, PATIENCE)
+        list_due_notifications(
+            track_active_alerts(leader, {}, START + 4000, DELAY_SECONDS), {}, START + 4000, DELAY_SECONDS
+        )
         == []
     )
     week = START + 7 * 86400
     assert (
-        merge_states_from_other_nodes(track_active_alerts(leader, {}, week, PATIENCE), [ours], week, is_leader=True)
+        merge_states_from_other_nodes(
+            track_active_alerts(leader, {}, week, DELAY_SECONDS), [ours], week, is_leader=True
+        )
         == NotificationState()
     )
 
@@ -334,7 +341,10 @@ def test_a_digest_is_due_in_the_morning_of_the_first_day_of_a_month(now: str, mo
 
 
 def test_link_text_is_action_or_page_title() -> None:
-    assert [trouble(page="hosts?q=web-1", action=action).link for action in ("", "Renew it")] == ["Hosts", "Renew it"]
+    assert [make_alert(page="hosts?q=web-1", action=action).link for action in ("", "Renew it")] == [
+        "Hosts",
+        "Renew it",
+    ]
 
 
 def test_test_notification_is_labelled_as_test() -> None:
@@ -351,14 +361,14 @@ def test_future_digest_month_does_not_suppress_later_digests() -> None:
 
 
 def test_changed_address_resets_alerts_but_keeps_digest_month() -> None:
-    full_state = replace(next(state for state, _, _ in told("xxxxx")), digest="2026-11")
+    full_state = replace(next(state for state, _, _ in simulate_notifications("xxxxx")), digest="2026-11")
     here = full_state.for_address("here")  # the previous address was not recorded
     assert here.for_address("here") == here == replace(full_state, address="here")
     assert here.for_address("there") == NotificationState(digest="2026-11", address="there")
 
 
 def test_downgrade_to_format_11_drops_newer_fields() -> None:
-    state = next(state for state, _, _ in told("xxxxx"))
+    state = next(state for state, _, _ in simulate_notifications("xxxxx"))
     problems = {key: replace(alert, within="another") for key, alert in state.problems.items()}
     full_state = replace(
         state,

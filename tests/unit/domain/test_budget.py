@@ -28,7 +28,7 @@ NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 NAMES = parse_san("a.example.com,*.b.example.com")
 PREFIX = "urn:ietf:params:acme:error:"
 DOMAIN = RateLimitBucket(RateLimitKind.DOMAIN, "example.com")
-ONE = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com")
+FIRST_NAME = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "a.example.com")
 OTHER = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com")
 
 
@@ -42,8 +42,11 @@ OTHER = RateLimitBucket(RateLimitKind.CONSECUTIVE_FAILURES, "b.example.com")
         ),
         (AcmeProblemDocument("x", "too many new orders, see https://letsencrypt.org/example.com"), [ACCOUNT_BUCKET]),
         (AcmeProblemDocument("x", "too many failed authorizations (5) for *.b.example.com."), [OTHER]),
-        (AcmeProblemDocument("x", "a.example.com is prevented from being issued"), [ONE]),
-        (AcmeProblemDocument("x", "no", subproblems=(AcmeProblemDocument("x", identifier="a.example.com"),)), [ONE]),
+        (AcmeProblemDocument("x", "a.example.com is prevented from being issued"), [FIRST_NAME]),
+        (
+            AcmeProblemDocument("x", "no", subproblems=(AcmeProblemDocument("x", identifier="a.example.com"),)),
+            [FIRST_NAME],
+        ),
     ],
 )
 def test_exhausted_bucket_is_inferred_from_ca_error(
@@ -78,7 +81,7 @@ def test_order_delay_includes_reason() -> None:
     delay, reason = compute_order_delay(limits, ledger, renewal, NOW)
     assert delay > timedelta(hours=0.9)
     assert reason == "2 consecutive failed validations per 2h for a.example.com"
-    for bucket, about in ((ACCOUNT_BUCKET, ""), (ONE, " (a.example.com)")):
+    for bucket, about in ((ACCOUNT_BUCKET, ""), (FIRST_NAME, " (a.example.com)")):
         paused = record_ca_pause([bucket], 9000, NOW)
         assert compute_order_delay(limits, paused, renewal, NOW) == (
             timedelta(seconds=9000),
@@ -101,10 +104,10 @@ def test_deferrable_orders_leave_a_tenth_of_the_budget_unused() -> None:
 def test_ledger_entries_expire_or_are_reset_by_validation() -> None:
     later = NOW + timedelta(seconds=1)
     ledger = {
-        ONE.key: later,
+        FIRST_NAME.key: later,
         DOMAIN.key: NOW,
-        ONE.pause_key: later,
-        ONE.pause_recorded_key: NOW,
+        FIRST_NAME.pause_key: later,
+        FIRST_NAME.pause_recorded_key: NOW,
         OTHER.pause_key: NOW,
         OTHER.pause_recorded_key: NOW,
         DOMAIN.pause_recorded_key: NOW,
@@ -113,11 +116,11 @@ def test_ledger_entries_expire_or_are_reset_by_validation() -> None:
         (MAX_CA_PAUSE_SECONDS, True),
         (MAX_CA_PAUSE_SECONDS + TOLERATED_CLOCK_SKEW_SECONDS + 1, False),
     ):  # a clock was ahead
-        assert (get_pause_end(record_ca_pause([ONE], seconds, NOW), ONE, NOW) > NOW) is waits
+        assert (get_pause_end(record_ca_pause([FIRST_NAME], seconds, NOW), FIRST_NAME, NOW) > NOW) is waits
     assert list_expired_ledger_keys(ledger, NOW) == [
         DOMAIN.key,
         OTHER.pause_key,
         OTHER.pause_recorded_key,
         DOMAIN.pause_recorded_key,
     ]
-    assert list_keys_reset_by_validation(ledger, NAMES) == [ONE.key]
+    assert list_keys_reset_by_validation(ledger, NAMES) == [FIRST_NAME.key]

@@ -12,8 +12,8 @@ from acme_manager.domain.caa import (
     parse_caa_grant,
 )
 
-OURS = "https://ca.test/acct/1"
-ASKER = CaIdentity(identities=("ca.test", "also.ca.test"), account=OURS, method="dns-01")
+ACCOUNT_URL = "https://ca.test/acct/1"
+CA_IDENTITY = CaIdentity(identities=("ca.test", "also.ca.test"), account=ACCOUNT_URL, method="dns-01")
 
 
 def caa(*records: str) -> CaaRecordSet:
@@ -25,8 +25,8 @@ def caa(*records: str) -> CaaRecordSet:
     )
 
 
-def verdict(*records: str, wildcard: bool = False, asker: CaIdentity = ASKER) -> CaaCheckResult:
-    return evaluate_caa(caa(*records), asker, wildcard=wildcard)
+def check_caa(*records: str, wildcard: bool = False, identity: CaIdentity = CA_IDENTITY) -> CaaCheckResult:
+    return evaluate_caa(caa(*records), identity, wildcard=wildcard)
 
 
 @pytest.mark.parametrize(
@@ -44,13 +44,13 @@ def verdict(*records: str, wildcard: bool = False, asker: CaIdentity = ASKER) ->
         ("128 issuevmc ca.test", "0 issue ca.test"),
         ("0 tbs unknown", "0 issue ca.test"),
         ("0 issue ca.test; unknown=1",),
-        (f"0 issue ca.test; accounturi={OURS}",),
-        (f"0 issue ca.test;AccountURI = {OURS} ; validationmethods=http-01,dns-01",),
-        (f"0 issue ca.test; accounturi={OURS}2", "0 issue ca.test"),
+        (f"0 issue ca.test; accounturi={ACCOUNT_URL}",),
+        (f"0 issue ca.test;AccountURI = {ACCOUNT_URL} ; validationmethods=http-01,dns-01",),
+        (f"0 issue ca.test; accounturi={ACCOUNT_URL}2", "0 issue ca.test"),
     ],
 )
 def test_permitting_records_allow_issuance(records: tuple[str, ...]) -> None:
-    assert verdict(*records).allowed is True
+    assert check_caa(*records).allowed is True
 
 
 @pytest.mark.parametrize(
@@ -69,9 +69,12 @@ def test_permitting_records_allow_issuance(records: tuple[str, ...]) -> None:
         (("0 issue ca.test; validationmethods=é",), "malformed"),
         (("128 tbs anything", "0 issue ca.test"), "is marked critical"),
         (("129 tbs anything",), "is marked critical"),
-        ((f"0 issue ca.test; accounturi={OURS}2",), f"a different ACME account than this server's ({OURS})"),
+        (
+            (f"0 issue ca.test; accounturi={ACCOUNT_URL}2",),
+            f"a different ACME account than this server's ({ACCOUNT_URL})",
+        ),
         (("0 issue ca.test; accounturi=",), "a different ACME account"),
-        ((f"0 issue ca.test; accounturi={OURS}; accounturi={OURS}",), "duplicate"),
+        ((f"0 issue ca.test; accounturi={ACCOUNT_URL}; accounturi={ACCOUNT_URL}",), "duplicate"),
         (("0 issue ca.test; validationmethods=http-01",), "does not allow the validation method dns-01"),
         (("0 issue ca.test; validationmethods=",), "does not allow the validation method dns-01"),
         (("0 issue ca.test; validationmethods=dns-01,,http-01",), "malformed 'validationmethods'"),
@@ -79,7 +82,7 @@ def test_permitting_records_allow_issuance(records: tuple[str, ...]) -> None:
     ],
 )
 def test_forbidding_records_give_reason_and_remedy(records: tuple[str, ...], reason: str) -> None:
-    result = verdict(*records)
+    result = check_caa(*records)
     assert result.allowed is False
     assert reason in result.reason
     assert "at example.com" in result.reason
@@ -95,7 +98,7 @@ def test_forbidding_records_give_reason_and_remedy(records: tuple[str, ...], rea
     ],
 )
 def test_records_that_cas_interpret_differently_are_inconclusive(records: tuple[str, ...], reason: str) -> None:
-    result = verdict(*records)
+    result = check_caa(*records)
     assert result.allowed is None
     assert reason in result.reason
     assert "example.com" in result.remedy
@@ -103,37 +106,37 @@ def test_records_that_cas_interpret_differently_are_inconclusive(records: tuple[
 
 def test_issuewild_applies_only_to_wildcards() -> None:
     records = ("0 issue ca.test", "0 issuewild other.test")
-    assert verdict(*records).allowed is True
-    refused = verdict(*records, wildcard=True)
+    assert check_caa(*records).allowed is True
+    refused = check_caa(*records, wildcard=True)
     assert refused.allowed is False
     assert refused.remedy == 'add the record: example.com. CAA 0 issuewild "ca.test"'
-    assert verdict("0 issue other.test", "0 issuewild ca.test", wildcard=True).allowed is True
+    assert check_caa("0 issue other.test", "0 issuewild ca.test", wildcard=True).allowed is True
 
 
 def test_without_issuewild_a_wildcard_goes_by_issue() -> None:
-    assert verdict("0 issue ca.test", wildcard=True).allowed is True
-    assert verdict("0 issue other.test", wildcard=True).allowed is False
+    assert check_caa("0 issue ca.test", wildcard=True).allowed is True
+    assert check_caa("0 issue other.test", wildcard=True).allowed is False
 
 
 def test_an_account_that_is_not_known_satisfies_no_accounturi() -> None:
     unknown = CaIdentity(identities=("ca.test",), method="dns-01")
-    for value in ("", OURS):
-        assert verdict(f"0 issue ca.test; accounturi={value}", asker=unknown).allowed is False
+    for value in ("", ACCOUNT_URL):
+        assert check_caa(f"0 issue ca.test; accounturi={value}", identity=unknown).allowed is False
 
 
 def test_result_is_inconclusive_without_ca_identities() -> None:
     nameless = CaIdentity(identities=())
-    result = verdict("0 issue ca.test", asker=nameless)
+    result = check_caa("0 issue ca.test", identity=nameless)
     assert result.allowed is None
     assert 'CAA 0 issue "ca.test" at example.com' in result.reason
-    assert verdict("0 iodef mailto:a@example.com", asker=nameless).allowed is True
-    assert verdict("0 issue ;", "0 issue bad..name", asker=nameless).allowed is None
+    assert check_caa("0 iodef mailto:a@example.com", identity=nameless).allowed is True
+    assert check_caa("0 issue ;", "0 issue bad..name", identity=nameless).allowed is None
 
 
 def test_remedy_keeps_existing_restrictions() -> None:
-    result = verdict("0 issue other.test; accounturi=https://other.test/1; validationmethods=dns-01")
+    result = check_caa("0 issue other.test; accounturi=https://other.test/1; validationmethods=dns-01")
     assert result.remedy == (
-        f'add the record: example.com. CAA 0 issue "ca.test; accounturi={OURS}; validationmethods=dns-01"'
+        f'add the record: example.com. CAA 0 issue "ca.test; accounturi={ACCOUNT_URL}; validationmethods=dns-01"'
     )
 
 

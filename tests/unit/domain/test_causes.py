@@ -21,7 +21,7 @@ CERTIFICATE = Certificate(owner="o", issuer="i", domain="a.example")
 
 
 LINK = f"https://portal.letsencrypt.org/sfe/v1/unpause?jwt={'x' * 600}"
-ELSEWHERE = {"rate_limit", "ca_unavailable", "timeout", "account", "paused"}  # causes that allow a fallback CA
+FALLBACK_CAUSES = {"rate_limit", "ca_unavailable", "timeout", "account", "paused"}  # causes that allow a fallback CA
 PAUSED = errors.AcmeProblemDocument(
     "urn:ietf:params:acme:error:rateLimited", f"Your account is prevented. Please visit: {LINK}"
 )
@@ -78,7 +78,7 @@ def test_error_is_classified_with_cause_and_recovery(
 ) -> None:
     cause = classify_issuance_error(error)
     assert (cause.name, cause.cure, cause.sentence) == (name, recovery, str(error))
-    assert cause.allows_fallback == (name in ELSEWHERE or isinstance(error, errors.OrderLost))
+    assert cause.allows_fallback == (name in FALLBACK_CAUSES or isinstance(error, errors.OrderLost))
 
 
 def test_cause_carries_retry_after_and_storage_errors_are_not_counted() -> None:

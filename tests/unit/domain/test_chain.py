@@ -41,7 +41,7 @@ NAME = x509.Name(
 SCTS = x509.ObjectIdentifier("1.3.6.1.4.1.11129.2.4.2")
 
 
-def made(*extensions: x509.ExtensionType, subject: x509.Name = NAME) -> str:
+def make_certificate_pem(*extensions: x509.ExtensionType, subject: x509.Name = NAME) -> str:
     builder = (
         x509.CertificateBuilder(subject_name=subject, issuer_name=NAME)
         .public_key(KEY.public_key())
@@ -78,7 +78,7 @@ def test_chain_is_described_in_order() -> None:
 
 def test_description_includes_all_extensions() -> None:
     url = x509.UniformResourceIdentifier
-    pem = made(
+    pem = make_certificate_pem(
         x509.BasicConstraints(ca=True, path_length=0),
         x509.SubjectKeyIdentifier(b"\xab\x01"),
         x509.AuthorityKeyIdentifier(b"\xcd", None, None),
@@ -109,7 +109,7 @@ def test_description_includes_all_extensions() -> None:
 
 
 def test_certificate_without_extensions_has_empty_details() -> None:
-    (details,) = describe_chain(made(subject=x509.Name([])))
+    (details,) = describe_chain(make_certificate_pem(subject=x509.Name([])))
     assert (details.subject, details.names, details.usages, details.ca, details.key_id) == ("", (), (), False, "")
 
 
@@ -124,7 +124,7 @@ def test_public_certificate_without_scts_is_flagged_unlogged() -> None:
         ([public, timestamp_list(1)], False),
         ([public, x509.BasicConstraints(ca=True, path_length=None)], False),
     ):
-        assert describe_chain(made(*extensions))[0].unlogged is unlogged
+        assert describe_chain(make_certificate_pem(*extensions))[0].unlogged is unlogged
 
 
 def test_rsa_key_and_signature_are_named() -> None:
@@ -142,7 +142,8 @@ def test_rsa_key_and_signature_are_named() -> None:
 
 
 @pytest.mark.parametrize(
-    "pem", ["", "no certificate", made(x509.UnrecognizedExtension(x509.BasicConstraints.oid, b"\x04\x01"))]
+    "pem",
+    ["", "no certificate", make_certificate_pem(x509.UnrecognizedExtension(x509.BasicConstraints.oid, b"\x04\x01"))],
 )
 def test_invalid_certificate_is_rejected(pem: str) -> None:
     with pytest.raises(ValueError, match=r"\w"):

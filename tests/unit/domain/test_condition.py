@@ -25,15 +25,15 @@ from acme_manager.services.catalogue.views import build_timeline
 DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)
 ISSUED = datetime(2026, 9, 1, tzinfo=UTC)
-LIFE = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
+VALIDITY = ValidityPeriod(ISSUED, ISSUED + 90 * DAY)
 PLAN = RenewalPlan(due=ISSUED + 65 * DAY, code="window", reason="", start=ISSUED + 60 * DAY, end=ISSUED + 70 * DAY)
 EARLY = ISSUED + 30 * DAY
 DUE = PLAN.due
-OVER = PLAN.end
-DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", retry_at=OVER)
+WINDOW_END = PLAN.end
+DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", retry_at=WINDOW_END)
 WAITS = RenewalState(waits_for="50 certificates per 7d")
-SEEN = {HostDeploymentStatus.CURRENT: ("web-1",)}
-HEALTHY = ConditionInputs(validity=LIFE, plan=PLAN, issuer="le", hosts=SEEN)
+DEPLOYED_HOSTS = {HostDeploymentStatus.CURRENT: ("web-1",)}
+HEALTHY = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le", hosts=DEPLOYED_HOSTS)
 
 
 def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
@@ -45,12 +45,12 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
     [
         ({}, EARLY, ConditionCode.FINE, Severity.GOOD, ConditionRemedy.NONE),
         ({}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
-        ({}, OVER, ConditionCode.LATE, Severity.BAD, ConditionRemedy.RENEW),
-        ({}, LIFE.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
-        ({"plan": None}, LIFE.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        ({}, WINDOW_END, ConditionCode.LATE, Severity.BAD, ConditionRemedy.RENEW),
+        ({}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"plan": None}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
         ({"renewal": DNS}, DUE, ConditionCode.FAILING, Severity.WARN, ConditionRemedy.DNS),
-        ({"renewal": DNS}, OVER, ConditionCode.FAILING, Severity.BAD, ConditionRemedy.DNS),
-        ({"renewal": DNS}, LIFE.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.DNS),
+        ({"renewal": DNS}, WINDOW_END, ConditionCode.FAILING, Severity.BAD, ConditionRemedy.DNS),
+        ({"renewal": DNS}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.DNS),
         ({"renewal": replace(DNS, cause="account")}, DUE, ConditionCode.FAILING, Severity.WARN, ConditionRemedy.ISSUER),
         (
             {"renewal": replace(DNS, cause="of a later version")},
@@ -62,16 +62,16 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
         ({"is_issuer_configured": False}, EARLY, ConditionCode.NO_ISSUER, Severity.WARN, ConditionRemedy.ISSUER),
         ({"is_issuer_configured": False}, DUE, ConditionCode.NO_ISSUER, Severity.BAD, ConditionRemedy.ISSUER),
         ({"renewal": WAITS}, DUE, ConditionCode.WAITING, Severity.BUSY, ConditionRemedy.NONE),
-        ({"renewal": WAITS}, OVER, ConditionCode.WAITING, Severity.BAD, ConditionRemedy.NONE),
+        ({"renewal": WAITS}, WINDOW_END, ConditionCode.WAITING, Severity.BAD, ConditionRemedy.NONE),
         (
-            {"plan": replace(PLAN, code="calendar", due=OVER + DAY)},
-            OVER,
+            {"plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
+            WINDOW_END,
             ConditionCode.WAITING,
             Severity.WARN,
             ConditionRemedy.RENEW,
         ),
         (
-            {"plan": replace(PLAN, code="calendar", due=OVER + DAY)},
+            {"plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
             DUE,
             ConditionCode.FINE,
             Severity.GOOD,
@@ -86,7 +86,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
         ),
         (
             {"plan": None, "hold_reason": "operation 7 revokes it"},
-            LIFE.calendar_deadline,
+            VALIDITY.calendar_deadline,
             ConditionCode.HELD,
             Severity.BAD,
             ConditionRemedy.OPERATION,
@@ -108,7 +108,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             Severity.BAD,
             ConditionRemedy.HOSTS,
         ),
-        ({"revoked": True}, LIFE.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
+        ({"revoked": True}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.RENEW),
         (
             {"hosts": {HostDeploymentStatus.NOT_INSTALLED: ("a",)}},
             ISSUED + HOUR * 0.99,
@@ -138,7 +138,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             ConditionRemedy.HOSTS,
         ),
         (
-            {"hosts": SEEN | {HostDeploymentStatus.NOT_SERVED: ("a",)}},
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.NOT_SERVED: ("a",)}},
             EARLY,
             ConditionCode.NOT_SERVED,
             Severity.BAD,
@@ -152,14 +152,14 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             ConditionRemedy.HOSTS,
         ),
         (
-            {"hosts": SEEN | {HostDeploymentStatus.UNSEEN: ("a",)}},
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.UNSEEN: ("a",)}},
             EARLY,
             ConditionCode.UNSEEN,
             Severity.QUIET,
             ConditionRemedy.NONE,
         ),
         (
-            {"hosts": SEEN | {HostDeploymentStatus.INSTALLED: ("a",)}},
+            {"hosts": DEPLOYED_HOSTS | {HostDeploymentStatus.INSTALLED: ("a",)}},
             EARLY,
             ConditionCode.FINE,
             Severity.GOOD,
@@ -175,7 +175,13 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             Severity.WARN,
             ConditionRemedy.CHANGE,
         ),
-        ({"attempt": attempt("running", OVER)}, OVER, ConditionCode.RENEWING, Severity.BUSY, ConditionRemedy.NONE),
+        (
+            {"attempt": attempt("running", WINDOW_END)},
+            WINDOW_END,
+            ConditionCode.RENEWING,
+            Severity.BUSY,
+            ConditionRemedy.NONE,
+        ),
         (
             {"attempt": attempt("failed", EARLY)},
             EARLY,
@@ -201,12 +207,12 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
         ({"has_acme_client": True}, DUE, ConditionCode.DUE, Severity.BUSY, ConditionRemedy.NONE),
         (
             {"has_acme_client": True},
-            compute_acme_client_overdue_time(LIFE, PLAN),
+            compute_acme_client_overdue_time(VALIDITY, PLAN),
             ConditionCode.LATE,
             Severity.BAD,
             ConditionRemedy.HOSTS,
         ),
-        ({"has_acme_client": True}, LIFE.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.HOSTS),
+        ({"has_acme_client": True}, VALIDITY.end, ConditionCode.EXPIRED, Severity.BAD, ConditionRemedy.HOSTS),
         (
             {"has_acme_client": True, "attempt": attempt("failed", DUE)},
             DUE,
@@ -215,7 +221,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             ConditionRemedy.CHANGE,
         ),
         (
-            {"has_acme_client": True, "plan": replace(PLAN, code="calendar", due=OVER + DAY)},
+            {"has_acme_client": True, "plan": replace(PLAN, code="calendar", due=WINDOW_END + DAY)},
             DUE,
             ConditionCode.FINE,
             Severity.GOOD,
@@ -308,7 +314,7 @@ def test_failing_renewal_has_advice_and_retry_time() -> None:
     assert condition.advice == runbook["dns"].advice
     account = evaluate_condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
     assert account.advice == f"The renewal is retried automatically. {runbook['account'].operator_advice}"
-    assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, OVER)
+    assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, WINDOW_END)
 
 
 def test_expired_condition_states_expiry_then_cause() -> None:
@@ -323,10 +329,10 @@ def test_expired_condition_states_expiry_then_cause() -> None:
         (
             {"renewal": WAITS},
             ConditionRemedy.NONE,
-            f"The certificate has expired. {evaluate_condition(replace(HEALTHY, renewal=WAITS), OVER).sentence}",
+            f"The certificate has expired. {evaluate_condition(replace(HEALTHY, renewal=WAITS), WINDOW_END).sentence}",
         ),
     ):
-        condition = evaluate_condition(replace(HEALTHY, **changes), LIFE.end)
+        condition = evaluate_condition(replace(HEALTHY, **changes), VALIDITY.end)
         assert (condition.sentence, condition.remedy) == (sentence, remedy)
 
 
@@ -341,7 +347,7 @@ def test_severity_follows_renewal_window_rather_than_days_left() -> None:
     short = ValidityPeriod(ISSUED, ISSUED + 6 * DAY)
     plan = replace(PLAN, start=ISSUED + 4 * DAY, due=ISSUED + 4.5 * DAY, end=ISSUED + 5 * DAY)
     assert (
-        evaluate_condition(ConditionInputs(validity=short, plan=plan, hosts=SEEN), ISSUED + 3.9 * DAY).tone
+        evaluate_condition(ConditionInputs(validity=short, plan=plan, hosts=DEPLOYED_HOSTS), ISSUED + 3.9 * DAY).tone
         is Severity.GOOD
     )
     long = ValidityPeriod(ISSUED, ISSUED + 398 * DAY)
@@ -394,7 +400,7 @@ def test_attempt_is_parsed_with_steps_and_invalid_records_are_rejected() -> None
 
 
 def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
-    timeline = build_timeline(LIFE, PLAN, ISSUED + 45 * DAY)
+    timeline = build_timeline(VALIDITY, PLAN, ISSUED + 45 * DAY)
     positions = {name: round(place, 3) for name, place in timeline.marker_positions.items()}
     assert positions == {"now": 0.5, "window_start": 0.667, "planned": 0.722, "window_end": 0.778}
-    assert build_timeline(LIFE, None, LIFE.end + DAY).marker_positions == {"now": 1.0}
+    assert build_timeline(VALIDITY, None, VALIDITY.end + DAY).marker_positions == {"now": 1.0}

@@ -26,7 +26,7 @@ from acme_manager.domain.condition import Severity
 MINUTE = 60.0
 DAY = 86400.0
 SENT = NotificationSendResult(reached=True)
-SILENT = NotificationSendResult(reached=False)
+UNREACHABLE = NotificationSendResult(reached=False)
 
 
 @attrs.define
@@ -34,9 +34,9 @@ class Receiver:
     """Simulates a receiver without notification delay, and records which target got which notification."""
 
     incidents: bool = False
-    ledger: NotificationState = attrs.field(factory=NotificationState)
+    state: NotificationState = attrs.field(factory=NotificationState)
     now: float = 1e9
-    got: list[tuple[str, str]] = attrs.field(factory=list)
+    received: list[tuple[str, str]] = attrs.field(factory=list)
     ids: list[tuple[str, str]] = attrs.field(factory=list)
 
     def look(
@@ -45,22 +45,22 @@ class Receiver:
         """Advance the clock, and send due notifications to Ann (reachable if `ann`) and Joe (with result `joe`)."""
         self.now += later
         alerts = {key: Alert(key=key, tone=Severity.BAD, title=key) for key in troubles}
-        self.ledger = prune_lagging_targets(track_active_alerts(self.ledger, alerts, self.now, 0.0))
-        before = len(self.got)
-        for target, state in {"": self.ledger, **self.ledger.apart}.items():
+        self.state = prune_lagging_targets(track_active_alerts(self.state, alerts, self.now, 0.0))
+        before = len(self.received)
+        for target, state in {"": self.state, **self.state.apart}.items():
             for message in list_due_notifications(state, alerts, self.now, 0.0, incidents=self.incidents):
                 outcome = joe
-                to_joe = target or "joe" not in iter_targets_in_backoff(self.ledger, self.now)
+                to_joe = target or "joe" not in iter_targets_in_backoff(self.state, self.now)
                 if not target:
-                    self.ledger = mark_notifications_attempted(self.ledger, [message], self.now)
+                    self.state = mark_notifications_attempted(self.state, [message], self.now)
                     missed = {} if joe.reached or joe.refused or not to_joe else {"joe": joe.uncertain}
                     outcome = NotificationSendResult(reached=ann or joe.reached, missed_targets=missed)
                 to = ["ann"] if ann and not target else []
                 to += ["joe"] if to_joe and (joe.reached or joe.uncertain) else []
-                self.got += [(recipient, message.title) for recipient in to]
+                self.received += [(recipient, message.title) for recipient in to]
                 self.ids += [(recipient, message.id) for recipient in to]
-                self.ledger = apply_send_result(self.ledger, target, message, outcome, self.now)
-        return self.got[before:]
+                self.state = apply_send_result(self.state, target, message, outcome, self.now)
+        return self.received[before:]
 
 
 def test_permanent_refusal_by_one_target_does_not_block_others() -> None:
@@ -69,30 +69,30 @@ def test_permanent_refusal_by_one_target_does_not_block_others() -> None:
     assert receiver.look("a", joe=refused) == [("ann", "a")]
     assert receiver.look("a", "b", joe=refused) == [("ann", "b")]
     assert receiver.look("a", "b", joe=refused, later=DAY) == []
-    assert not receiver.ledger.apart
-    assert receiver.look("a", "b", "c", joe=SILENT) == [("ann", "c")]
+    assert not receiver.state.apart
+    assert receiver.look("a", "b", "c", joe=UNREACHABLE) == [("ann", "c")]
     assert receiver.look("a", "b", "c", joe=refused) == receiver.look("a", "b", "c", later=DAY) == []
 
 
 def test_unreachable_target_catches_up_without_duplicates_for_others() -> None:
     receiver = Receiver()
-    assert receiver.look("a", joe=SILENT) == [("ann", "a")]
-    assert receiver.look("a", "b", joe=SILENT, later=1) == [("ann", "b")]
+    assert receiver.look("a", joe=UNREACHABLE) == [("ann", "a")]
+    assert receiver.look("a", "b", joe=UNREACHABLE, later=1) == [("ann", "b")]
     assert receiver.look("a", "b", "c", later=1) == [("ann", "c")]  # Joe is in backoff
     assert receiver.look("a", "b", "c") == [("joe", "a"), ("joe", "b"), ("joe", "c")]
-    assert receiver.look("b", "c", joe=SILENT) == [("ann", "Resolved: a")]
+    assert receiver.look("b", "c", joe=UNREACHABLE) == [("ann", "Resolved: a")]
     assert receiver.look("b", "c") == [("joe", "Resolved: a")]
     assert receiver.look("b", "c", later=DAY / 2) == []
-    assert not receiver.ledger.apart
+    assert not receiver.state.apart
 
 
-@example([({"a", "b"}, True, SILENT, 1.0), ({"b"}, True, SILENT, 1.0), ({"b"}, True, SILENT, 1.0)])
+@example([({"a", "b"}, True, UNREACHABLE, 1.0), ({"b"}, True, UNREACHABLE, 1.0), ({"b"}, True, UNREACHABLE, 1.0)])
 @given(
     st.lists(
         st.tuples(
             st.sets(st.sampled_from("ab")),
             st.booleans(),
-            st.sampled_from((SENT, SILENT)),
+            st.sampled_from((SENT, UNREACHABLE)),
             st.sampled_from((1.0, MINUTE, 60 * MINUTE, DAY)),
         ),
         max_size=20,
@@ -105,48 +105,47 @@ def test_no_target_gets_duplicates_and_state_ends_empty(
     for alert_keys, ann, joe, later in steps:
         receiver.look(*sorted(alert_keys), ann=ann, joe=joe, later=later)
         assert all(
-            state.attempts.keys() <= state.problems.keys()
-            for state in (receiver.ledger, *receiver.ledger.apart.values())
+            state.attempts.keys() <= state.problems.keys() for state in (receiver.state, *receiver.state.apart.values())
         )
     assert len(set(receiver.ids)) == len(receiver.ids)
     for _ in range(4):
         receiver.look(later=DAY)
-    assert receiver.ledger == NotificationState()
+    assert receiver.state == NotificationState()
 
 
 def test_state_is_filtered_to_one_alert() -> None:
     receiver = Receiver()
-    receiver.look("a", "b", joe=SILENT)
-    filtered = filter_state_by_alert(receiver.ledger, "a")
+    receiver.look("a", "b", joe=UNREACHABLE)
+    filtered = filter_state_by_alert(receiver.state, "a")
     assert [list(ledger.problems) for ledger in (filtered, filtered.apart["joe"])] == [["a"], ["a"]]
     assert list(filtered.apart["joe"].attempts) == ["a"]
 
 
 def test_alert_resolved_before_delivery_is_not_sent() -> None:
     receiver = Receiver()
-    receiver.look("a", joe=SILENT)
-    assert receiver.look(joe=SILENT) == [("ann", "Resolved: a")]
+    receiver.look("a", joe=UNREACHABLE)
+    assert receiver.look(joe=UNREACHABLE) == [("ann", "Resolved: a")]
     assert receiver.look(later=DAY / 2) == []
-    receiver.look("a", joe=SILENT)
-    receiver.look(joe=SILENT)
+    receiver.look("a", joe=UNREACHABLE)
+    receiver.look(joe=UNREACHABLE)
     assert receiver.look("a", later=60 * MINUTE) == [("ann", "a"), ("joe", "a")]
 
 
 def test_uncertain_delivery_is_retried_a_limited_number_of_times() -> None:
     uncertain = NotificationSendResult(reached=False, uncertain=True)
     receiver = Receiver()
-    while len(receiver.got) < 6:
+    while len(receiver.received) < 6:
         receiver.look("a", joe=uncertain)
     assert 40 * MINUTE < receiver.now - 1e9 < 50 * MINUTE
-    assert receiver.got == [("ann", "a"), *[("joe", "a")] * 5]
+    assert receiver.received == [("ann", "a"), *[("joe", "a")] * 5]
     assert receiver.look("a", joe=uncertain, later=DAY) == []
     alone = Receiver()
     for alert_keys, title in (["a"], "a"), ([], "Resolved: a"):
         for _ in range(1000):
-            alone.look(*alert_keys, ann=False, joe=SILENT)
-        assert 15 < alone.ledger.attempts["a"].number < 30  # retried hourly, indefinitely
+            alone.look(*alert_keys, ann=False, joe=UNREACHABLE)
+        assert 15 < alone.state.attempts["a"].number < 30  # retried hourly, indefinitely
         assert alone.look(*alert_keys, later=3600) == [("ann", title), ("joe", title)]
-        assert not alone.ledger.attempts
+        assert not alone.state.attempts
 
 
 def test_incident_is_resolved_when_all_its_alerts_are() -> None:
@@ -154,8 +153,8 @@ def test_incident_is_resolved_when_all_its_alerts_are() -> None:
     receiver = Receiver(incidents=True)
     assert receiver.look(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
     assert receiver.look(*many[:1]) == []
-    (incident_id,) = {tracked.within for tracked in receiver.ledger.problems.values()}
-    state = track_active_alerts(receiver.ledger, {}, receiver.now + 1, 0.0)
+    (incident_id,) = {tracked.within for tracked in receiver.state.problems.values()}
+    state = track_active_alerts(receiver.state, {}, receiver.now + 1, 0.0)
     (resolved,) = list_due_notifications(state, {}, receiver.now + 2, 0.0, incidents=True)
     assert resolved.id == f"{incident_id}-over"
     assert receiver.look() == [("ann", "Resolved: problem 0, and 11 more"), ("joe", "Resolved: problem 0, and 11 more")]
@@ -169,5 +168,5 @@ def test_digest_is_resent_to_targets_that_missed_it() -> None:
     )
     assert (after.digest, prune_lagging_targets(after).apart["joe"].digest) == ("2026-12", "2026-11")
     assert not prune_lagging_targets(apply_send_result(after, "joe", digest, SENT, 1e9)).apart
-    failed = track_active_alerts(apply_send_result(before, "", digest, SILENT, 1e9), {}, 1e9, 0.0)
+    failed = track_active_alerts(apply_send_result(before, "", digest, UNREACHABLE, 1e9), {}, 1e9, 0.0)
     assert [is_retry_delayed(failed, DIGEST_KEY, 1e9 + later) for later in (1, MINUTE)] == [True, False]

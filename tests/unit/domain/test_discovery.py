@@ -24,40 +24,46 @@ from acme_manager.domain.discovery import (
 )
 from acme_manager.errors import InvalidRequest
 from acme_manager.util.pki_files import PkiFile
-from tests.unit.domain.test_pem_files import BEGIN, END, LEAF, made, pem, scan
+from tests.unit.domain.test_pem_files import BEGIN, END, LEAF, make_certificate, pem, scan
 
 NOW = int(BEGIN.timestamp()) + 30 * DAY_SECONDS
-AT = {"place": "10.0.0.4:443"}
-LOG = {"place": "https://log.example/2026#7"}
+ON_PORT = {"place": "10.0.0.4:443"}
+IN_CT_LOG = {"place": "https://log.example/2026#7"}
 
 
-def seen(at: int = NOW, **where: str) -> DiscoveredCertificate:
+def make_discovered(at: int = NOW, **where: str) -> DiscoveredCertificate:
     report = DiscoveryReport(by="nmap", found=(DiscoveryReportItem(certificate=pem(LEAF), **where),))
     (discovered,) = parse_discovery_report(report, "alice", at).values()
     return discovered
 
 
-def ours(serial: str, issued: int) -> Certificate:
+def make_managed(serial: str, issued: int) -> Certificate:
     return Certificate(owner="alice", domain="www.example.com", serial=serial, issued_at=issued * 1000)
 
 
-CURRENT = ours("4d", NOW - 9 * DAY_SECONDS)
-RENEWED = ours("99", NOW - 2 * DAY_SECONDS)
+CURRENT = make_managed("4d", NOW - 9 * DAY_SECONDS)
+RENEWED = make_managed("99", NOW - 2 * DAY_SECONDS)
 
 
 @pytest.mark.parametrize(
     ("where", "same", "newer", "ignore_rule", "verdict"),
     [
-        (AT, None, None, None, "unknown"),
-        (AT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW + 1), "known"),
-        (AT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW - 1), "unknown"),
-        (AT, CURRENT, None, None, "ours"),
-        (AT, RENEWED, None, None, "old"),
-        (LOG, RENEWED, None, None, "ours"),
-        (AT, None, RENEWED, None, "old"),  # it was taken over
-        (LOG, None, RENEWED, None, "unknown"),  # anybody could have obtained it
+        (ON_PORT, None, None, None, "unknown"),
+        (ON_PORT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW + 1), "known"),
+        (ON_PORT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW - 1), "unknown"),
+        (ON_PORT, CURRENT, None, None, "ours"),
+        (ON_PORT, RENEWED, None, None, "old"),
+        (IN_CT_LOG, RENEWED, None, None, "ours"),
+        (ON_PORT, None, RENEWED, None, "old"),  # it was taken over
+        (IN_CT_LOG, None, RENEWED, None, "unknown"),  # anybody could have obtained it
         ({"file": "web1:/etc/www.pem"}, None, RENEWED, None, "ours"),  # a leftover file of the predecessor
-        (AT, ours("99", NOW - DAY_SECONDS // 2), None, None, "ours"),  # the new certificate is being deployed
+        (
+            ON_PORT,
+            make_managed("99", NOW - DAY_SECONDS // 2),
+            None,
+            None,
+            "ours",
+        ),  # the new certificate is being deployed
     ],
 )
 def test_classification_depends_on_location_and_managed_certificates(
@@ -67,16 +73,16 @@ def test_classification_depends_on_location_and_managed_certificates(
     ignore_rule: DiscoveryIgnoreRule | None,
     verdict: str,
 ) -> None:
-    assert classify_discovered_certificate([seen(**where)], same, newer, ignore_rule, NOW) == verdict
+    assert classify_discovered_certificate([make_discovered(**where)], same, newer, ignore_rule, NOW) == verdict
 
 
 def test_expired_certificate_in_use_has_no_grace_period() -> None:
     now = int(END.timestamp()) + 60
-    just_issued = ours("99", now - 30)
-    assert classify_discovered_certificate([seen(now, **AT)], None, just_issued, None, now) == "old"
-    assert classify_discovered_certificate([seen(now - 120, **AT)], None, just_issued, None, now) == "ours", (
-        "it was valid when it was seen"
-    )
+    just_issued = make_managed("99", now - 30)
+    assert classify_discovered_certificate([make_discovered(now, **ON_PORT)], None, just_issued, None, now) == "old"
+    assert (
+        classify_discovered_certificate([make_discovered(now - 120, **ON_PORT)], None, just_issued, None, now) == "ours"
+    ), "it was valid when it was seen"
 
 
 @pytest.mark.parametrize(
@@ -92,7 +98,7 @@ def test_expired_certificate_in_use_has_no_grace_period() -> None:
     ],
 )
 def test_successor_must_cover_every_name(discovered: str, managed: list[str], successor: str | None) -> None:
-    observed = replace(seen(**AT), names=discovered)
+    observed = replace(make_discovered(**ON_PORT), names=discovered)
     records = [replace(RENEWED, domain=names.partition(",")[0], san=names.partition(",")[2]) for names in managed]
     match = find_managed_successor(observed, records)
     assert (match and match.domain) == successor
@@ -103,13 +109,13 @@ def test_successor_must_cover_every_name(discovered: str, managed: list[str], su
 def test_discovered_certificate_becomes_obsolete_when_unseen_or_expired() -> None:
     end = int(END.timestamp())
     for discovered, obsolete_at in (
-        (seen(**AT), NOW + 30 * DAY_SECONDS),
-        (seen(**LOG), end),
-        (seen(file="a.pem"), NOW + 30 * DAY_SECONDS),
+        (make_discovered(**ON_PORT), NOW + 30 * DAY_SECONDS),
+        (make_discovered(**IN_CT_LOG), end),
+        (make_discovered(file="a.pem"), NOW + 30 * DAY_SECONDS),
     ):
         assert not discovered.is_obsolete(obsolete_at)
         assert discovered.is_obsolete(obsolete_at + 1)
-    late = replace(seen(**AT), seen=end + DAY_SECONDS)
+    late = replace(make_discovered(**ON_PORT), seen=end + DAY_SECONDS)
     assert not late.is_obsolete(end + 2 * DAY_SECONDS), "clients get an expired one"
 
 
@@ -129,13 +135,13 @@ def test_file_report_keeps_source_and_round_trips() -> None:
 
 
 def test_certificate_and_its_renewals_share_a_subject() -> None:
-    others = [made(name, name, by="E7", serial=78) for name in ("www.example.com", "shop.example.com")]
+    others = [make_certificate(name, name, by="E7", serial=78) for name in ("www.example.com", "shop.example.com")]
     report = DiscoveryReport(
         by="x", found=tuple(DiscoveryReportItem(certificate=pem(certificate)) for certificate in others)
     )
     newer, other = parse_discovery_report(report, "alice", NOW).values()
     assert newer.issuer == "E7"
-    assert seen().subject == newer.subject != other.subject
+    assert make_discovered().subject == newer.subject != other.subject
 
 
 def test_expired_certificate_is_reported_only_if_served() -> None:
@@ -158,8 +164,11 @@ def test_invalid_report_is_rejected_with_field_path() -> None:
 
 
 def test_names_fall_back_to_subject_and_are_truncated() -> None:
-    many = made("x", *(f"host{number}.example.com" for number in range(500)))
-    for leaf, start in ((made("John Doe", by="Staff"), "John Doe"), (many, "host0.example.com,host1.example.com,")):
+    many = make_certificate("x", *(f"host{number}.example.com" for number in range(500)))
+    for leaf, start in (
+        (make_certificate("John Doe", by="Staff"), "John Doe"),
+        (many, "host0.example.com,host1.example.com,"),
+    ):
         (discovered,) = parse_discovery_report(
             DiscoveryReport(by="x", found=(DiscoveryReportItem(certificate=pem(leaf)),)), "alice", NOW
         ).values()

@@ -12,7 +12,7 @@ from acme_manager.config.model import IssuerConfig
 from acme_manager.config.schema import parse_section
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import InvalidRequest
-from tests.unit.services.world import ALICE, open_world, wish
+from tests.unit.services.world import ALICE, certificate_params, open_world
 
 both_names = pytest.mark.parametrize("name", ["builtin", "kvring"])
 
@@ -37,8 +37,8 @@ def test_an_issuer_accepts_both_names(name):
 @pytest.mark.parametrize(("first", "second"), [("builtin", "kvring"), ("kvring", "builtin")])
 async def test_an_update_with_the_other_name_orders_no_certificate(first, second):
     async with open_world() as world:
-        created = await world.certificates.request(ALICE, wish(http_challenge=first))
-        updated = await world.certificates.update(ALICE, wish(http_challenge=second))
+        created = await world.certificates.request(ALICE, certificate_params(http_challenge=first))
+        updated = await world.certificates.update(ALICE, certificate_params(http_challenge=second))
     assert updated.cert == created.cert
     assert created.certificate.http_challenge == updated.certificate.http_challenge == "kvring"
 
@@ -46,7 +46,7 @@ async def test_an_update_with_the_other_name_orders_no_certificate(first, second
 async def test_a_typo_is_answered_with_the_new_name():
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match=r"supports: builtin, .*did you mean 'builtin'"):
-            await world.certificates.request(ALICE, wish(http_challenge="bultin"))
+            await world.certificates.request(ALICE, certificate_params(http_challenge="bultin"))
 
 
 @both_names

@@ -14,7 +14,7 @@ from acme_manager.domain.keys import CA_KEY_USAGE, build_x509_name
 from acme_manager.domain.offline_root import validate_offline_root_import
 from acme_manager.errors import InvalidRequest
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.domain.test_private_ca import WITHOUT_LISTS, new_root, revoked_by
+from tests.unit.domain.test_private_ca import WITHOUT_CRL_SIGN, new_root, revoked_by
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 DAY = timedelta(days=1)
@@ -41,7 +41,7 @@ def test_usable_root_and_crl_cause_no_warning():
     ("defect", "message"),
     [
         ({"usage": None}, "has no keyUsage"),
-        ({"usage": WITHOUT_LISTS}, "may not sign both"),
+        ({"usage": WITHOUT_CRL_SIGN}, "may not sign both"),
         ({"critical": False}, "has no critical basicConstraints"),
         ({"key_id": False}, "has no subjectKeyIdentifier"),
         ({"path_length": 0}, "pathlen:0"),

@@ -28,9 +28,9 @@ CONFIG = OidcConfig(
         OidcOwner("web-leads", "web", (Scope.CREATE, Scope.READ)),
     ),
 )
-WITH_OWN = attrs.evolve(CONFIG, own_username_scope=(Scope.READ, Scope.CREATE))
+WITH_USERNAME_SCOPE = attrs.evolve(CONFIG, own_username_scope=(Scope.READ, Scope.CREATE))
 
-rights_of = partial(rights_with_teams, teams={})
+permissions_for = partial(rights_with_teams, teams={})
 
 
 def alice(*groups: str, username: str = "alice") -> OidcIdentity:
@@ -54,8 +54,8 @@ def alice(*groups: str, username: str = "alice") -> OidcIdentity:
     ],
 )
 def test_groups_determine_permissions(groups: tuple[str, ...], permissions: LoginPermissions) -> None:
-    assert rights_of(alice(*groups), CONFIG) == permissions
-    assert rights_of(alice(*groups), WITH_OWN) == permissions
+    assert permissions_for(alice(*groups), CONFIG) == permissions
+    assert permissions_for(alice(*groups), WITH_USERNAME_SCOPE) == permissions
 
 
 def test_scopes_of_entries_with_different_domains_are_not_merged() -> None:
@@ -65,7 +65,7 @@ def test_scopes_of_entries_with_different_domains_are_not_merged() -> None:
     editors = OidcOwner("blog", "web", some, ("*.blog.test",))
     for owners, scope in (((readers, editors), everything), ((editors, readers), some)):
         config = attrs.evolve(CONFIG, owners=owners)
-        assert rights_of(alice("all", "blog"), config).scope == scope
+        assert permissions_for(alice("all", "blog"), config).scope == scope
         assert merge_owner_grants(owners, (0, 1)) == {"web": owners[0]}
 
 
@@ -83,17 +83,21 @@ def test_read_only_group_does_not_reduce_team_member_permissions() -> None:
     ],
 )
 def test_auditor_role_combines_with_other_groups(groups: tuple[str, ...], permissions: LoginPermissions) -> None:
-    assert rights_of(alice(*groups), attrs.evolve(WITH_OWN, auditor_groups=("auditors",))) == permissions
+    assert (
+        permissions_for(alice(*groups), attrs.evolve(WITH_USERNAME_SCOPE, auditor_groups=("auditors",))) == permissions
+    )
 
 
 @pytest.mark.parametrize("groups", [(), ("other",)])
 def test_user_without_matching_group_becomes_owner_by_username(groups: tuple[str, ...]) -> None:
-    assert rights_of(alice(*groups), WITH_OWN) == LoginPermissions(owner="alice", scope=(Scope.READ, Scope.CREATE))
+    assert permissions_for(alice(*groups), WITH_USERNAME_SCOPE) == LoginPermissions(
+        owner="alice", scope=(Scope.READ, Scope.CREATE)
+    )
 
 
 def test_denied_login_lists_allowed_groups_and_advice() -> None:
     with pytest.raises(LoginDenied) as caught:
-        rights_of(alice("other"), CONFIG)
+        permissions_for(alice("other"), CONFIG)
     assert str(caught.value) == (
         "'alice' is not in any of the groups that may log in here (admins, web-team, mail-team, web-leads), "
         "but in other. "
@@ -107,30 +111,30 @@ def test_denied_login_without_groups_names_the_claim() -> None:
     with pytest.raises(
         LoginDenied, match=r"\(admins, .*\): .* no groups in the claim 'groups'\. Ask .* group, or to include"
     ):
-        rights_of(alice(), CONFIG)
+        permissions_for(alice(), CONFIG)
 
 
 def test_group_names_are_compared_exactly() -> None:
     for group in ("Admins", "admins ", "/admins"):
         with pytest.raises(LoginDenied):
-            rights_of(alice(group), CONFIG)
+            permissions_for(alice(group), CONFIG)
 
 
 @pytest.mark.parametrize("username", ["", " ", " alice", "a/b", "..", ".acme-manager", "a\nb", "\u202ealice"])
 def test_username_invalid_for_storage_cannot_be_owner(username: str) -> None:
     assert describe_invalid_owner_name(username) != ""
     with pytest.raises(LoginDenied, match=r"must be a name without slashes.*ui\.oidc\.owners"):
-        rights_of(alice(username=username), WITH_OWN)
+        permissions_for(alice(username=username), WITH_USERNAME_SCOPE)
 
 
 def test_username_cannot_claim_server_owner() -> None:
     with pytest.raises(LoginDenied, match=r"reserved for this server's own certificates.*ui\.oidc\.owners"):
-        rights_of(alice(username="acme-server"), WITH_OWN)
+        permissions_for(alice(username="acme-server"), WITH_USERNAME_SCOPE)
 
 
 def test_username_cannot_claim_owner_reserved_for_group() -> None:
     with pytest.raises(LoginDenied, match="reserved for the group 'web-team', and you are not a member"):
-        rights_of(alice(username="web"), WITH_OWN)
+        permissions_for(alice(username="web"), WITH_USERNAME_SCOPE)
     with pytest.raises(LoginDenied, match="reserved for the group 'sellers', and you are not a member"):
-        rights_with_teams(alice(username="shop"), WITH_OWN, {"shop": Team(groups=("sellers",))})
-    assert rights_of(alice("web-team", username="web"), WITH_OWN).owner == "web"
+        rights_with_teams(alice(username="shop"), WITH_USERNAME_SCOPE, {"shop": Team(groups=("sellers",))})
+    assert permissions_for(alice("web-team", username="web"), WITH_USERNAME_SCOPE).owner == "web"

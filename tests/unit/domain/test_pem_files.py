@@ -22,7 +22,7 @@ BEGIN = datetime.datetime(2026, 11, 1, tzinfo=datetime.UTC)
 END = datetime.datetime(2027, 2, 1, tzinfo=datetime.UTC)
 
 
-def made(
+def make_certificate(
     name: str,
     *names: str,
     by: str = "",
@@ -51,8 +51,8 @@ def pem(*certificates: x509.Certificate) -> str:
     return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
 
 
-LEAF = made("www.example.com", "www.example.com", by="E7")
-CHAIN = pem(LEAF, made("E7", by="Root", ca=True), made("Root", ca=True))
+LEAF = make_certificate("www.example.com", "www.example.com", by="E7")
+CHAIN = pem(LEAF, make_certificate("E7", by="Root", ca=True), make_certificate("Root", ca=True))
 DER = LEAF.public_bytes(Encoding.DER)
 
 
@@ -89,8 +89,8 @@ def scan(shown: str, *, old: bool = False) -> str:
         armoured(DER + b"0\0", "TRUSTED CERTIFICATE").encode(),
         DER,
         b"\n" + base64.encodebytes(DER),
-        pkcs7.serialize_certificates([LEAF, made("E7", by="Root", ca=True)], Encoding.DER),
-        pkcs7.serialize_certificates([LEAF, made("E7", by="Root", ca=True)], Encoding.PEM),
+        pkcs7.serialize_certificates([LEAF, make_certificate("E7", by="Root", ca=True)], Encoding.DER),
+        pkcs7.serialize_certificates([LEAF, make_certificate("E7", by="Root", ca=True)], Encoding.PEM),
     ],
     ids=("chain", "key", "Windows", "pkcs12", "JSON", "Kubernetes", "mail", "trusted", "DER", "bare", "p7b", "PKCS7"),
 )
@@ -138,7 +138,7 @@ def test_nmap_output_with_ipv6_or_missing_service_details(
 
 
 def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
-    shop = made("shop.example.com", "shop.example.com", by="E7")
+    shop = make_certificate("shop.example.com", "shop.example.com", by="E7")
     hosts = [scan(pem(leaf)).partition("<ports>") for leaf in (LEAF, shop)]
     hostnames = (
         '<hostnames><hostname name="shop.example.com" type="user"/><hostname name="lb1" type="PTR"/></hostnames>'
@@ -153,9 +153,12 @@ def test_names_that_share_an_address_keep_their_certificates_apart() -> None:
 @pytest.mark.parametrize(
     ("certificates", "expected_count"),
     [
-        ([made("router.example.com", ca=True)], 1),  # as `openssl req -x509` makes it
-        ([made("Root", ca=True), made("Root.com", ca=True, signs=True)], 0),  # the CAs of a system
-        ([LEAF, LEAF, made("shop.example.com", "shop.example.com", by="E7")], 2),
+        ([make_certificate("router.example.com", ca=True)], 1),  # as `openssl req -x509` makes it
+        (
+            [make_certificate("Root", ca=True), make_certificate("Root.com", ca=True, signs=True)],
+            0,
+        ),  # the CAs of a system
+        ([LEAF, LEAF, make_certificate("shop.example.com", "shop.example.com", by="E7")], 2),
     ],
 )
 def test_self_signed_server_certificate_is_not_treated_as_ca(

@@ -25,14 +25,14 @@ from acme_manager.errors import InvalidRequest
 
 START = datetime(2026, 1, 2, tzinfo=UTC)
 DAY = timedelta(days=1)
-WITHOUT_LISTS = x509.KeyUsage(*(place == 5 for place in range(9)))  # keyCertSign alone
+WITHOUT_CRL_SIGN = x509.KeyUsage(*(place == 5 for place in range(9)))  # keyCertSign alone
 LACKING = (
     {x509.BasicConstraints: None},
     {x509.KeyUsage: None},
-    {x509.KeyUsage: WITHOUT_LISTS},
+    {x509.KeyUsage: WITHOUT_CRL_SIGN},
     {x509.SubjectKeyIdentifier: None},
 )
-LONGEST = timedelta(days=90)
+MAX_LEAF_LIFETIME = timedelta(days=90)
 
 
 def certificate(authority: str) -> x509.Certificate:
@@ -56,7 +56,7 @@ def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certifi
             assert certificate(newest).not_valid_before_utc == now - timedelta(hours=1), "clocks may be behind"
             certificate(newest).verify_directly_issued_by(certificate(root))
         signer = select_signing_intermediate(bundle, now)
-        assert certificate(signer).not_valid_after_utc > now + LONGEST
+        assert certificate(signer).not_valid_after_utc > now + MAX_LEAF_LIFETIME
         assert signer == others[0] or now >= first_seen[signer] + INTERMEDIATE_ACTIVATION_DELAY
         signers += [signer] if signer not in signers else []
     assert signers == others[: len(signers)]
@@ -68,7 +68,7 @@ def test_intermediate_created_with_fast_clock_leaves_no_gap() -> None:
     for now in (START + day * DAY for day in range(0, 1800, 30)):
         bundle = rotate_ca_bundle_if_due(bundle, now)
         signer = certificate(select_signing_intermediate(bundle, now))
-        assert signer.not_valid_before_utc <= now < signer.not_valid_after_utc - LONGEST
+        assert signer.not_valid_before_utc <= now < signer.not_valid_after_utc - MAX_LEAF_LIFETIME
 
 
 def test_path_length_is_one_for_root_and_zero_for_intermediates() -> None:

@@ -15,7 +15,7 @@ from acme_manager.domain import formats
 from acme_manager.domain.request import RevocationReason
 
 
-def kinds() -> Iterator[type]:
+def iter_domain_classes() -> Iterator[type]:
     modules = [import_module(module_info.name) for module_info in iter_modules(domain.__path__, f"{domain.__name__}.")]
     for kind in chain(*(vars(module).values() for module in modules)):
         if isinstance(kind, type) and kind.__module__.startswith(domain.__name__):
@@ -24,7 +24,7 @@ def kinds() -> Iterator[type]:
 
 def test_numeric_fields_default_to_zero() -> None:
     defaults = {}
-    for kind in kinds():
+    for kind in iter_domain_classes():
         structure = msgspec.structs.fields(kind) if issubclass(kind, msgspec.Struct) else ()
         for field in attrs.fields(kind) if attrs.has(kind) else structure:
             if type(field.default) in {int, float} and field.default != 0:
@@ -35,7 +35,7 @@ def test_numeric_fields_default_to_zero() -> None:
 def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
     hidden = {
         f"{kind.__name__}.{field.name}"
-        for kind in kinds()
+        for kind in iter_domain_classes()
         if attrs.has(kind)
         for field in attrs.fields(kind)
         if not field.repr

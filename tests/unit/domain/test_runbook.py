@@ -24,12 +24,12 @@ from scripts.runbook import GENERATED
 
 ROOT = Path(__file__).parents[3]
 FILES_THAT_CAUSE_ALERTS = (
-    "unit/web/test_troubles.py",
+    "unit/web/test_alert_advice.py",
     "unit/web/test_overview.py",
     "unit/services/alerts/test_host_problems.py",
     "unit/services/alerts/test_crl_expiry.py",
     "unit/services/dane/test_tlsa_monitor.py",
-    "integration/test_troubles.py",
+    "integration/test_runbook_advice.py",
     "integration/issuance/test_identity_scan.py",
 )
 UNTESTED = {

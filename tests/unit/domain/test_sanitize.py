@@ -57,20 +57,20 @@ def test_overlong_text_is_unchanged() -> None:
     assert clean_pasted_secret(text) == text
 
 
-OPEN = serialization.NoEncryption()
-LOCKED = serialization.BestAvailableEncryption(b"secret")
+UNENCRYPTED = serialization.NoEncryption()
+ENCRYPTED = serialization.BestAvailableEncryption(b"secret")
 EC = ec.generate_private_key(ec.SECP256R1())
 RSA = rsa.generate_private_key(65537, 2048)
 ED = ed25519.Ed25519PrivateKey.generate()
 KEYS = {
-    "PKCS #8, EC": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, OPEN),
-    "PKCS #8, RSA": RSA.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, OPEN),
-    "PKCS #8, Ed25519": ED.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, OPEN),
-    "PKCS #8, encrypted": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, LOCKED),
-    "SEC 1": EC.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, OPEN),
-    "PKCS #1": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, OPEN),
-    "PKCS #1, encrypted": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, LOCKED),
-    "OpenSSH": ED.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, OPEN),
+    "PKCS #8, EC": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, UNENCRYPTED),
+    "PKCS #8, RSA": RSA.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, UNENCRYPTED),
+    "PKCS #8, Ed25519": ED.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, UNENCRYPTED),
+    "PKCS #8, encrypted": EC.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, ENCRYPTED),
+    "SEC 1": EC.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, UNENCRYPTED),
+    "PKCS #1": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, UNENCRYPTED),
+    "PKCS #1, encrypted": RSA.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, ENCRYPTED),
+    "OpenSSH": ED.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, UNENCRYPTED),
 }
 CSR_DER = create_csr(generate_private_key(KeyType.EC256), (parse_identifier("example.com"),))
 

@@ -11,7 +11,7 @@ from acme_manager.domain.titles import (
     format_certificate_title,
 )
 
-BOOKS = "xn--bcher-kva.example"
+PUNYCODE_NAME = "xn--bcher-kva.example"
 
 
 @pytest.mark.parametrize(
@@ -23,10 +23,14 @@ BOOKS = "xn--bcher-kva.example"
         (Certificate(domain="www.example", name="www.example-a6", acme_account="x"), "www.example", "www.example-a6"),
         (Certificate(domain="www.example", name="api.tls", owner="acme-server"), "www.example", "api.tls"),
         (Certificate(domain="www.example", name="web "), "web\u2423", "www.example"),
-        (Certificate(domain=BOOKS), "bücher.example", BOOKS),
-        (Certificate(domain=BOOKS, name="books"), "books", f"bücher.example · {BOOKS}"),
-        (Certificate(domain=BOOKS, name=BOOKS), BOOKS, "bücher.example"),
-        (Certificate(domain=BOOKS, name="books", acme_account="x"), "bücher.example", f"books · {BOOKS}"),
+        (Certificate(domain=PUNYCODE_NAME), "bücher.example", PUNYCODE_NAME),
+        (Certificate(domain=PUNYCODE_NAME, name="books"), "books", f"bücher.example · {PUNYCODE_NAME}"),
+        (Certificate(domain=PUNYCODE_NAME, name=PUNYCODE_NAME), PUNYCODE_NAME, "bücher.example"),
+        (
+            Certificate(domain=PUNYCODE_NAME, name="books", acme_account="x"),
+            "bücher.example",
+            f"books · {PUNYCODE_NAME}",
+        ),
     ],
 )
 def test_title_is_readable_name_and_subtitle_is_dns_name(certificate: Certificate, title: str, subtitle: str) -> None:

@@ -119,8 +119,8 @@ def test_the_hash_never_shows_in_a_repr() -> None:
 
 
 DAY = timedelta(days=1)
-LIFE = 90 * DAY
-LIMIT = 365 * DAY
+LIFETIME = 90 * DAY
+RENEWAL_PERIOD = 365 * DAY
 
 
 def token(**changes: object) -> Token:
@@ -129,22 +129,22 @@ def token(**changes: object) -> Token:
         token_hash=hash_secret("first"),
         username="web",
         scope=(Scope.READ,),
-        expires=format_token_expiry(NOW + LIFE),
+        expires=format_token_expiry(NOW + LIFETIME),
         duration="90d",
         updated_at=to_unix_milliseconds(NOW),
     )
     return attrs.evolve(default, **changes)
 
 
-def is_valid(known: Token, secret: str, day: float) -> bool:
+def is_valid(current: Token, secret: str, day: float) -> bool:
     try:
-        verify_token_secret(known, secret, NOW + day * DAY)
+        verify_token_secret(current, secret, NOW + day * DAY)
     except NotAuthenticated:
         return False
     return True
 
 
-RENEWABLE = set_token_renewal_period(token(), NOW + LIMIT)
+RENEWABLE = set_token_renewal_period(token(), NOW + RENEWAL_PERIOD)
 
 
 def test_token_is_renewed_in_second_half_of_lifetime_for_same_duration() -> None:
@@ -182,7 +182,7 @@ def test_renewal_stops_at_period_end_unless_extended() -> None:
         day += 1
     assert day == 365
     assert not is_token_renewal_due(current, secret, NOW + 364 * DAY), "the next one would end with it"
-    more = set_token_renewal_period(current, NOW + 2 * LIMIT)
+    more = set_token_renewal_period(current, NOW + 2 * RENEWAL_PERIOD)
     assert is_token_renewal_due(more, secret, NOW + 364 * DAY)
     after, next_secret = renew_token_if_due(more, secret, NOW + 364 * DAY)
     assert is_valid(after, next_secret, 364 + 89)
@@ -190,8 +190,8 @@ def test_renewal_stops_at_period_end_unless_extended() -> None:
 
 def test_secret_creation_time_is_estimated_from_update_time_or_duration() -> None:
     assert (
-        estimate_secret_creation_time(token(updated_at=0), NOW + LIFE)
-        == estimate_secret_creation_time(token(duration="1d"), NOW + LIFE)
+        estimate_secret_creation_time(token(updated_at=0), NOW + LIFETIME)
+        == estimate_secret_creation_time(token(duration="1d"), NOW + LIFETIME)
         == NOW
     )
     assert is_credential_expiring_soon(
@@ -213,7 +213,11 @@ def test_only_credentials_living_several_days_count_as_expiring_soon() -> None:
 
 
 def test_token_without_renewal_permission_is_unchanged() -> None:
-    for current in (token(), token(expires="Never"), set_token_renewal_period(token(expires="Never"), NOW + LIMIT)):
+    for current in (
+        token(),
+        token(expires="Never"),
+        set_token_renewal_period(token(expires="Never"), NOW + RENEWAL_PERIOD),
+    ):
         assert not is_token_renewal_due(current, "first", NOW + 80 * DAY)
         assert renew_token_if_due(current, "first", NOW + 80 * DAY) == (current, "first")
 
@@ -258,7 +262,7 @@ Visits = Sequence[tuple[int, int, bool]]
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 44), st.booleans()), max_size=40))
 def test_hosts_that_renew_in_time_are_never_rejected(visits: Visits) -> None:
     """Four copies of a host renew in any order, each at least every half lifetime. Some responses are lost."""
-    current = set_token_renewal_period(token(), NOW + 100 * LIMIT)
+    current = set_token_renewal_period(token(), NOW + 100 * RENEWAL_PERIOD)
     day = 0
     secrets: Mapping[int, str] = dict.fromkeys(range(4), "first")
     last_renewal_day = dict.fromkeys(range(4), 0)

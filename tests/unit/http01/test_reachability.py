@@ -15,7 +15,7 @@ from acme_manager.http01.reachability import check_http01_reachability
 
 NAME = "www.example.test"
 ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getpid() & 127 | 2}"
-OURS = str(ChallengeNotFound("is-this-acme-manager"))
+OWN_RESPONSE = str(ChallengeNotFound("is-this-acme-manager"))
 
 
 @asynccontextmanager
@@ -41,7 +41,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
 @pytest.mark.parametrize(
     ("status", "body", "headers", "ok", "expected_text"),
     [
-        ("404 Not Found", f'{{"detail": "{OURS}"}}', (), True, "reaches this server"),
+        ("404 Not Found", f'{{"detail": "{OWN_RESPONSE}"}}', (), True, "reaches this server"),
         ("404 Not Found", "<h1>nginx</h1>", (), False, "reaches a different server, which answers with status 404"),
         ("200 OK", "Welcome!", (), False, "which answers with status 200"),
         ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "too many times"),

@@ -71,7 +71,7 @@ class MemorySolver:
         self.visible = [record for record in self.visible if record not in traces]
 
 
-def opened(
+def open_test_issuer(
     ca: FakeCa,
     folder: Path | None = None,
     *,

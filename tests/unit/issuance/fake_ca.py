@@ -26,7 +26,7 @@ from acme_manager.errors import IssuerRateLimited
 from tests.fakes.clock import elapsed
 from tests.fakes.limits import LetsEncrypt
 from tests.unit.issuance.chains import certify
-from tests.unit.issuance.habits import CAS, Answer, Habits
+from tests.unit.issuance.habits import CAS, Answer, CaQuirks
 
 BASE = "https://ca.test"
 NOW = datetime(2026, 1, 2, tzinfo=UTC)
@@ -44,7 +44,7 @@ def problem(code: str, status: int = 400, headers: Mapping[str, str] | None = No
 class FakeCa(httpx.AsyncBaseTransport):
     """A fake ACME CA. Tests set the fields to inject faults and quirks."""
 
-    habits: Habits = attrs.field(factory=Habits)
+    habits: CaQuirks = attrs.field(factory=CaQuirks)
     failures: list[dict[str, Any]] = attrs.field(factory=list)  # the errors of the next validations
     paused: dict[str, str] = attrs.field(factory=dict)  # names, and the links that unpause them
     faults: list[Fault] = attrs.field(
@@ -52,10 +52,10 @@ class FakeCa(httpx.AsyncBaseTransport):
     )  # each is called for one request, and may return a response or error instead
     always: Fault = lambda _: None  # called for every request; its responses have no nonce
     lost: list[str] = attrs.field(factory=list)  # paths whose next request is processed but loses its response
-    order_says: dict[str, Any] = attrs.field(factory=dict)  # merged into every order
+    order_overrides: dict[str, Any] = attrs.field(factory=dict)  # merged into every order
     missing: tuple[str, ...] = ()  # members of orders and challenges that are null until set
     unanswered: str = "pending"  # the status of a challenge before the client responds
-    failed_says: dict[str, Any] = attrs.field(factory=dict)  # merged into failed orders
+    failed_order_overrides: dict[str, Any] = attrs.field(factory=dict)  # merged into failed orders
     order_headers: dict[str, str] = attrs.field(factory=dict)
     certificate_headers: dict[str, str] = attrs.field(factory=dict)
     meta: dict[str, Any] = attrs.field(factory=dict)
@@ -84,7 +84,7 @@ class FakeCa(httpx.AsyncBaseTransport):
     _bound: bool = False
     _limits: LetsEncrypt = attrs.field(factory=LetsEncrypt)
     _validated: set[str] = attrs.field(factory=set)
-    _looks: dict[str, int] = attrs.field(factory=dict)
+    _poll_counts: dict[str, int] = attrs.field(factory=dict)
     _this_second: tuple[float, int] = (0.0, 0)
 
     @classmethod
@@ -110,7 +110,7 @@ class FakeCa(httpx.AsyncBaseTransport):
             raise fault
         if fault is not None:
             return self._with_nonce(fault)
-        response = self._answer(request)
+        response = self._route_request(request)
         response = _unread(response) if response is self.old_nonce else self._with_nonce(response)
         if self.relative and "location" in response.headers:
             response.headers["Location"] = response.headers["Location"].removeprefix(BASE)
@@ -128,7 +128,7 @@ class FakeCa(httpx.AsyncBaseTransport):
             answer.headers["Replay-Nonce"] = nonce
         return _unread(answer)
 
-    def _answer(self, request: httpx.Request) -> httpx.Response:
+    def _route_request(self, request: httpx.Request) -> httpx.Response:
         path = request.url.path
         if self.habits.rate and self._too_fast():
             return httpx.Response(429, html="<html>429 Too Many Requests</html>")
@@ -138,9 +138,9 @@ class FakeCa(httpx.AsyncBaseTransport):
             return httpx.Response(200)
         if path.startswith("/renewalInfo/") and self.renewal_info is not None:
             return self.renewal_info
-        return self._signed(request)
+        return self._handle_signed_request(request)
 
-    def _signed(self, request: httpx.Request) -> httpx.Response:
+    def _handle_signed_request(self, request: httpx.Request) -> httpx.Response:
         path = request.url.path
         habits = self.habits
         message = json.loads(request.content)
@@ -157,7 +157,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         elif protected["kid"] in self._keys:
             key = self._keys[protected["kid"]]
         else:
-            return self._said("unknown account") or problem("accountDoesNotExist", habits.unknown_account)
+            return self._fixed_response("unknown account") or problem("accountDoesNotExist", habits.unknown_account)
         # josepy would decode the nonce and write it back another way: the signature is over what was sent.
         signed = f"{message['protected']}.{message['payload']}".encode()
         algorithm = JWASignature.from_json(protected["alg"])
@@ -179,11 +179,11 @@ class FakeCa(httpx.AsyncBaseTransport):
         self.too_many += self._this_second[1] > self.habits.rate
         return self._this_second[1] > self.habits.rate
 
-    def _said(self, to: str) -> httpx.Response | None:
+    def _fixed_response(self, to: str) -> httpx.Response | None:
         """Return the CA's fixed response to an action, if it has one."""
         return as_response(self.habits.says[to]) if to in self.habits.says else None
 
-    def _missing(self, doing: str, given: Mapping[str, Any]) -> httpx.Response | None:
+    def _missing_field_response(self, doing: str, given: Mapping[str, Any]) -> httpx.Response | None:
         """Return the error response if the request lacks a field that this CA requires for the action."""
         required = ((need.partition(" ")[2], response) for need, response in self.habits.needs.items() if doing in need)
         return next((as_response(response) for field, response in required if not given.get(field)), None)
@@ -199,7 +199,7 @@ class FakeCa(httpx.AsyncBaseTransport):
             case "account":
                 return self._account(payload, kid)
             case "keyChange":
-                return self._said(kind) or self._change_key(payload, kid)
+                return self._fixed_response(kind) or self._change_key(payload, kid)
             case "newOrder":
                 return self._refused_order(payload) or self._new_order(payload, kid)
             case "revokeCert":
@@ -209,8 +209,8 @@ class FakeCa(httpx.AsyncBaseTransport):
                         return problem("unauthorized", 403, detail="another account has ordered it")
                 self.revoked.append({**payload, "kid": kid})
                 return httpx.Response(200)
-        self._looks[path] = self._looks.get(path, 0) + 1
-        lags = kind in {"authz", "order", "certificate"} and self._looks[path] <= self.habits.lags
+        self._poll_counts[path] = self._poll_counts.get(path, 0) + 1
+        lags = kind in {"authz", "order", "certificate"} and self._poll_counts[path] <= self.habits.lags
         if lags or number not in self._orders:
             return problem("malformed", 404, detail="not found")
         return self._part_of_an_order(kind, number, payload)
@@ -236,7 +236,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         return problem("malformed", 404)
 
     def _refused_order(self, payload: Any) -> httpx.Response | None:
-        refused = next((response for field in payload if (response := self._said(field)) is not None), None)
+        refused = next((response for field in payload if (response := self._fixed_response(field)) is not None), None)
         paused = [name for name in _names(payload) if self.habits.limited and name in self.paused]
         if refused is not None:
             return refused
@@ -278,7 +278,7 @@ class FakeCa(httpx.AsyncBaseTransport):
         url = next(held, f"{BASE}/account/{b64encode(key.thumbprint()).decode()}")
         only_find = payload.get("onlyReturnExisting")
         binding = payload.get("externalAccountBinding")
-        missing = self._missing("find" if only_find else "register", payload)
+        missing = self._missing_field_response("find" if only_find else "register", payload)
         if binding and self.habits.needs and not _is_bound(binding, key):
             return problem("unauthorized", 403, detail="External Account Binding JWS verification failed")
         if not only_find and binding and self.habits.binding_used:
@@ -298,7 +298,7 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     def _account(self, payload: Any, kid: str) -> httpx.Response:
         updates = bool(payload and "contact" in payload)
-        refused = self._said("update account" if updates else "" if payload else "read account")
+        refused = self._fixed_response("update account" if updates else "" if payload else "read account")
         if refused is not None:
             return refused
         if payload and payload.get("status") == "deactivated":
@@ -329,11 +329,11 @@ class FakeCa(httpx.AsyncBaseTransport):
         if number in self._certificates and order["status"] == "valid":
             order["certificate"] = f"{BASE}/certificate/{number}"
         if order["status"] == "invalid":
-            order |= self.failed_says
+            order |= self.failed_order_overrides
         headers = {"Location": f"{BASE}/order/{number}", **self.order_headers}
         if order["status"] == "processing" and self.habits.retry_after:
             headers["Retry-After"] = self.habits.retry_after
-        return httpx.Response(status, json=dict.fromkeys(self.missing) | order | self.order_says, headers=headers)
+        return httpx.Response(status, json=dict.fromkeys(self.missing) | order | self.order_overrides, headers=headers)
 
     def _validate(self, number: str) -> None:
         """Finish the validation of an order's name if its time has come."""
@@ -387,10 +387,15 @@ class FakeCa(httpx.AsyncBaseTransport):
         order = self._orders[number]
         if order["status"] != "ready":
             return problem("orderNotReady", 403)
-        missing = self._missing("finalize", {"contact": self._contacts.get(order["kid"])})
+        missing = self._missing_field_response("finalize", {"contact": self._contacts.get(order["kid"])})
         order_payload = self.placed[int(number) - 1]
         refused = next(
-            (response for field in order_payload if (response := self._said(f"finalize {field}")) is not None), missing
+            (
+                response
+                for field in order_payload
+                if (response := self._fixed_response(f"finalize {field}")) is not None
+            ),
+            missing,
         )
         if refused is not None:
             return refused

@@ -18,7 +18,7 @@ def refusal(code: str, detail: str, status: int = 400) -> Answer:
 
 
 @attrs.frozen(kw_only=True)
-class Habits:
+class CaQuirks:
     """A CA's deviations from RFC 8555. The defaults follow the RFC."""
 
     directory: str = "/dir"
@@ -54,8 +54,8 @@ class Habits:
 
 _NO_BINDING = refusal("externalAccountRequired", 'The request must include a value for the "externalAccountBinding"')
 
-CAS: Mapping[str, Habits] = {
-    "Let's Encrypt": Habits(
+CAS: Mapping[str, CaQuirks] = {
+    "Let's Encrypt": CaQuirks(
         # https://letsencrypt.org/docs/profiles/ and boulder, wfe2/wfe.go: NewOrder
         meta={
             "caaIdentities": ["letsencrypt.org"],
@@ -69,7 +69,7 @@ CAS: Mapping[str, Habits] = {
         lags=1,  # cert-manager issue 8939
         keys=("RSA-2048", "RSA-3072", "RSA-4096", "ECDSA-256", "ECDSA-384"),  # boulder, goodkey/good_key.go
     ),
-    "ZeroSSL": Habits(
+    "ZeroSSL": CaQuirks(
         # community.crypto pull request 100: without a contact, it complains about the binding, though that is there
         meta={"externalAccountRequired": True},
         needs={
@@ -82,7 +82,7 @@ CAS: Mapping[str, Habits] = {
         retry_after="15",  # acme.sh issue 3802
         rate=7,  # lego, certificate/certificates.go; the page: node-acme-client issue 89
     ),
-    "HARICA": Habits(
+    "HARICA": CaQuirks(
         # community.crypto issue 918 (the binding), 923 (an account that can't be read: a JSON string)
         meta={"externalAccountRequired": True},
         needs={
@@ -92,10 +92,10 @@ CAS: Mapping[str, Habits] = {
         says={"read account": (400, '"Invalid request"')},
         validated=True,  # simple-acme issue 547
     ),
-    "SwissSign": Habits(
+    "SwissSign": CaQuirks(
         says={"read account": (403, "<html>Sorry, invitees only</html>")},  # mod_md issue 409
     ),
-    "Sectigo": Habits(
+    "Sectigo": CaQuirks(
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
         # docs.sectigo.com, Certbot connector, Troubleshooting
@@ -103,7 +103,7 @@ CAS: Mapping[str, Habits] = {
         validated=True,
         challenges=("sectigo-dns-01",),  # acme.sh pull request 4150
     ),
-    "SSL.com": Habits(
+    "SSL.com": CaQuirks(
         # https-dev/docs pull request 5: the directory says false, registrations without a binding fail
         meta={"externalAccountRequired": False, "caaIdentities": ["ssl.com"]},
         needs={
@@ -117,7 +117,7 @@ CAS: Mapping[str, Habits] = {
         },
         once=True,  # Posh-ACME, ACME-CA-Comparison.md: "Client must request retry"
     ),
-    "DigiCert": Habits(
+    "DigiCert": CaQuirks(
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
         says={"read account": (405, "")},  # Posh-ACME issue 394
@@ -125,7 +125,7 @@ CAS: Mapping[str, Habits] = {
         silent=True,  # community.crypto issue 614
         validated=True,  # cert-manager issue 2700
     ),
-    "Google Trust Services": Habits(
+    "Google Trust Services": CaQuirks(
         meta={"externalAccountRequired": True, "caaIdentities": ["pki.goog"]},  # acme.sh issue 4082
         renewal_info=True,
         needs={  # simple-acme issue 109; the binding is used up by the refusal: acme-companion issue 1218
@@ -134,13 +134,13 @@ CAS: Mapping[str, Habits] = {
         },
         binding_used=refusal("unauthorized", "Unknown external account binding (EAB) key.", 403),  # certimate issue 588
     ),
-    "GlobalSign": Habits(
+    "GlobalSign": CaQuirks(
         # docs.globalsign.com, ACME, FAQ: a domain validated once needs no challenge for 398 days, nor its subdomains
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
         remembers=True,
     ),
-    "Actalis": Habits(
+    "Actalis": CaQuirks(
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
         renewal_info=True,
@@ -148,10 +148,10 @@ CAS: Mapping[str, Habits] = {
             "replaces": refusal("malformed", "Cannot find any certificate to replace for given AKI and Serial Number")
         },
     ),
-    "Dogtag": Habits(
+    "Dogtag": CaQuirks(
         nonces_last=60,  # dogtagpki issue 5418; how long is our choice
     ),
-    "step-ca": Habits(
+    "step-ca": CaQuirks(
         lacks=("keyChange", "meta"),  # smallstep/certificates issue 209; community.crypto issue 220
         challenges=ALL_THREE,
         once=True,  # smallstep/certificates, acme/challenge.go: storeError
@@ -162,16 +162,16 @@ CAS: Mapping[str, Habits] = {
             "unknown account": (500, {}),  # smallstep/certificates issue 1472
         },
     ),
-    "EJBCA": Habits(
+    "EJBCA": CaQuirks(
         directory="/ejbca/acme/directory?configurationId=web",  # doc.primekey.com, ACME, URL Endpoints and Aliases
         renewal_info=True,  # docs.keyfactor.com/ejbca/9.6.2/acme, Supported Operations
     ),
-    "AD CS behind acme2certifier": Habits(
+    "AD CS behind acme2certifier": CaQuirks(
         # acme2certifier: issue 211 (the status of an unknown account), 108 (a certificate after 40 s)
         unknown_account=403,
         processing=40,
     ),
-    "AD CS behind ACME-Server-ADCS": Habits(
+    "AD CS behind ACME-Server-ADCS": CaQuirks(
         # glatzert/ACME-Server-ADCS, docfx/docs: topics-profiles.md, topics-ari-planned-renewals.md
         challenges=ALL_THREE,
         renewal_info=True,

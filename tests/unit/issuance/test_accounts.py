@@ -29,17 +29,17 @@ from acme_manager.issuance.account_store import (
     generate_account_key,
 )
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, opened
+from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
 
-AWAY = StorageUnavailable("Vault is sealed; unseal it")
+STORAGE_DOWN = StorageUnavailable("Vault is sealed; unseal it")
 
 
 def new_storage() -> MemoryStorage:
     return MemoryStorage(FixedClock())
 
 
-async def _kept(storage: MemoryStorage) -> CaAccountRecord:
+async def _stored_account(storage: MemoryStorage) -> CaAccountRecord:
     value = (await storage.get(ACCOUNT)).value
     assert value is not None
     assert value["owner"] == ".acme-manager"
@@ -47,7 +47,7 @@ async def _kept(storage: MemoryStorage) -> CaAccountRecord:
 
 
 async def _account_used(ca: FakeCa, storage: MemoryStorage, folder: Path | None = None) -> str:
-    async with opened(ca, folder, storage=storage) as issuer:
+    async with open_test_issuer(ca, folder, storage=storage) as issuer:
         await issuer.check_account()
         return (await issuer.fetch_metadata()).account
 
@@ -75,7 +75,7 @@ async def test_nodes_without_a_folder_make_one_account_and_share_it(autojump_clo
             nursery.start_soon(node)
     assert len(used) == 5
     assert set(used) == {await _account_used(ca, storage)}
-    assert (await _kept(storage)).registration is not None
+    assert (await _stored_account(storage)).registration is not None
 
 
 async def test_account_is_reused_despite_stale_standby_read(
@@ -105,7 +105,7 @@ async def test_first_node_imports_its_local_account_into_storage(
     local = LocalAccountFiles(first_folder / "ca").load_account()
     assert await _account_used(ca, storage, first_folder) == accounts[0]
     assert await _account_used(ca, storage, second_folder) == accounts[0]
-    assert await _kept(storage) == local == LocalAccountFiles(second_folder / "ca").load_account()
+    assert await _stored_account(storage) == local == LocalAccountFiles(second_folder / "ca").load_account()
     assert len(list((second_folder / "ca").glob("private_key.?*.pem"))) == 1
 
 
@@ -118,7 +118,7 @@ async def test_registered_local_account_replaces_unregistered_stored_account(
     ca.faults = [lambda _: None] * 2 + [lambda _: problem("externalAccountRequired", 403)]
     with pytest.raises(IssuanceFailed):
         await _account_used(ca, storage)
-    assert (await _kept(storage)).registration is None
+    assert (await _stored_account(storage)).registration is None
     ca.faults = []
     assert await _account_used(ca, storage, tmp_path) == brought
 
@@ -154,13 +154,13 @@ async def test_invalid_stored_account_is_reported_and_unchanged(autojump_clock: 
         assert (await storage.get(ACCOUNT)).version == 1
 
 
-@pytest.mark.parametrize("error", [AWAY, StorageDenied("no permission to read")])
+@pytest.mark.parametrize("error", [STORAGE_DOWN, StorageDenied("no permission to read")])
 async def test_storage_outage_blocks_only_nodes_without_loaded_account(
     autojump_clock: MockClock, error: Exception
 ) -> None:
     ca = FakeCa()
     storage = new_storage()
-    async with opened(ca, storage=storage) as loaded, opened(ca, storage=storage) as new:
+    async with open_test_issuer(ca, storage=storage) as loaded, open_test_issuer(ca, storage=storage) as new:
         await issue(loaded)
         storage.down = error
         with pytest.raises(type(error)):
@@ -199,22 +199,22 @@ async def test_key_rotation_interrupted_at_any_step_leaves_a_working_account(
         step, done = divmod(turn, 2)
         ca = FakeCa()
         storage = new_storage()
-        async with opened(ca, storage=storage) as running:
+        async with open_test_issuer(ca, storage=storage) as running:
             await issue(running)
-            before = await _kept(storage)
+            before = await _stored_account(storage)
             completed = False
             with suppress(_Died):
-                async with opened(ca, storage=storage) as issuer:
+                async with open_test_issuer(ca, storage=storage) as issuer:
                     await issuer.check_account()
                     with _dying_at(step, ca, storage, done=bool(done)):
                         await issuer.accounts.rotate_account_key()
                     completed = True
             await issue(running)  # this node has only the old key
-            async with opened(ca, storage=storage) as another:
+            async with open_test_issuer(ca, storage=storage) as another:
                 await issue(another)
                 await another.accounts.rotate_account_key()
             await issue(running)
-        after = await _kept(storage)
+        after = await _stored_account(storage)
         assert after.key != before.key
         assert after.next_key == ""
         assert after.registration == before.registration
@@ -260,16 +260,16 @@ async def test_next_key_is_dropped_only_if_ca_rejects_it_permanently(
 ) -> None:
     ca = FakeCa()
     storage = new_storage()
-    async with opened(ca, storage=storage) as issuer:
+    async with open_test_issuer(ca, storage=storage) as issuer:
         await issuer.check_account()
-        before = await _kept(storage)
+        before = await _stored_account(storage)
         ca.faults = [lambda _: problem(code, 429 if next_key_kept else 400, {"Retry-After": "86400"})]
         with pytest.raises(IssuanceFailed):
             await issuer.accounts.rotate_account_key()
-        after = await _kept(storage)
+        after = await _stored_account(storage)
         assert (after.key, bool(after.next_key)) == (before.key, next_key_kept)
         await issuer.accounts.rotate_account_key()
-        assert (await _kept(storage)).key != before.key
+        assert (await _stored_account(storage)).key != before.key
 
 
 async def test_key_rotation_interrupted_by_storage_outage_is_completed_later(
@@ -277,24 +277,24 @@ async def test_key_rotation_interrupted_by_storage_outage_is_completed_later(
 ) -> None:
     ca = FakeCa()
     storage = new_storage()
-    async with opened(ca, storage=storage) as issuer:
+    async with open_test_issuer(ca, storage=storage) as issuer:
         await issuer.check_account()
 
         def take_storage_down(_request: object) -> None:
-            storage.down = AWAY  # storage fails after the CA has accepted the key change
+            storage.down = STORAGE_DOWN  # storage fails after the CA has accepted the key change
 
         ca.faults = [take_storage_down]
         with pytest.raises(StorageUnavailable):
             await issuer.accounts.rotate_account_key()
-        half = await _kept_when_back(storage)
+        half = await _stored_account_after_recovery(storage)
         assert half.next_key
         await issue(issuer)
-    assert (await _kept(storage)) == half.with_next_key_promoted(half.next_key)
+    assert (await _stored_account(storage)) == half.with_next_key_promoted(half.next_key)
 
 
-async def _kept_when_back(storage: MemoryStorage) -> CaAccountRecord:
+async def _stored_account_after_recovery(storage: MemoryStorage) -> CaAccountRecord:
     storage.down = None
-    return await _kept(storage)
+    return await _stored_account(storage)
 
 
 async def test_unregister_removes_account_from_storage_and_each_node(tmp_path: Path, autojump_clock: MockClock) -> None:
@@ -305,7 +305,7 @@ async def test_unregister_removes_account_from_storage_and_each_node(tmp_path: P
     for folder in (first_folder, second_folder):
         await _account_used(ca, storage, folder)
     for folder in (first_folder, second_folder):
-        async with opened(ca, folder, storage=storage, unregister=True) as issuer:
+        async with open_test_issuer(ca, folder, storage=storage, unregister=True) as issuer:
             await issuer.check_account()
             assert await issuer.accounts.deactivate_account() is False
         assert list((folder / "ca").iterdir()) == []
@@ -317,7 +317,7 @@ async def test_account_is_kept_if_deactivation_fails(autojump_clock: MockClock) 
     ca = FakeCa()
     storage = new_storage()
     used = await _account_used(ca, storage)
-    async with opened(ca, storage=storage, unregister=True) as issuer:
+    async with open_test_issuer(ca, storage=storage, unregister=True) as issuer:
         ca.faults = [lambda _: problem("serverInternal", 503, {"Retry-After": "3600"})]
         with pytest.raises(IssuerUnavailable):
             await issuer.accounts.deactivate_account()

@@ -18,9 +18,9 @@ from acme_manager.domain.keys import compute_ari_certificate_id
 from acme_manager.errors import IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.issuance.documents import UnreadableResponse, parse_renewal_info
 from acme_manager.ports.issuance import RenewalInfo
-from tests.unit.issuance.bench import issue, make_request, opened
+from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
-from tests.unit.issuance.habits import Answer, Habits, refusal
+from tests.unit.issuance.habits import Answer, CaQuirks, refusal
 
 # RFC 9773 appendix A
 LEAF = """-----BEGIN CERTIFICATE-----
@@ -36,7 +36,7 @@ yNQwCgYIKoZIzj0EAwIDRwAwRAIge09+S5TZAlw5tgtiVvuERV6cT4mfutXIlwTb
 NAME = "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
 START = datetime(2025, 1, 2, 4, tzinfo=UTC)
 END = datetime(2025, 1, 3, 4, tzinfo=UTC)
-ANSWER = {
+RENEWAL_INFO = {
     "suggestedWindow": {"start": "2025-01-02T04:00:00Z", "end": "2025-01-03T04:00:00Z"},
     "explanationURL": "https://acme.example.com/docs/ari",
 }
@@ -79,14 +79,14 @@ def test_certificate_without_authority_key_id_has_no_id() -> None:
 
 def test_renewal_info_is_parsed() -> None:
     expected = RenewalInfo(start=START, end=END, explanation="https://acme.example.com/docs/ari", ask_again=21600)
-    assert parse_renewal_info(ANSWER, 21600) == expected
+    assert parse_renewal_info(RENEWAL_INFO, 21600) == expected
 
 
 @pytest.mark.parametrize(
     ("retry_after", "pause"), [(None, 21600), (0, 60), (59, 60), (61, 61), (86400, 86400), (1e9, 86400)]
 )
 def test_retry_after_is_clamped(retry_after: float | None, pause: float) -> None:
-    assert parse_renewal_info(ANSWER, retry_after).ask_again == pause
+    assert parse_renewal_info(RENEWAL_INFO, retry_after).ask_again == pause
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_every_spelling_of_rfc_3339_is_read(text: str) -> None:
 
 @pytest.mark.parametrize("url", ["javascript:alert(1)", "data:text/html,x", 7, None, "https://ca.test/" + "x" * 2000])
 def test_an_explanation_that_is_no_link_is_left_out(url: object) -> None:
-    assert parse_renewal_info(ANSWER | {"explanationURL": url}, None).explanation == ""
+    assert parse_renewal_info(RENEWAL_INFO | {"explanationURL": url}, None).explanation == ""
 
 
 @pytest.mark.parametrize(
@@ -121,26 +121,26 @@ def test_invalid_window_is_rejected_with_reason(window: object, message: str) ->
         parse_renewal_info({"suggestedWindow": window}, None)
 
 
-def _told(status: int = 200, document: Any = ANSWER, retry_after: str | None = None) -> httpx.Response:
+def _ari_response(status: int = 200, document: Any = RENEWAL_INFO, retry_after: str | None = None) -> httpx.Response:
     headers = {} if retry_after is None else {"Retry-After": retry_after}
     return httpx.Response(status, json=document, headers=headers)
 
 
 async def test_ari_request_needs_no_signature_or_account(autojump_clock: MockClock) -> None:
-    ca = FakeCa(renewal_info=_told(retry_after="3600"))
-    async with opened(ca) as issuer:
+    ca = FakeCa(renewal_info=_ari_response(retry_after="3600"))
+    async with open_test_issuer(ca) as issuer:
         info = await issuer.fetch_renewal_info(NAME)
-    assert info == RenewalInfo(start=START, end=END, explanation=ANSWER["explanationURL"], ask_again=3600)  # type: ignore[arg-type]
+    assert info == RenewalInfo(start=START, end=END, explanation=RENEWAL_INFO["explanationURL"], ask_again=3600)  # type: ignore[arg-type]
     assert ca.requests == [("GET", "/dir"), ("GET", f"/renewalInfo/{NAME}")]
 
 
 async def test_renewal_info_is_none_without_ari_support_or_for_unknown_certificate(
     autojump_clock: MockClock,
 ) -> None:
-    async with opened(FakeCa()) as issuer:
+    async with open_test_issuer(FakeCa()) as issuer:
         assert await issuer.fetch_renewal_info(NAME) is None
     ca = FakeCa(renewal_info=problem("malformed", 404))
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         assert await issuer.fetch_renewal_info(NAME) is None
         assert await issuer.fetch_renewal_info(NAME) is None
     assert [path for _, path in ca.requests] == ["/dir", *[f"/renewalInfo/{NAME}"] * 2]
@@ -149,30 +149,30 @@ async def test_renewal_info_is_none_without_ari_support_or_for_unknown_certifica
 @pytest.mark.parametrize(
     ("response", "error", "retry_after"),
     [
-        (_told(document={"suggestedWindow": {}}, retry_after="70"), IssuerUnavailable, 70),
-        (_told(document=[]), IssuerUnavailable, 5),
-        (_told(503, {}, "3600"), IssuerUnavailable, 3600),
+        (_ari_response(document={"suggestedWindow": {}}, retry_after="70"), IssuerUnavailable, 70),
+        (_ari_response(document=[]), IssuerUnavailable, 5),
+        (_ari_response(503, {}, "3600"), IssuerUnavailable, 3600),
         (problem("rateLimited", 429, {"Retry-After": "3600"}), IssuerRateLimited, 3600),
     ],
 )
 async def test_failed_ari_request_carries_retry_after(
     autojump_clock: MockClock, response: httpx.Response, error: type[IssuerUnavailable], retry_after: float
 ) -> None:
-    async with opened(FakeCa(renewal_info=response)) as issuer:
+    async with open_test_issuer(FakeCa(renewal_info=response)) as issuer:
         with pytest.raises(error) as caught:
             await issuer.fetch_renewal_info(NAME)
     assert caught.value.retry_after == retry_after
 
 
 async def _issued(ca: FakeCa, **wanted: Any) -> Any:
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         return await issue(issuer, make_request(**wanted))
 
 
 async def test_order_includes_replaces_only_if_ca_supports_ari(
     autojump_clock: MockClock,
 ) -> None:
-    with_ari = FakeCa(renewal_info=_told())
+    with_ari = FakeCa(renewal_info=_ari_response())
     other = FakeCa()
     for ca in (with_ari, other):
         await _issued(ca, replaces=LEAF)
@@ -195,7 +195,7 @@ async def test_order_includes_replaces_only_if_ca_supports_ari(
 async def test_an_order_whose_replaces_is_refused_is_placed_once_without_it(
     autojump_clock: MockClock, refused: Answer, tries: int
 ) -> None:
-    ca = FakeCa(renewal_info=_told(), habits=Habits(says={"replaces": refused}))
+    ca = FakeCa(renewal_info=_ari_response(), habits=CaQuirks(says={"replaces": refused}))
     with capture_logs() as logs:
         await _issued(ca, replaces=LEAF)
     assert [order.get("replaces") for order in ca.placed] == [None]
@@ -207,7 +207,7 @@ async def test_an_order_whose_replaces_is_refused_is_placed_once_without_it(
 async def test_an_order_that_is_refused_for_something_else_is_not_placed_again(
     autojump_clock: MockClock, code: str
 ) -> None:
-    ca = FakeCa(renewal_info=_told(), habits=Habits(says={"replaces": refusal(code, "no")}))
+    ca = FakeCa(renewal_info=_ari_response(), habits=CaQuirks(says={"replaces": refusal(code, "no")}))
     with pytest.raises(IssuanceFailed):
         await _issued(ca, replaces=LEAF)
     assert ca.count("newOrder") == 1

@@ -19,9 +19,9 @@ from acme_manager.issuance.account_store import (
 )
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, opened
+from tests.unit.issuance.bench import ACCOUNT, FixedClock, issue, open_test_issuer
 from tests.unit.issuance.fake_ca import BASE, HMAC, KID, NOW, FakeCa
-from tests.unit.issuance.habits import Habits, refusal
+from tests.unit.issuance.habits import CaQuirks, refusal
 
 OLD, NEW = ({"eab": True, "kid": kid, "hmac": b64encode(HMAC).decode()} for kid in ("old", KID))
 REAL = {"ca_dir_url": f"{BASE}/real"}
@@ -31,9 +31,11 @@ def new_storage() -> MemoryStorage:
     return MemoryStorage(FixedClock())
 
 
-async def used(ca: FakeCa, storage: MemoryStorage, folder: Path | None = None, **settings: object) -> str:
+async def issue_and_get_account(
+    ca: FakeCa, storage: MemoryStorage, folder: Path | None = None, **settings: object
+) -> str:
     """Issue a certificate as a freshly started node does, and return the account URL."""
-    async with opened(ca, folder, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
+    async with open_test_issuer(ca, folder, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
         await issuer.check_account()
         await issue(issuer)
         return (await issuer.fetch_metadata()).account
@@ -48,13 +50,13 @@ async def test_each_ca_keeps_its_account_when_url_changes_and_reverts(
 ) -> None:
     storage = new_storage()
     test = FakeCa()
-    real = FakeCa(habits=Habits(directory="/real"))
+    real = FakeCa(habits=CaQuirks(directory="/real"))
     for folder in (None, tmp_path):
-        first = await used(test, storage, folder)
-        second = await used(real, storage, folder, **REAL)
+        first = await issue_and_get_account(test, storage, folder)
+        second = await issue_and_get_account(real, storage, folder, **REAL)
         counts = registrations(test), registrations(real)
-        assert await used(test, storage, folder) == first
-        assert await used(real, storage, folder, **REAL) == second
+        assert await issue_and_get_account(test, storage, folder) == first
+        assert await issue_and_get_account(real, storage, folder, **REAL) == second
         assert (registrations(test), registrations(real)) == counts
 
 
@@ -63,13 +65,13 @@ async def test_new_ca_since_is_set_only_if_ca_does_not_know_the_account(autojump
     ca = FakeCa()
 
     async def since(ca: FakeCa, **settings: object) -> int:
-        async with opened(ca, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
+        async with open_test_issuer(ca, storage=storage, **settings) as issuer:  # type: ignore[arg-type]
             return (await issuer.fetch_metadata()).new_ca_since
 
     assert await since(ca) == 0
-    ca.habits = Habits(directory="/real")
+    ca.habits = CaQuirks(directory="/real")
     assert await since(ca, **REAL) == 0
-    another = FakeCa(habits=Habits(directory="/another"))
+    another = FakeCa(habits=CaQuirks(directory="/another"))
     for _ in range(2):
         assert await since(another, ca_dir_url=f"{BASE}/another") == to_unix_milliseconds(NOW)
     assert await since(another, ca_dir_url=f"{BASE}/another", **NEW) == to_unix_milliseconds(NOW)
@@ -78,29 +80,29 @@ async def test_new_ca_since_is_set_only_if_ca_does_not_know_the_account(autojump
 async def test_account_is_found_at_new_directory_url_of_same_ca(autojump_clock: MockClock) -> None:
     storage = new_storage()
     ca = FakeCa()
-    first = await used(ca, storage, **OLD)
-    ca.habits = Habits(directory="/real")
-    assert await used(ca, storage, **REAL, **OLD) == first
+    first = await issue_and_get_account(ca, storage, **OLD)
+    ca.habits = CaQuirks(directory="/real")
+    assert await issue_and_get_account(ca, storage, **REAL, **OLD) == first
 
 
 async def test_new_eab_credentials_get_a_separate_account(autojump_clock: MockClock, tmp_path: Path) -> None:
     storage = new_storage()
     ca = FakeCa()
-    unbound = await used(ca, storage, tmp_path)
-    old = await used(ca, storage, tmp_path, **OLD)
-    new = await used(ca, storage, tmp_path, **NEW)
+    unbound = await issue_and_get_account(ca, storage, tmp_path)
+    old = await issue_and_get_account(ca, storage, tmp_path, **OLD)
+    new = await issue_and_get_account(ca, storage, tmp_path, **NEW)
     assert len({unbound, old, new}) == 3
-    assert await used(ca, storage, tmp_path, **OLD) == old
-    assert await used(ca, storage, **NEW) == new
+    assert await issue_and_get_account(ca, storage, tmp_path, **OLD) == old
+    assert await issue_and_get_account(ca, storage, **NEW) == new
 
 
 async def test_certificate_of_earlier_account_can_be_revoked(autojump_clock: MockClock) -> None:
     storage = new_storage()
     ca = FakeCa()
-    async with opened(ca, storage=storage, **OLD) as issuer:
+    async with open_test_issuer(ca, storage=storage, **OLD) as issuer:
         issued = await issue(issuer)
         account = (await issuer.fetch_metadata()).account
-    async with opened(ca, storage=storage, **NEW) as issuer:
+    async with open_test_issuer(ca, storage=storage, **NEW) as issuer:
         assert await issuer.revoke_certificate(issued.chain, 1)
     assert [revocation["kid"] for revocation in ca.revoked] == [account]
 
@@ -108,18 +110,18 @@ async def test_certificate_of_earlier_account_can_be_revoked(autojump_clock: Moc
 async def test_removing_used_eab_credentials_keeps_the_account(autojump_clock: MockClock) -> None:
     storage = new_storage()
     ca = FakeCa()
-    first = await used(ca, storage, **OLD)
-    assert await used(ca, storage) == first
-    assert await used(ca, storage, **OLD) == first
+    first = await issue_and_get_account(ca, storage, **OLD)
+    assert await issue_and_get_account(ca, storage) == first
+    assert await issue_and_get_account(ca, storage, **OLD) == first
 
 
 async def test_a_binding_that_the_ca_refused_can_be_corrected(autojump_clock: MockClock) -> None:
     required = {"register externalAccountBinding": refusal("externalAccountRequired", "bind it")}
     storage = new_storage()
-    ca = FakeCa(habits=Habits(needs=required))
+    ca = FakeCa(habits=CaQuirks(needs=required))
     with pytest.raises(AccountRefused, match="get new EAB credentials"):
-        await used(ca, storage, **OLD)
-    await used(ca, storage, **NEW)
+        await issue_and_get_account(ca, storage, **OLD)
+    await issue_and_get_account(ca, storage, **NEW)
     record = (await storage.get(ACCOUNT)).value
     assert record is not None
     assert record.keys() == {"owner", "private_key", "account", "directory", "kid", "created_at"}
@@ -130,20 +132,20 @@ async def test_legacy_account_is_adopted_and_labelled_once_format_allows(
 ) -> None:
     storage = new_storage()
     ca = FakeCa()
-    first = await used(ca, storage, **OLD, format=[formats.INDEX_SNAPSHOT])
+    first = await issue_and_get_account(ca, storage, **OLD, format=[formats.INDEX_SNAPSHOT])
     before = (await storage.get(ACCOUNT)).value
     assert before is not None
     assert before.keys() == {"owner", "private_key", "account"}
-    assert await used(ca, storage, **OLD) == first
+    assert await issue_and_get_account(ca, storage, **OLD) == first
     assert (await storage.get(ACCOUNT)).value == before | {"directory": f"{BASE}/dir", "kid": "old"}
-    assert await used(ca, storage, **NEW) != first
+    assert await issue_and_get_account(ca, storage, **NEW) != first
 
 
 async def test_running_node_labels_account_after_format_upgrade(autojump_clock: MockClock) -> None:
     storage = new_storage()
     ca = FakeCa()
     version = [formats.INDEX_SNAPSHOT]
-    async with opened(ca, storage=storage, **OLD, format=version) as issuer:
+    async with open_test_issuer(ca, storage=storage, **OLD, format=version) as issuer:
         await issuer.check_account()
         version[0] = formats.ORIGINS
         await issuer.check_account()
@@ -157,25 +159,25 @@ async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_u
         key=generate_account_key(), registration=AccountRegistration("", "https://test.example/account/7")
     )
     await storage.put(ACCOUNT, {"owner": ".acme-manager", **account_record_to_json(elsewhere)}, expected=0)
-    assert (await used(ca, storage)).startswith(BASE)
+    assert (await issue_and_get_account(ca, storage)).startswith(BASE)
 
 
 async def test_deactivation_is_permanent_and_keeps_other_accounts(autojump_clock: MockClock) -> None:
     storage = new_storage()
     test = FakeCa()
-    real = FakeCa(habits=Habits(directory="/real"))
-    first = await used(test, storage)
-    second = await used(real, storage, **REAL)
-    async with opened(test, storage=storage, unregister=True) as issuer:
+    real = FakeCa(habits=CaQuirks(directory="/real"))
+    first = await issue_and_get_account(test, storage)
+    second = await issue_and_get_account(real, storage, **REAL)
+    async with open_test_issuer(test, storage=storage, unregister=True) as issuer:
         assert await issuer.accounts.deactivate_account()
         assert not await issuer.accounts.deactivate_account()
-    assert await used(real, storage, **REAL) == second
-    assert await used(test, storage) != first
+    assert await issue_and_get_account(real, storage, **REAL) == second
+    assert await issue_and_get_account(test, storage) != first
 
 
 async def test_order_of_previous_ca_is_placed_again_without_lookup(autojump_clock: MockClock) -> None:
     ca = FakeCa()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         await issue(issuer, resume=PlacedOrder("https://before.example/order/1"))
     assert len(ca.placed) == 1
     assert ("POST", "/order/1") not in ca.requests[: ca.requests.index(("POST", "/newOrder"))]

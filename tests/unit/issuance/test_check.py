@@ -7,13 +7,13 @@ import pytest
 import trio.testing
 
 from acme_manager.errors import AcmeDirectoryUnavailable, IssuanceFailed
-from tests.unit.issuance.bench import opened
+from tests.unit.issuance.bench import open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa, problem
 
 
 async def test_a_check_asks_the_ca_for_the_account_each_time() -> None:
     ca = FakeCa()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         await issuer.check_account()
         ca.requests.clear()
         await issuer.check_account()
@@ -30,7 +30,7 @@ async def test_unreadable_directory_is_reported_as_directory_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     ca = FakeCa()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         for response, message in (
             (httpx.Response(503), "503"),
             (httpx.Response(200, text="<html>"), "correct its ca_dir_url"),
@@ -49,7 +49,7 @@ async def test_unreadable_directory_is_reported_as_directory_error(
 
 async def test_invalid_local_account_is_detected_without_ca_request(tmp_path: Path) -> None:
     ca = FakeCa()
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         await issuer.check_stored_account()  # there is none yet
         (tmp_path / "ca").mkdir()
         (tmp_path / "ca" / "private_key.pem").write_text("precious")

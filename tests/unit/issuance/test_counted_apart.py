@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from acme_manager.domain import rate_limits
 from acme_manager.domain.rate_limits import CaRequestRates, get_ca_request_rates
-from tests.unit.issuance.bench import issue, make_request, opened
+from tests.unit.issuance.bench import issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import FakeCa
 
 
@@ -23,7 +23,7 @@ def few_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("few_revocations")
 async def test_revocations_keep_to_their_limit_and_orders_go_on_meanwhile(autojump_clock: MockClock) -> None:
     ca = FakeCa()
-    async with opened(ca, overall_request_limit=0) as issuer:
+    async with open_test_issuer(ca, overall_request_limit=0) as issuer:
         leaf = (await issue(issuer)).chain
         began = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -41,7 +41,7 @@ async def test_throttled_revocation_or_ari_request_does_not_slow_down_orders(
     path: str, autojump_clock: MockClock
 ) -> None:
     ca = FakeCa.like("Let's Encrypt")
-    async with opened(ca, overall_request_limit=0) as issuer:
+    async with open_test_issuer(ca, overall_request_limit=0) as issuer:
         leaf = (await issue(issuer)).chain
         left = [1]
 
@@ -74,7 +74,7 @@ async def test_concurrent_orders_respect_lets_encrypt_nonce_limit(
         nonces_per_second[int(trio.current_time())] += request.url.path == "/newNonce"
 
     ca.always = count
-    async with opened(ca, overall_request_limit=0, max_orders=60) as issuer, trio.open_nursery() as nursery:
+    async with open_test_issuer(ca, overall_request_limit=0, max_orders=60) as issuer, trio.open_nursery() as nursery:
         for number in range(60):
             nursery.start_soon(issue, issuer, make_request(f"www{number}.example.org"))
     assert max(nonces_per_second.values()) <= 20 < nonces_per_second.total()

@@ -19,7 +19,7 @@ NOW = datetime(2026, 12, 23, tzinfo=UTC)
 CONFIG = IssuerConfig(name="house", ca_dir_url="https://ca.test/dir")
 
 
-def _answer(request: httpx.Request) -> httpx.Response:
+def _respond(request: httpx.Request) -> httpx.Response:
     if request.url.path == "/moved":
         return httpx.Response(302, headers={"Location": "http://ca.test/list"})
     return httpx.Response(200, content=b"the list")
@@ -27,7 +27,7 @@ def _answer(request: httpx.Request) -> httpx.Response:
 
 async def test_a_crl_is_fetched_over_http_too() -> None:
     assert (
-        await crl.fetch_crl("http://ca.test/list", CONFIG, {}, http_transport=httpx.MockTransport(_answer))
+        await crl.fetch_crl("http://ca.test/list", CONFIG, {}, http_transport=httpx.MockTransport(_respond))
         == b"the list"
     )
 
@@ -46,7 +46,7 @@ async def test_a_crl_is_fetched_over_http_too() -> None:
 async def test_invalid_crl_url_or_response_is_rejected(url: str, message: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crl, "MAX_CRL_BYTES", 5)
     with pytest.raises(IssuerUnavailable, match=message):
-        await crl.fetch_crl(url, CONFIG, {}, http_transport=httpx.MockTransport(_answer))
+        await crl.fetch_crl(url, CONFIG, {}, http_transport=httpx.MockTransport(_respond))
 
 
 @pytest.mark.parametrize(

@@ -19,9 +19,9 @@ from acme_manager.domain.rate_limits import get_ca_request_rates
 from acme_manager.errors import AccountRefused, AcmeManagerError, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from tests.fakes.csr import for_clients
 from tests.fakes.storage import MemoryStorage
-from tests.unit.issuance.bench import FixedClock, MemorySolver, issue, make_request, opened
+from tests.unit.issuance.bench import FixedClock, MemorySolver, issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import BASE, HMAC, KID, FakeCa
-from tests.unit.issuance.habits import CAS, Habits
+from tests.unit.issuance.habits import CAS, CaQuirks
 
 CONTACT: dict[str, object] = {"contact": "ops@example.org"}
 BOUND: dict[str, object] = {"eab": True, "kid": KID, "hmac": base64.urlsafe_b64encode(HMAC).decode()}
@@ -33,7 +33,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
     settings: dict[str, object] = {"ca_dir_url": BASE + ca.habits.directory, "certificate_timeout": 60.0, **CONTACT}
     settings |= BOUND if "register externalAccountBinding" in ca.habits.needs else {}
     methods = ("http-01", "dns-01") if ca.habits.validated else ca.habits.challenges
-    async with opened(ca, **settings) as issuer:
+    async with open_test_issuer(ca, **settings) as issuer:
         for _ in range(2):  # register, and find the account in order
             await issuer.check_account()
 
@@ -76,10 +76,10 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
     autojump_clock: MockClock, name: str, settings: dict[str, object], advice: str
 ) -> None:
     ca = FakeCa.like(name)
-    async with opened(ca, **settings) as issuer:
+    async with open_test_issuer(ca, **settings) as issuer:
         with pytest.raises(AccountRefused, match=advice):
             await issuer.check_account()
-    async with opened(ca, **BOUND, **CONTACT) as issuer:
+    async with open_test_issuer(ca, **BOUND, **CONTACT) as issuer:
         await issuer.check_account()
 
 
@@ -103,7 +103,7 @@ async def test_rejected_order_has_advice_and_recovery(
 ) -> None:
     ca = FakeCa.like(name)
     ca.paused = {"www.example.org": f"{BASE}/sfe/v1/unpause?jwt=x"}
-    async with opened(ca, **CONTACT) as issuer:
+    async with open_test_issuer(ca, **CONTACT) as issuer:
         with pytest.raises(AcmeManagerError, match=re.escape(message)) as caught:
             await issue(issuer, make_request(**request_))
     classified = classify_issuance_error(caught.value)
@@ -121,7 +121,7 @@ async def test_nodes_that_start_together_share_an_account_although_its_binding_i
     used = set()
 
     async def node() -> None:
-        async with opened(ca, storage=storage, **BOUND, **CONTACT) as issuer:
+        async with open_test_issuer(ca, storage=storage, **BOUND, **CONTACT) as issuer:
             await issuer.check_account()
             used.add((await issuer.fetch_metadata()).account)
 
@@ -137,7 +137,7 @@ async def test_account_is_used_even_if_contact_update_fails(autojump_clock: Mock
     ca.depth = 2
     for contact in ("old@example.org", "new@example.org"):
         with capture_logs() as logs:
-            async with opened(ca, storage=storage, **BOUND, contact=contact) as issuer:
+            async with open_test_issuer(ca, storage=storage, **BOUND, contact=contact) as issuer:
                 await issue(issuer)
     assert [line["event"].partition(";")[0] for line in logs if line["log_level"] == "error"] == [
         "can't update the ACME account's contact at the CA"
@@ -147,14 +147,14 @@ async def test_account_is_used_even_if_contact_update_fails(autojump_clock: Mock
 
 async def test_urls_in_headers_may_be_relative(autojump_clock: MockClock) -> None:
     ca = FakeCa(relative=True)
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         assert (await issuer.fetch_metadata()).account.startswith(f"{BASE}/account/")
         await issue(issuer)
 
 
 async def test_lets_encrypt_rate_limit_is_reported_with_retry_after(autojump_clock: MockClock) -> None:
     ca = FakeCa.like("Let's Encrypt")
-    async with opened(ca, **CONTACT) as issuer:
+    async with open_test_issuer(ca, **CONTACT) as issuer:
         for _ in range(5):
             await issue(issuer)
         with pytest.raises(IssuerRateLimited, match="exact set of identifiers") as caught:
@@ -168,7 +168,7 @@ async def test_concurrent_orders_respect_ca_request_rate(autojump_clock: MockClo
     ca = FakeCa.like("ZeroSSL")
     issued = []
     limit = get_ca_request_rates("acme.zerossl.com").max_rate
-    async with opened(ca, **BOUND, **CONTACT, overall_request_limit=limit) as issuer:
+    async with open_test_issuer(ca, **BOUND, **CONTACT, overall_request_limit=limit) as issuer:
 
         async def order(number: int) -> None:
             issued.append(await issue(issuer, make_request(f"{number}.example.org")))
@@ -185,7 +185,7 @@ async def test_same_names_with_different_keys_are_issued_concurrently(autojump_c
     ca = FakeCa.like("Let's Encrypt")
     requests = [make_request() for _ in range(3)]
     issued = dict[int, str]()
-    async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
+    async with open_test_issuer(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
 
         async def order(number: int) -> None:
             issued[number] = (await issue(issuer, requests[number])).chain
@@ -200,7 +200,7 @@ async def test_order_waiting_for_csr_yields_to_request_with_csr(
     autojump_clock: MockClock,
 ) -> None:
     ca = FakeCa.like("Let's Encrypt")
-    async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
+    async with open_test_issuer(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
 
         async def order() -> None:
             with pytest.raises(IssuanceFailed, match="released to another request for the same domains"):
@@ -216,9 +216,9 @@ async def test_order_waiting_for_csr_yields_to_request_with_csr(
 @pytest.mark.parametrize("name", ["", *(name for name, habits in CAS.items() if habits.reuses or habits.lists)])
 @pytest.mark.parametrize("lost", [1, 2])
 async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock, name: str, lost: int) -> None:
-    ca = FakeCa.like(name) if name else FakeCa(habits=Habits(lists="object"))
+    ca = FakeCa.like(name) if name else FakeCa(habits=CaQuirks(lists="object"))
     ca.lost = ["/newOrder"] * lost
-    async with opened(ca, **CONTACT) as issuer:
+    async with open_test_issuer(ca, **CONTACT) as issuer:
         await issue(issuer)
         await issue(issuer, make_request("other.example.org"))
     assert not ca.lost
@@ -227,9 +227,9 @@ async def test_order_is_recovered_after_lost_response(autojump_clock: MockClock,
 
 @pytest.mark.parametrize("lists", ["array", "object"])
 async def test_unrelated_order_is_not_mistaken_for_lost_order(autojump_clock: MockClock, lists: str) -> None:
-    ca = FakeCa(habits=Habits(lists=lists))
+    ca = FakeCa(habits=CaQuirks(lists=lists))
     ca.validates = False
-    async with opened(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
+    async with open_test_issuer(ca, **CONTACT) as issuer, trio.open_nursery() as nursery:
         nursery.start_soon(issue, issuer)  # the same names, for another certificate
         await trio.sleep(3)
         with pytest.raises(IssuerUnavailable), trio.fail_after(60):
@@ -247,7 +247,7 @@ async def test_client_auth_csr_is_rejected_early_if_ca_forbids_it(
 ) -> None:
     request = attrs.evolve(make_request("example.com"), csr=for_clients().public_bytes(Encoding.DER))
     ca = FakeCa(meta={"caaIdentities": ["pki.goog"]})
-    async with opened(ca, **CONTACT) as issuer:
+    async with open_test_issuer(ca, **CONTACT) as issuer:
         with pytest.raises(IssuanceFailed, match="the CSR requests clientAuth"):
             await issue(issuer, request)
     assert ca.placed == []

@@ -21,14 +21,14 @@ from acme_manager.domain.keys import KeyType, generate_private_key, leaf_matches
 from acme_manager.errors import IssuanceFailed, IssuerUnavailable
 from acme_manager.ports.issuance import PlacedOrder
 from tests.fakes.clock import elapsed
-from tests.unit.issuance.bench import MemorySolver, issue, make_request, opened
+from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import BASE, NOW, FakeCa, problem
-from tests.unit.issuance.habits import CAS, Habits
+from tests.unit.issuance.habits import CAS, CaQuirks
 
 HTML = httpx.Response(500, html="<html>Sorry</html>")
 
 
-def answering(
+def respond_with(
     path: str, answer: httpx.Response, times: int = 10**6
 ) -> Callable[[httpx.Request], httpx.Response | None]:
     """Return a fault that responds to the first `times` requests for a path."""
@@ -62,8 +62,8 @@ async def test_a_broken_alternate_chain_costs_no_certificate(
     ca = FakeCa()
     request = make_request()
     ca.certificate_headers = {"Link": f'<{BASE}/alternate/1>;rel="alternate"'}
-    ca.always = answering("/alternate", response)
-    async with opened(ca, preferred_chain="Another Root") as issuer:
+    ca.always = respond_with("/alternate", response)
+    async with open_test_issuer(ca, preferred_chain="Another Root") as issuer:
         with capture_logs() as logs, trio.fail_after(20):
             issued = await issue(issuer, request)
     assert leaf_matches_csr_key(issued.chain, request.csr)
@@ -74,7 +74,7 @@ async def test_a_broken_alternate_chain_costs_no_certificate(
 
 async def test_an_alternate_chain_may_have_a_relative_url(autojump_clock: MockClock) -> None:
     ca = FakeCa(certificate_headers={"Link": '</certificate/1>;rel="alternate"'})
-    async with opened(ca, preferred_chain="Another Root") as issuer:
+    async with open_test_issuer(ca, preferred_chain="Another Root") as issuer:
         await issue(issuer)
     assert [path for _, path in ca.requests].count("/certificate/1") == 2
 
@@ -85,7 +85,7 @@ async def test_a_chain_in_another_order_is_put_in_order(
 ) -> None:
     ca = FakeCa(depth=3)
     request = make_request()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         straight = (await issue(issuer, request)).chain
         ca.turn = turn
         issued = await issue(issuer, request, resume=PlacedOrder(f"{BASE}/order/1"))
@@ -107,7 +107,9 @@ async def test_missing_intermediates_and_scts_are_logged_and_counted(autojump_cl
         (2, True, None, ["Certificate Transparency timestamps (SCTs)"]),
     ):
         registry = CollectorRegistry()
-        async with opened(FakeCa(depth=depth, public=public), registry=registry, ca_bundle=ca_bundle) as issuer:
+        async with open_test_issuer(
+            FakeCa(depth=depth, public=public), registry=registry, ca_bundle=ca_bundle
+        ) as issuer:
             with capture_logs() as logs:
                 await issue(issuer)
         assert registry.get_sample_value("acme_manager_issuer_incomplete_chains_total", {"issuer": "ca"}) == len(
@@ -129,8 +131,8 @@ async def test_missing_intermediates_and_scts_are_logged_and_counted(autojump_cl
 async def test_transient_error_is_retried(autojump_clock: MockClock, path: str, response: httpx.Response) -> None:
     ca = FakeCa()
     request = make_request()
-    ca.always = answering(path, response, times=3)
-    async with opened(ca) as issuer:
+    ca.always = respond_with(path, response, times=3)
+    async with open_test_issuer(ca) as issuer:
         with trio.fail_after(60):
             issued = await issue(issuer, request)
     assert leaf_matches_csr_key(issued.chain, request.csr)
@@ -141,8 +143,8 @@ async def test_transient_error_is_retried(autojump_clock: MockClock, path: str, 
 async def test_a_replica_that_has_not_seen_the_validation_yet_costs_no_order(autojump_clock: MockClock) -> None:
     ca = FakeCa()
     request = make_request()
-    ca.always = answering("/finalize/1", problem("orderNotReady", 403), times=2)  # dogtagpki/pki pull request 4562
-    async with opened(ca) as issuer:
+    ca.always = respond_with("/finalize/1", problem("orderNotReady", 403), times=2)  # dogtagpki/pki pull request 4562
+    async with open_test_issuer(ca) as issuer:
         issued = await issue(issuer, request)
     assert leaf_matches_csr_key(issued.chain, request.csr)
     assert (len(ca.placed), finalized(ca)) == (1, 3)
@@ -152,9 +154,9 @@ async def test_an_order_is_not_given_up_because_a_replica_does_not_know_it(autoj
     ca = FakeCa()
     request = make_request()
     placed = list[PlacedOrder]()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         await issue(issuer, request, placed=placed)
-        ca.always = answering("/order/1", problem("malformed", 404), times=2)
+        ca.always = respond_with("/order/1", problem("malformed", 404), times=2)
         await issue(issuer, request, resume=placed[0])
     assert len(ca.placed) == 1
 
@@ -172,7 +174,7 @@ async def test_old_nonces_are_replaced_however_the_ca_refuses_them(
     autojump_clock: MockClock, refusal: httpx.Response
 ) -> None:
     ca = FakeCa(habits=CAS["Dogtag"], old_nonce=refusal)
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         async with trio.open_nursery() as nursery:
             for _ in range(8):
                 nursery.start_soon(issue, issuer)
@@ -184,8 +186,8 @@ async def test_old_nonces_are_replaced_however_the_ca_refuses_them(
 
 async def test_a_ca_that_is_busy_when_asked_for_a_nonce_is_asked_again(autojump_clock: MockClock) -> None:
     ca = FakeCa()
-    ca.always = answering("/newNonce", httpx.Response(503, headers={"Retry-After": "3"}), times=2)
-    async with opened(ca) as issuer:
+    ca.always = respond_with("/newNonce", httpx.Response(503, headers={"Retry-After": "3"}), times=2)
+    async with open_test_issuer(ca) as issuer:
         start = trio.current_time()
         await issue(issuer)
     assert 6 <= trio.current_time() - start < 7
@@ -211,14 +213,14 @@ async def test_slow_ca_is_polled_and_finalized_once(
     ca = FakeCa(order_headers=headers)
     request = make_request()
     delays = list[tuple[float, float]]()
-    ca.habits = Habits(validating=8, processing=takes)
+    ca.habits = CaQuirks(validating=8, processing=takes)
     ca.lost = ["/finalize/1"]
     start = trio.current_time()
 
     async def late(wait: float) -> None:
         delays.append((trio.current_time(), wait))
 
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         issued = await issue(issuer, request, late=late)
     assert leaf_matches_csr_key(issued.chain, request.csr)
     assert (len(ca.placed), finalized(ca)) == (1, 1)
@@ -232,13 +234,13 @@ async def test_slow_ca_is_polled_and_finalized_once(
 
 
 async def test_an_hour_of_errors_ends_polling_but_keeps_the_order(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=Habits(processing=10**9))
+    ca = FakeCa(habits=CaQuirks(processing=10**9))
     placed = list[PlacedOrder]()
 
     async def late(_wait: float) -> None:
-        ca.always = answering("/", HTML)
+        ca.always = respond_with("/", HTML)
 
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         with capture_logs() as logs, pytest.raises(IssuerUnavailable):
             await issue(issuer, late=late, placed=placed)
     assert any("the order stays open" in line["event"] for line in logs)
@@ -252,7 +254,7 @@ MISSING = {"type": "urn:ietf:params:acme:error:dns", "detail": "error looking up
 async def test_prematurely_validated_challenge_is_retried(autojump_clock: MockClock) -> None:
     ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 2)
     solver = MemorySolver()
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         with capture_logs() as logs:
             await issue(issuer, solver=solver)
     assert elapsed() < 8
@@ -265,7 +267,7 @@ async def test_prematurely_validated_challenge_is_retried(autojump_clock: MockCl
 @pytest.mark.parametrize(("kind", "timeout"), [("dns-01", 61), ("http-01", 7)])
 async def test_validation_failure_is_blamed_on_the_name(autojump_clock: MockClock, kind: str, timeout: float) -> None:
     ca = FakeCa(habits=CAS["step-ca"], failures=[MISSING] * 99)
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         with pytest.raises(IssuanceFailed, match="error looking up TXT records") as caught, trio.fail_after(timeout):
             await issue(issuer, solver=MemorySolver(type=kind))
     assert caught.value.problem is not None
@@ -274,7 +276,7 @@ async def test_validation_failure_is_blamed_on_the_name(autojump_clock: MockCloc
 
 
 async def test_validation_failure_without_reason_is_reported(autojump_clock: MockClock) -> None:
-    async with opened(FakeCa(failures=[{}])) as issuer:
+    async with open_test_issuer(FakeCa(failures=[{}])) as issuer:
         with pytest.raises(IssuanceFailed, match=r"www\.example\.org: the CA did not receive .*: no reason was given"):
             await issue(issuer)
 
@@ -283,8 +285,8 @@ async def test_validation_failure_without_reason_is_reported(autojump_clock: Moc
 async def test_failure_reason_is_found_if_order_omits_failed_authorizations(
     autojump_clock: MockClock, left: list[str] | None
 ) -> None:
-    ca = FakeCa(failed_says={"authorizations": left})  # OpenBao, builtin/logical/pki/path_acme_order.go
-    async with opened(ca) as issuer:
+    ca = FakeCa(failed_order_overrides={"authorizations": left})  # OpenBao, builtin/logical/pki/path_acme_order.go
+    async with open_test_issuer(ca) as issuer:
         await issue(issuer)
         ca.failures = [MISSING]
         with pytest.raises(IssuanceFailed, match="error looking up TXT records"):
@@ -292,8 +294,8 @@ async def test_failure_reason_is_found_if_order_omits_failed_authorizations(
 
 
 async def test_request_rate_adapts_to_ca_without_failing_orders(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=Habits(rate=7))
-    async with opened(ca, overall_request_limit=0) as issuer:
+    ca = FakeCa(habits=CaQuirks(rate=7))
+    async with open_test_issuer(ca, overall_request_limit=0) as issuer:
 
         async def order() -> None:
             async with issuer.acquire_order_slot():
@@ -308,8 +310,8 @@ async def test_request_rate_adapts_to_ca_without_failing_orders(autojump_clock: 
 
 async def test_rate_limited_with_status_503_counts_as_unavailable(autojump_clock: MockClock) -> None:
     ca = FakeCa()  # https://community.letsencrypt.org/t/184174
-    ca.always = answering("/newOrder", problem("rateLimited", 503, {"Retry-After": "600"}, detail="Service busy"))
-    async with opened(ca) as issuer:
+    ca.always = respond_with("/newOrder", problem("rateLimited", 503, {"Retry-After": "600"}, detail="Service busy"))
+    async with open_test_issuer(ca) as issuer:
         with pytest.raises(IssuerUnavailable, match="Service busy"):
             await issue(issuer)
 
@@ -319,27 +321,27 @@ async def test_null_members_and_nonstandard_pending_status_are_accepted(
     autojump_clock: MockClock, unanswered: str
 ) -> None:
     ca = FakeCa(missing=("certificate", "error", "validated", "status"), unanswered=unanswered)
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         with trio.fail_after(60):
             await issue(issuer)
     assert ca.answered == 1
 
 
 async def test_empty_challenge_response_is_accepted(autojump_clock: MockClock) -> None:
-    ca = FakeCa(habits=Habits(silent=True, validating=1))
-    async with opened(ca) as issuer:
+    ca = FakeCa(habits=CaQuirks(silent=True, validating=1))
+    async with open_test_issuer(ca) as issuer:
         await issue(issuer)
     assert ca.answered == 1
 
 
 async def test_nonstandard_order_status_is_reported(autojump_clock: MockClock) -> None:
-    async with opened(FakeCa(order_says={"status": "on hold"})) as issuer:
+    async with open_test_issuer(FakeCa(order_overrides={"status": "on hold"})) as issuer:
         with pytest.raises(IssuanceFailed, match="the order is in a state that RFC 8555 does not define"):
             await issue(issuer)
 
 
 async def test_directory_meta_may_be_null(autojump_clock: MockClock) -> None:
-    async with opened(FakeCa(meta=None)) as issuer:  # type: ignore[arg-type]
+    async with open_test_issuer(FakeCa(meta=None)) as issuer:  # type: ignore[arg-type]
         await issuer.check_account()
         await issue(issuer)
 
@@ -347,7 +349,7 @@ async def test_directory_meta_may_be_null(autojump_clock: MockClock) -> None:
 async def test_nonce_request_falls_back_to_get_if_head_is_rejected(autojump_clock: MockClock) -> None:
     ca = FakeCa()
     ca.always = lambda request: httpx.Response(404) if request.method == "HEAD" else None
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         await issue(issuer)
     methods = [method for method, path in ca.requests if path == "/newNonce"]
     assert methods[:2] == ["HEAD", "GET"]

@@ -16,9 +16,9 @@ from trio.testing import MockClock
 from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem, leaf_matches_csr_key
 from acme_manager.errors import AccountRefused, DnsFailed, IssuanceFailed, IssuerRateLimited, IssuerUnavailable
 from acme_manager.ports.issuance import IssuerMetadata, PlacedOrder
-from tests.unit.issuance.bench import MemorySolver, issue, make_request, opened
+from tests.unit.issuance.bench import MemorySolver, issue, make_request, open_test_issuer
 from tests.unit.issuance.fake_ca import BASE, FakeCa, as_response, problem
-from tests.unit.issuance.habits import Answer, Habits, refusal
+from tests.unit.issuance.habits import Answer, CaQuirks, refusal
 
 OLD = {"name": "www.example.org", "value": "from an earlier process"}
 
@@ -30,7 +30,7 @@ async def test_solver_failure_deactivates_the_authorization(
     ca = FakeCa()
     solver = MemorySolver()
     setattr(solver, how, True)
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         with pytest.raises(DnsFailed):
             await issue(issuer, solver=solver)
     assert ca.given_up == ["1"]
@@ -41,7 +41,7 @@ async def test_an_order_that_is_cancelled_stays_resumable(tmp_path: Path, autoju
     ca = FakeCa(validates=False)
     solver = MemorySolver()
     placed = list[PlacedOrder]()
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         request = make_request()
         with trio.move_on_after(10) as scope:
             with trio.CancelScope() as stop:
@@ -62,7 +62,7 @@ async def test_unremoved_challenge_records_are_stored_with_new_order(tmp_path: P
     ca = FakeCa()
     solver = MemorySolver(fails_to_remove=True)
     placed = list[PlacedOrder]()
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         with capture_logs() as logs:
             resume = PlacedOrder(f"{BASE}/order/unknown", (OLD,))
             await issuer.check_account()
@@ -77,7 +77,7 @@ async def test_old_challenge_records_are_removed_even_if_new_order_fails(
 ) -> None:
     ca = FakeCa()
     solver = MemorySolver(visible=[OLD])
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         await issuer.check_account()
         ca.faults = [lambda _: problem("malformed", 404), lambda _: problem("rejectedIdentifier", 400)]
         with pytest.raises(IssuanceFailed, match="does not issue for the name"):
@@ -89,7 +89,7 @@ async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     ca = FakeCa()
-    async with opened(ca, tmp_path, max_orders=8) as issuer:
+    async with open_test_issuer(ca, tmp_path, max_orders=8) as issuer:
         await issue(issuer)
         ca.forget_accounts()
         before = len(ca.requests)
@@ -103,8 +103,8 @@ async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
 async def test_account_is_registered_again_if_lookup_by_key_finds_none(
     autojump_clock: MockClock, rejection: Answer
 ) -> None:
-    ca = FakeCa(habits=Habits(says={"unknown account": rejection}))
-    async with opened(ca) as issuer:
+    ca = FakeCa(habits=CaQuirks(says={"unknown account": rejection}))
+    async with open_test_issuer(ca) as issuer:
         for use in (issuer.check_account, partial(issue, issuer)):
             await issue(issuer)
             ca.forget_accounts()
@@ -120,7 +120,7 @@ async def test_a_profile_is_passed_on_or_refused_by_what_the_ca_offers(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     ca = FakeCa(meta={"profiles": {"classic": "", "shortlived": ""}})
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         await issue(issuer, make_request(profile="shortlived", days=10))
         with pytest.raises(
             IssuanceFailed, match="does not offer the profile 'tls'; choose one of: classic, shortlived"
@@ -138,7 +138,7 @@ async def test_a_profile_is_passed_on_or_refused_by_what_the_ca_offers(
 async def test_directory_meta_requires_eab_and_tolerates_invalid_profiles(
     tmp_path: Path, autojump_clock: MockClock, meta: dict[str, Any], message: str
 ) -> None:
-    async with opened(FakeCa(meta=meta), tmp_path) as issuer:
+    async with open_test_issuer(FakeCa(meta=meta), tmp_path) as issuer:
         if "profiles" in meta:
             await issue(issuer)  # invalid members that are not used are ignored
             return
@@ -161,7 +161,7 @@ async def test_every_order_is_counted_by_its_outcome(
     ca = FakeCa()
     registry = CollectorRegistry()
     labels = {"issuer": "ca", "outcome": outcome}
-    async with opened(ca, tmp_path, registry=registry) as issuer:
+    async with open_test_issuer(ca, tmp_path, registry=registry) as issuer:
         assert registry.get_sample_value("acme_manager_issuer_orders_total", labels) == 0
         await issuer.check_account()
         ca.faults = [lambda _: response]
@@ -177,7 +177,7 @@ async def test_every_order_is_counted_by_its_outcome(
 async def test_a_rate_limit_met_while_validating_keeps_its_kind(tmp_path: Path, autojump_clock: MockClock) -> None:
     overrides = {"status": "invalid", "error": {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many"}}
     for headers, retry_after in ({"Retry-After": "3600"}, 3600), ({}, None):
-        async with opened(FakeCa(order_says=overrides, order_headers=headers), tmp_path) as issuer:
+        async with open_test_issuer(FakeCa(order_overrides=overrides, order_headers=headers), tmp_path) as issuer:
             with pytest.raises(IssuerRateLimited, match="too many") as caught:
                 await issue(issuer)
         assert caught.value.retry_after == retry_after
@@ -185,7 +185,7 @@ async def test_a_rate_limit_met_while_validating_keeps_its_kind(tmp_path: Path, 
 
 async def test_an_expired_certificate_is_not_revoked_again(tmp_path: Path, autojump_clock: MockClock) -> None:
     ca = FakeCa()
-    async with opened(ca, tmp_path) as issuer:
+    async with open_test_issuer(ca, tmp_path) as issuer:
         issued = await issue(issuer)
         ca.faults = [lambda _: problem("badRevocationReason"), lambda _: problem("alreadyRevoked")]
         await issuer.revoke_certificate(issued.chain, 4)
@@ -200,10 +200,10 @@ async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_a
 ) -> None:
     ca = FakeCa()
     key = generate_private_key(KeyType.EC256)
-    async with opened(ca) as issuer:
+    async with open_test_issuer(ca) as issuer:
         issued = await issue(issuer, make_request(key=key))
         await issuer.revoke_certificate(issued.chain, 1)
-    async with opened(ca, unregister=True) as issuer:
+    async with open_test_issuer(ca, unregister=True) as issuer:
         await issuer.revoke_certificate(issued.chain, 1, private_key=key_to_pem(key))
         ca.faults = [lambda _: problem("badPublicKey", detail="public key is forbidden")]
         with pytest.raises(IssuanceFailed, match=r"does not accept the key: .* forbidden; .* revokes all certificates"):
@@ -222,7 +222,7 @@ async def test_a_certificate_can_be_revoked_with_its_own_key_and_then_needs_no_a
 
 async def test_ca_metadata_ignores_invalid_members(autojump_clock: MockClock) -> None:
     meta = {"caaIdentities": ["ca.test", 7], "profiles": {"classic": "https://ca.test/classic", "short": None}}
-    async with opened(FakeCa(meta=meta, renewal_info=httpx.Response(404))) as issuer:
+    async with open_test_issuer(FakeCa(meta=meta, renewal_info=httpx.Response(404))) as issuer:
         metadata = await issuer.fetch_metadata()
     assert metadata.account.startswith(f"{BASE}/account/")
     assert metadata == IssuerMetadata(
@@ -231,5 +231,5 @@ async def test_ca_metadata_ignores_invalid_members(autojump_clock: MockClock) ->
         renewal_info=True,
         account=metadata.account,
     )
-    async with opened(FakeCa(meta={"caaIdentities": 7, "profiles": []}), unregister=True) as issuer:
+    async with open_test_issuer(FakeCa(meta={"caaIdentities": 7, "profiles": []}), unregister=True) as issuer:
         assert await issuer.fetch_metadata() == IssuerMetadata()

@@ -17,7 +17,7 @@ from acme_manager.net.pool import HttpConnectionPool, ProxyAwareHttpTransport, r
 
 
 @attrs.define
-class Answering:
+class RecordingServer:
     """A local HTTP server that records requests. It also acts as a proxy for any address."""
 
     url: str
@@ -26,7 +26,9 @@ class Answering:
 
 
 @asynccontextmanager
-async def answering(answer: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok") -> AsyncIterator[Answering]:
+async def recording_server(
+    answer: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok",
+) -> AsyncIterator[RecordingServer]:
     async def serve(stream: trio.SocketStream) -> None:
         server.connections += 1
         async with stream:
@@ -36,13 +38,13 @@ async def answering(answer: bytes = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r
 
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
-        server = Answering(f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}")
+        server = RecordingServer(f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}")
         yield server
         nursery.cancel_scope.cancel()
 
 
 @asynccontextmanager
-async def saying(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
+async def one_shot_server(answer: bytes, step: int = 1000) -> AsyncIterator[str]:
     """Run a server that sends the response in pieces of `step` bytes, and then closes the connection."""
 
     async def serve(stream: trio.SocketStream) -> None:
@@ -67,7 +69,7 @@ async def connections(environ: Mapping[str, str]) -> AsyncIterator[httpx.AsyncCl
 
 
 async def test_proxy_is_selected_per_request() -> None:
-    async with answering() as server, answering() as proxy:
+    async with recording_server() as server, recording_server() as proxy:
         environ = {"HTTP_PROXY": proxy.url, "NO_PROXY": "10.0.0.0/8"}
         async with connections(environ) as client:
             secret = {"Authorization": "Bearer hush"}
@@ -84,7 +86,7 @@ async def test_connection_is_reused_until_maximum_age(
     monkeypatch: pytest.MonkeyPatch, max_age: float, needed: int
 ) -> None:
     monkeypatch.setattr("acme_manager.net.pool._MAX_CONNECTION_AGE_SECONDS", max_age)
-    async with answering() as server, connections({}) as client:
+    async with recording_server() as server, connections({}) as client:
         for _ in range(3):
             await client.get(server.url)
         assert server.connections == needed
@@ -92,7 +94,7 @@ async def test_connection_is_reused_until_maximum_age(
 
 async def test_idle_connections_are_closed_during_other_requests() -> None:
     transport = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
-    async with answering() as server, httpx.AsyncClient(transport=transport) as client:
+    async with recording_server() as server, httpx.AsyncClient(transport=transport) as client:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(client.get, server.url)
@@ -104,14 +106,14 @@ async def test_idle_connections_are_closed_during_other_requests() -> None:
 
 
 async def test_a_proxy_that_can_not_be_used_concerns_only_the_requests_that_need_it() -> None:
-    async with answering() as server, connections({"all_proxy": "socks5://127.0.0.1:1"}) as client:
+    async with recording_server() as server, connections({"all_proxy": "socks5://127.0.0.1:1"}) as client:
         assert (await client.get(server.url)).text == "ok"
         with pytest.raises(httpx.ProxyError, match=r"^all_proxy specifies a SOCKS proxy"):
             await client.get("http://acme.test")
 
 
 async def test_a_server_without_tls_is_told_apart_from_a_broken_handshake() -> None:
-    async with answering() as server, connections({}) as client:
+    async with recording_server() as server, connections({}) as client:
         with pytest.raises(httpx.ConnectError, match="it does not speak TLS"):
             await client.get(server.url.replace("http:", "https:"))
 
@@ -119,7 +121,7 @@ async def test_a_server_without_tls_is_told_apart_from_a_broken_handshake() -> N
 @pytest.mark.parametrize("proxied", [False, True])
 async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> None:
     headers = {"X-Vault-Token": "hush\nhush"}
-    async with answering() as server, connections({"http_proxy": server.url}) as client:
+    async with recording_server() as server, connections({"http_proxy": server.url}) as client:
         with pytest.raises(httpx.LocalProtocolError, match="a header has characters that can't be sent") as caught:
             await client.get("http://acme.test" if proxied else server.url, headers=headers)
         assert "hush" not in "".join(traceback.format_exception(caught.value))
@@ -146,7 +148,7 @@ async def test_a_header_that_can_not_be_sent_is_not_quoted(*, proxied: bool) -> 
 async def test_response_is_read_in_any_pieces_and_truncation_is_detected(
     response: bytes, body: bytes | None, step: int
 ) -> None:
-    async with saying(response, step) as url, connections({}) as client:
+    async with one_shot_server(response, step) as url, connections({}) as client:
         if body is None:
             with pytest.raises(httpx.RemoteProtocolError, match="the connection was closed"):
                 await client.get(url)
@@ -156,19 +158,22 @@ async def test_response_is_read_in_any_pieces_and_truncation_is_detected(
 
 async def test_a_chunk_that_is_longer_than_it_says_is_refused() -> None:
     response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
-    async with saying(response) as url, connections({}) as client:
+    async with one_shot_server(response) as url, connections({}) as client:
         with pytest.raises(httpx.RemoteProtocolError, match="longer than its declared size"):
             await client.get(url)
 
 
 async def test_a_server_may_refuse_a_long_request_before_it_has_read_it() -> None:
-    async with saying(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno") as url, connections({}) as client:
+    async with (
+        one_shot_server(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno") as url,
+        connections({}) as client,
+    ):
         for _ in range(2):
             assert (await client.post(url, content=bytes(16 * 1024 * 1024))).status_code == 413
 
 
 async def test_write_error_includes_its_cause() -> None:
-    async with saying(b"") as url, connections({}) as client:
+    async with one_shot_server(b"") as url, connections({}) as client:
         with pytest.raises(httpx.WriteError, match=r"Connection reset by peer|Broken pipe"):
             await client.post(url, content=bytes(16 * 1024 * 1024))
 
@@ -193,7 +198,7 @@ CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
     ],
 )
 async def test_malformed_response_is_rejected_without_quoting_it(response, message):
-    async with saying(response, len(response)) as url, connections({}) as client:
+    async with one_shot_server(response, len(response)) as url, connections({}) as client:
         with pytest.raises(httpx.RemoteProtocolError, match=message) as caught:
             await client.get(url)
     assert "hush" not in "".join(traceback.format_exception(caught.value))
@@ -213,7 +218,7 @@ async def test_malformed_response_is_rejected_without_quoting_it(response, messa
     ],
 )
 async def test_connection_is_reused_only_after_an_unambiguous_response(method, response, reusable):
-    async with answering(response) as server, connections({}) as client:
+    async with recording_server(response) as server, connections({}) as client:
         for _ in range(2):
             await client.request(method, server.url)
         assert server.connections == (1 if reusable else 2)
@@ -221,13 +226,13 @@ async def test_connection_is_reused_only_after_an_unambiguous_response(method, r
 
 async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
     pool = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=1, idle_timeout=5)
-    async with answering() as server, pool:
+    async with recording_server() as server, pool:
         for limit, body in ((1, None), (2, b"ok")):
             response = await pool.handle_async_request(httpx.Request("GET", server.url))
             assert await read_response_body(response, limit) == body
 
 
 async def test_whitespace_around_a_header_value_is_removed():
-    async with answering() as server, connections({}) as client:
+    async with recording_server() as server, connections({}) as client:
         await client.get(server.url, headers={"X-Vault-Token": " token "})
         assert b"\r\nX-Vault-Token: token\r\n" in server.asked[0]

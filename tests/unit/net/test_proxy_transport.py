@@ -22,15 +22,15 @@ from acme_manager.net.proxy_transport import _get_proxy_auth_state
 from acme_manager.net.tls import ReloadingSslContext, create_client_tls_context
 from acme_manager.util.files import write_text_atomically
 
-WRONG = "407 Proxy Authentication Required"
+AUTH_REQUIRED = "407 Proxy Authentication Required"
 
 
 @attrs.define
-class Company:
+class FakeProxy:
     """A proxy that answers every request with the same status."""
 
     port: int = 0
-    status: str = WRONG
+    status: str = AUTH_REQUIRED
     heads: list[bytes] = attrs.field(factory=list)
 
     def variable(self, user: str = "svc-acme:expired@", scheme: str = "http") -> Mapping[str, str]:
@@ -42,7 +42,7 @@ class Company:
 
 
 @asynccontextmanager
-async def company(status: str = WRONG, tls: ssl.SSLContext | None = None) -> AsyncIterator[Company]:
+async def fake_proxy(status: str = AUTH_REQUIRED, tls: ssl.SSLContext | None = None) -> AsyncIterator[FakeProxy]:
     async def serve(stream: trio.abc.Stream) -> None:
         if tls is not None:
             stream = trio.SSLStream(stream, tls, server_side=True, https_compatible=True)
@@ -54,7 +54,7 @@ async def company(status: str = WRONG, tls: ssl.SSLContext | None = None) -> Asy
                 except trio.BrokenResourceError:  # the client does not trust it
                     pass
 
-    proxy = Company(status=status)
+    proxy = FakeProxy(status=status)
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
         proxy.port = listeners[0].socket.getsockname()[1]
@@ -62,7 +62,7 @@ async def company(status: str = WRONG, tls: ssl.SSLContext | None = None) -> Asy
         nursery.cancel_scope.cancel()
 
 
-async def ask(
+async def proxy_error_for(
     environ: Mapping[str, str], url: str = "https://ca.example/dir", tls: ssl.SSLContext | None = None
 ) -> str:
     """Request the URL and return the proxy error. Each call has its own transport, as the server's components do."""
@@ -76,55 +76,59 @@ async def ask(
 
 
 async def test_rejected_proxy_password_is_not_sent_again_for_an_hour() -> None:
-    async with company() as proxy:
-        message = await ask(proxy.variable())
+    async with fake_proxy() as proxy:
+        message = await proxy_error_for(proxy.variable())
         assert message.startswith(
             f"final: HTTPS_PROXY specifies the proxy localhost:{proxy.port}, which rejects the user"
         )
-        assert await ask(proxy.variable(), "https://vault.example") == message
-        assert await ask(proxy.variable(), "http://vault.example") == message.replace("HTTPS_PROXY", "http_proxy")
+        assert await proxy_error_for(proxy.variable(), "https://vault.example") == message
+        assert await proxy_error_for(proxy.variable(), "http://vault.example") == message.replace(
+            "HTTPS_PROXY", "http_proxy"
+        )
         assert proxy.passwords == 1
 
-        await ask(proxy.variable("svc-acme:another@"))
+        await proxy_error_for(proxy.variable("svc-acme:another@"))
         assert proxy.passwords == 2
 
         _get_proxy_auth_state(proxy.variable()["HTTPS_PROXY"]).rejected_until = trio.current_time()
-        await ask(proxy.variable())
+        await proxy_error_for(proxy.variable())
         assert proxy.passwords == 3
 
 
 async def test_concurrent_connections_send_a_wrong_password_once() -> None:
-    async with company() as proxy, trio.open_nursery() as nursery:
+    async with fake_proxy() as proxy, trio.open_nursery() as nursery:
         for number in range(9):
-            nursery.start_soon(ask, proxy.variable(), f"https://host{number}.example")
+            nursery.start_soon(proxy_error_for, proxy.variable(), f"https://host{number}.example")
     assert proxy.passwords == 1
 
 
 async def test_rejected_password_is_sent_once_for_plain_http() -> None:
-    async with company() as proxy:
+    async with fake_proxy() as proxy:
         for _ in range(2):
-            assert "rejects the user name and password" in await ask(proxy.variable(), "http://vault.example")
+            assert "rejects the user name and password" in await proxy_error_for(
+                proxy.variable(), "http://vault.example"
+            )
         assert proxy.passwords == 1
 
 
 @pytest.mark.parametrize(
     ("status", "expected"),
     [
-        (WRONG, "final: {}, which requires a user name and password (407 Proxy Authentication Required)"),
+        (AUTH_REQUIRED, "final: {}, which requires a user name and password (407 Proxy Authentication Required)"),
         ("403 No <b>way</b>", "final: {}, which denies access to ca.example:443 (403 Forbidden): allow this"),
         ("499 Odd", "final: {}, which denies access to ca.example:443 (499): allow this"),
         ("502 Bad Gateway", "passing: {}, which can't reach ca.example:443 (502 Bad Gateway); list ca.example in NO"),
     ],
 )
 async def test_proxy_refusal_is_attributed_to_the_proxy(status: str, expected: str) -> None:
-    async with company(status) as proxy:
+    async with fake_proxy(status) as proxy:
         prefix = f"HTTPS_PROXY specifies the proxy localhost:{proxy.port}"
-        assert (await ask(proxy.variable(""))).startswith(expected.format(prefix))
+        assert (await proxy_error_for(proxy.variable(""))).startswith(expected.format(prefix))
 
 
 @pytest.mark.parametrize("status", ["403 Forbidden", "503 Service Unavailable"])
 async def test_plain_http_error_mentions_possible_proxy_response(status: str) -> None:
-    async with company(status) as proxy:
+    async with fake_proxy(status) as proxy:
         transport = ProxyAwareHttpTransport(
             create_client_tls_context(), proxy.variable(""), max_connections=1, idle_timeout=5
         )
@@ -138,10 +142,10 @@ async def test_plain_http_error_mentions_possible_proxy_response(status: str) ->
 
 
 async def test_unreachable_proxy_is_named() -> None:
-    async with company() as proxy:
+    async with fake_proxy() as proxy:
         pass
     for url in ("https://ca.example", "http://ca.example"):
-        message = await ask(proxy.variable(), url)
+        message = await proxy_error_for(proxy.variable(), url)
         assert message.startswith("passing: ")
         assert (
             message.endswith(
@@ -155,15 +159,15 @@ async def test_a_proxy_that_speaks_tls_is_trusted_with_the_roots_of_the_connecti
     ca = trustme.CA()
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     ca.issue_cert("localhost").configure_cert(server)
-    async with company("403 Forbidden", server) as proxy:
+    async with fake_proxy("403 Forbidden", server) as proxy:
         environ = proxy.variable("", "https")
         trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        message = await ask(environ)
+        message = await proxy_error_for(environ)
         assert (
             "whose TLS certificate is not trusted (unable to get local issuer certificate); add its issuer's" in message
         )
         ca.configure_trust(trusting)
-        assert "which denies access to ca.example:443" in await ask(environ, tls=trusting)
+        assert "which denies access to ca.example:443" in await proxy_error_for(environ, tls=trusting)
 
 
 @pytest.mark.parametrize("trust_store", ["the system's", "the connection's"])
@@ -182,7 +186,7 @@ async def test_a_proxy_s_new_ca_is_trusted_without_a_restart_once_its_root_is_in
         if trust_store == "the system's"
         else ReloadingSslContext(partial(create_client_tls_context, roots), roots)
     )
-    async with company("403 Forbidden", server) as proxy:
+    async with fake_proxy("403 Forbidden", server) as proxy:
         transport = ProxyAwareHttpTransport(tls, proxy.variable("", "https"), max_connections=1, idle_timeout=0)
         async with httpx.AsyncClient(transport=transport) as client:
             with pytest.raises(httpx.ProxyError, match="is not trusted"):
@@ -196,7 +200,7 @@ async def test_the_certificate_of_a_proxy_is_not_taken_for_that_of_the_server() 
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("localhost").configure_cert(server)
     async with (
-        company("403 Forbidden", server) as proxy,
+        fake_proxy("403 Forbidden", server) as proxy,
         httpx.AsyncClient(
             transport=ProxyAwareHttpTransport(
                 create_client_tls_context(), proxy.variable("", "https"), max_connections=1, idle_timeout=0
@@ -226,7 +230,7 @@ async def test_tls_intercepting_proxy_is_trusted_with_its_ca() -> None:
 
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
-        environ = Company(port=listeners[0].socket.getsockname()[1]).variable()
+        environ = FakeProxy(port=listeners[0].socket.getsockname()[1]).variable()
         async with httpx.AsyncClient(
             transport=ProxyAwareHttpTransport(create_client_tls_context(), environ, max_connections=1, idle_timeout=0)
         ) as client:

@@ -32,7 +32,7 @@ NOW = datetime.now(UTC)  # noqa: TID251
 
 
 @pytest.fixture
-def house(tmp_path: Path) -> Path:
+def legacy_ca_folder(tmp_path: Path) -> Path:
     """Create a private CA without key identifiers, as older tools do, and a certificate for localhost."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "House")])
     keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
@@ -91,21 +91,23 @@ def _agent(root: Path) -> ssl.SSLContext:
 @pytest.mark.usefixtures("python")
 @pytest.mark.parametrize("context", [create_client_tls_context, _issuer, _lego, _oidc, _agent, s3._get_tls_context])
 def test_configured_root_without_key_identifiers_is_trusted(
-    house: Path, context: Callable[[Path], ssl.SSLContext]
+    legacy_ca_folder: Path, context: Callable[[Path], ssl.SSLContext]
 ) -> None:
     server = create_empty_server_ssl_context()
-    server.load_cert_chain(house / "server", house / "key")
-    assert perform_in_memory_handshake(server, context(house / "ca"), "localhost")
+    server.load_cert_chain(legacy_ca_folder / "server", legacy_ca_folder / "key")
+    assert perform_in_memory_handshake(server, context(legacy_ca_folder / "ca"), "localhost")
     with pytest.raises(ssl.SSLCertVerificationError, match="Hostname mismatch"):
-        perform_in_memory_handshake(server, context(house / "ca"), "elsewhere.example")
+        perform_in_memory_handshake(server, context(legacy_ca_folder / "ca"), "elsewhere.example")
 
 
 @pytest.mark.parametrize("context", [_issuer, _lego, s3._get_tls_context])
-def test_replaced_ca_bundle_applies_to_next_connection(house: Path, context: Callable[[Path], ssl.SSLContext]) -> None:
+def test_replaced_ca_bundle_applies_to_next_connection(
+    legacy_ca_folder: Path, context: Callable[[Path], ssl.SSLContext]
+) -> None:
     server = create_empty_server_ssl_context()
-    roots = house / "roots"
-    server.load_cert_chain(house / "server", house / "key")
-    ca = (house / "ca").read_text()
+    roots = legacy_ca_folder / "roots"
+    server.load_cert_chain(legacy_ca_folder / "server", legacy_ca_folder / "key")
+    ca = (legacy_ca_folder / "ca").read_text()
     other = trustme.CA().cert_pem.bytes().decode()
     with capture_logs() as log:
         client = context(roots)
@@ -127,11 +129,11 @@ def test_replaced_ca_bundle_applies_to_next_connection(house: Path, context: Cal
 
 
 @pytest.mark.usefixtures("python")
-def test_clients_of_an_older_private_ca_are_accepted(house: Path) -> None:
+def test_clients_of_an_older_private_ca_are_accepted(legacy_ca_folder: Path) -> None:
     server = create_empty_server_ssl_context()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     for context in (server, client):
-        context.load_cert_chain(house / "server", house / "key")
-        context.load_verify_locations(house / "ca")
+        context.load_cert_chain(legacy_ca_folder / "server", legacy_ca_folder / "key")
+        context.load_verify_locations(legacy_ca_folder / "ca")
     server.verify_mode = ssl.CERT_REQUIRED
     assert perform_in_memory_handshake(server, client, "localhost")

@@ -34,9 +34,9 @@ def answer(request: httpx.Request) -> httpx.Response:
 
 
 async def audited(monkeypatch: pytest.MonkeyPatch, libraries: dict[str, set[str]], handler: object = answer) -> int:
-    monkeypatch.setattr(audit, "shipped", lambda: libraries)
+    monkeypatch.setattr(audit, "read_shipped_libraries", lambda: libraries)
     async with httpx.AsyncClient(transport=httpx.MockTransport(handler)) as client:
-        return await audit.audit(client, INDEX, NOW)
+        return await audit.audit_libraries(client, INDEX, NOW)
 
 
 async def test_vulnerable_versions_and_abandoned_libraries_are_listed(
@@ -101,10 +101,10 @@ async def test_unexpected_response_is_not_treated_as_no_findings(
 
 def test_libraries_are_asked_for_by_their_normalized_names() -> None:
     """OSV returns an empty result for `Jinja2` or `requests_oauthlib` as for a library without vulnerabilities."""
-    names = audit.shipped().keys()
+    names = audit.read_shipped_libraries().keys()
     assert {"jinja2", "requests-oauthlib", "pyyaml"} <= names
     assert [name for name in names if canonicalize_name(name) != name] == []
 
 
 def test_every_accepted_library_is_shipped() -> None:
-    assert set(audit.ACCEPTED) - set(audit.shipped()) == set()
+    assert set(audit.ACCEPTED) - set(audit.read_shipped_libraries()) == set()

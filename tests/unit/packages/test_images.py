@@ -28,16 +28,16 @@ def test_image_is_reproducible(tmp_path: Path) -> None:
             os.utime(root / name / "file", (day, day))
         for compressed in (True, False):
             layer = images.Layer.of(root, 1_700_000_000, compressed=compressed)
-            images.write([layer], tmp_path / f"{day}{compressed}.tar", LABELS, 1_700_000_000)
+            images.write_oci_archive([layer], tmp_path / f"{day}{compressed}.tar", LABELS, 1_700_000_000)
     assert (tmp_path / "1True.tar").read_bytes() == (tmp_path / "2True.tar").read_bytes()
-    assert images.identity(tmp_path / "1True.tar") == images.identity(tmp_path / "2False.tar")
+    assert images.read_config_digest(tmp_path / "1True.tar") == images.read_config_digest(tmp_path / "2False.tar")
 
 
 def test_image_matches_its_manifest(tmp_path: Path) -> None:
     (tmp_path / "root").mkdir()
     (tmp_path / "root/file").write_text("content")
     layer = images.Layer.of(tmp_path / "root", 1_700_000_000)
-    images.write([layer], tmp_path / "image.tar", LABELS, 1_700_000_000)
+    images.write_oci_archive([layer], tmp_path / "image.tar", LABELS, 1_700_000_000)
     with tarfile.open(tmp_path / "image.tar") as archive:
         files = {name.removeprefix("./"): archive.extractfile(name) for name in archive.getnames()}
         content = {name: file.read() for name, file in files.items() if file}

@@ -10,7 +10,7 @@ from scripts.packages import manuals
 def test_manuals_and_completions_are_up_to_date() -> None:
     """After a change to a flag or a command, run scripts/manuals."""
     there = {str(path.relative_to(manuals.SHARE)) for path in manuals.SHARE.rglob("*") if path.is_file()}
-    generated = manuals.generate()
+    generated = manuals.render_all_files()
     assert there == set(generated)
     assert [path for path, text in generated.items() if (manuals.SHARE / path).read_text("utf-8") != text] == []
 
@@ -32,6 +32,6 @@ def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> No
 
 
 def test_a_manual_page_says_what_the_help_says() -> None:
-    page = manuals.generate()["man/man1/acme-manager-server.1"]
+    page = manuals.render_all_files()["man/man1/acme-manager-server.1"]
     assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
     assert "Default: 7946" in page

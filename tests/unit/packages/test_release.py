@@ -21,13 +21,13 @@ ROOT = Path(__file__).parents[3]
     ],
 )
 def test_version_comes_from_the_tag(described: str, version: str) -> None:
-    assert release.version(described, "0.1.0", "940") == version
+    assert release.derive_version(described, "0.1.0", "940") == version
 
 
 def test_the_code_of_a_release_knows_version_and_revision() -> None:
     code = (ROOT / "acme_manager/__init__.py").read_text()
     seen_files: dict[str, str] = {}
-    exec(release.stamped(code, "1.2.3", "1a2b3c4d"), seen_files)
+    exec(release.stamp_version(code, "1.2.3", "1a2b3c4d"), seen_files)
     assert (seen_files["__version__"], seen_files["__revision__"]) == ("1.2.3", "1a2b3c4d")
     assert seen_files["__doc__"] in code
 
@@ -40,15 +40,19 @@ def test_wheels_for_several_pythons_share_a_folder_unless_they_contradict_each_o
         return tmp_path / name
 
     site = tmp_path / "site"
-    wheels.merge(unpacked("311", {"a/b.py": "1", "a/c.cpython-311.so": "x", "a-1.dist-info/WHEEL": "311"}), site)
-    wheels.merge(unpacked("313", {"a/b.py": "1", "a/c.cpython-313.so": "y", "bin/a": "", ".lock": ""}), site)
+    wheels.merge_site_packages(
+        unpacked("311", {"a/b.py": "1", "a/c.cpython-311.so": "x", "a-1.dist-info/WHEEL": "311"}), site
+    )
+    wheels.merge_site_packages(
+        unpacked("313", {"a/b.py": "1", "a/c.cpython-313.so": "y", "bin/a": "", ".lock": ""}), site
+    )
     assert {str(path.relative_to(site)) for path in site.rglob("*.*") if path.is_file()} == {
         "a/b.py",
         "a/c.cpython-311.so",
         "a/c.cpython-313.so",
     }
-    with pytest.raises(wheels.Conflict, match=r"a/b\.py"):
-        wheels.merge(unpacked("314", {"a/b.py": "2"}), site)
+    with pytest.raises(wheels.WheelConflictError, match=r"a/b\.py"):
+        wheels.merge_site_packages(unpacked("314", {"a/b.py": "2"}), site)
 
 
 def test_packages_have_the_files_of_our_wheel_with_their_modes(tmp_path: Path) -> None:
@@ -60,15 +64,15 @@ def test_packages_have_the_files_of_our_wheel_with_their_modes(tmp_path: Path) -
             file.external_attr = (stat.S_IFREG | mode) << 16
             archive.writestr(file, name)
     site = tmp_path / "site"
-    builder.unpack(wheel, site)
+    builder.unpack_wheel(wheel, site)
     files = {path for path in site.rglob("*") if path.is_file()}
     assert {str(path.relative_to(site)): stat.S_IMODE(path.stat().st_mode) for path in files} == modes
 
 
 def test_packages_exclude_build_dependencies() -> None:
     lock = (ROOT / "config/lexicon.lock").read_text()
-    assert "".join(wheels.libraries(lock).values()) == lock
-    names = set(wheels.libraries(wheels.to_run(lock)))
+    assert "".join(wheels.split_lock_by_library(lock).values()) == lock
+    names = set(wheels.split_lock_by_library(wheels.remove_build_dependencies(lock)))
     assert {"trio", "dns-lexicon"} <= names
     assert "hatchling" not in names
 
@@ -78,7 +82,7 @@ def test_template_placeholders_are_replaced_in_names_and_content(tmp_path: Path)
         root = tmp_path / program.package
         for template in ("program", program.package):
             for format in ("files", "debian", "rpm"):
-                builder.render(ROOT / "config/packages" / format / template, root, program.words)
+                builder.render_template_folder(ROOT / "config/packages" / format / template, root, program.words)
         files = [path for path in root.rglob("*") if path.is_file()]
         assert [path for path in files if re.search("@[A-Z_]+@", f"{path} {path.read_text()}")] == []
         assert (root / "usr/lib" / program.package / "compile").stat().st_mode & 0o111
@@ -97,5 +101,5 @@ def test_a_library_s_licence_is_the_declared_one_or_that_of_its_file() -> None:
         {"name": "pyrage", "version": "3"},
         {"name": "c", "version": "4"},
     ]
-    licences = release.licences_of({"components": libraries})
+    licences = release.extract_licences({"components": libraries})
     assert licences == {"a 1": "BSD License", "b 2": "MIT OR Apache-2.0", "pyrage 3": "MIT", "c 4": ""}

@@ -26,7 +26,7 @@ def pack(folder: Path, package: Package) -> Path:
     (settings / "acme-manager-client").write_text('FLAGS=""\n')
     (folder / "root/etc/acme-manager").mkdir()
     (folder / "root/package.spec").write_text("Requires: /usr/bin/python3.12\n\n%post\n/usr/lib/set-up\n")
-    rpm.pack(folder / "root", package, folder)
+    rpm.build_rpm(folder / "root", package, folder)
     (written,) = folder.glob("*.rpm")
     return written
 
@@ -54,6 +54,10 @@ def test_an_rpm_keeps_what_an_administrator_writes_and_owns_only_our_folders(tmp
 def test_two_builds_of_an_rpm_have_the_same_content_unless_a_script_differs(tmp_path: Path) -> None:
     for name in ("one", "two", "three"):
         (tmp_path / name).mkdir()
-    first = rpm.content(pack(tmp_path / "one", PACKAGE))
-    assert first == rpm.content(pack(tmp_path / "two", msgspec.structs.replace(PACKAGE, compressed=False)))
-    assert first != rpm.content(pack(tmp_path / "three", msgspec.structs.replace(PACKAGE, version="0.2.0")))
+    first = rpm.compute_content_digest(pack(tmp_path / "one", PACKAGE))
+    assert first == rpm.compute_content_digest(
+        pack(tmp_path / "two", msgspec.structs.replace(PACKAGE, compressed=False))
+    )
+    assert first != rpm.compute_content_digest(
+        pack(tmp_path / "three", msgspec.structs.replace(PACKAGE, version="0.2.0"))
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.packages.builder import PROGRAMS, Program, replaced
+from scripts.packages.builder import PROGRAMS, Program, replace_placeholders
 
 PACKAGES = Path(__file__).parents[3] / "config/packages"
 HOME = "files/program/usr/lib/@PACKAGE@"
@@ -23,7 +23,7 @@ def run(script: str, program: Program, root: Path, *arguments: str) -> list[str]
         (stubs / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{log}\n')
         (stubs / name).chmod(0o755)
     log.write_text("")
-    text = replaced(script, program.words)
+    text = replace_placeholders(script, program.words)
     for folder in ("/etc/", "/usr/lib/", "/usr/bin/", "/run/"):
         text = text.replace(folder, f"{root}{folder}")
     environ = {"PATH": f"{stubs}:{os.environ['PATH']}"}

@@ -22,7 +22,7 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, base_of, settings_with
+from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
 
 DAY = timedelta(days=1)
 LE = IssuerConfig(name="le", ca_dir_url="https://ca.test/dir", dns_challenge="route53")
@@ -45,7 +45,7 @@ def certificate(domain: str = "a.example", owner: str = "alice", *, age: float =
 
 
 @attrs.frozen(kw_only=True)
-class Shelf:
+class CatalogueSetup:
     shared: SingleNode
     state: ClusterState
     settings: Settings
@@ -79,17 +79,19 @@ class Shelf:
 def _catalogue(
     shared: SingleNode, state: ClusterState, settings: Settings, clock: MovableClock, reports: HostReportRegistry
 ) -> CertificateCatalogue:
-    base = base_of(MemoryStorage(clock), shared, clock, settings, state)
+    base = make_partial_deps(MemoryStorage(clock), shared, clock, settings, state)
     return CertificateCatalogue(CatalogueRowCache(base, RenewalPlanner(state, settings, clock), reports))
 
 
 @contextmanager
-def open_shelf(*certificates: Certificate) -> Iterator[Shelf]:
+def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
     """Set up a node whose initial state has these certificates."""
     shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
     state, reports = ClusterState(shared), HostReportRegistry(shared, clock)
     catalogue = _catalogue(shared, state, settings, clock, reports)
-    shelf = Shelf(shared=shared, state=state, settings=settings, clock=clock, reports=reports, catalogue=catalogue)
+    shelf = CatalogueSetup(
+        shared=shared, state=state, settings=settings, clock=clock, reports=reports, catalogue=catalogue
+    )
     with state.subscribed(), reports.subscribed():
         shelf.keep(*certificates)
         state.loaded.set()

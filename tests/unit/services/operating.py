@@ -18,7 +18,7 @@ from acme_manager.services.bulk_operations.runs import BulkOperationRunner, Bulk
 from acme_manager.services.runtime.background_tasks import WorkerGroup, wrap_loop_in_context
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.renewing import Renewing, open_renewing
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 
 @attrs.frozen(kw_only=True)
@@ -41,7 +41,7 @@ class Operating:
         """Issue certificates that predate any operation."""
         certificates = self.renewing.world.certificates
         made = [
-            (await certificates.request(ALICE, wish(domain=f"{number}.example", **changes))).certificate
+            (await certificates.request(ALICE, certificate_params(domain=f"{number}.example", **changes))).certificate
             for number in range(count)
         ]
         await trio.sleep(60)

@@ -41,7 +41,7 @@ class MovingClock:
         return NOW + timedelta(seconds=trio.current_time() - self._began)
 
 
-class Room:
+class FakeBudget:
     """A rate limit budget. `full` is the delay in seconds and the name of the limit that causes it."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Renewing:
     ca: MemoryCa
     renewals: RenewalScheduler
     plans: RenewalPlanner
-    room: Room
+    room: FakeBudget
     registry: CollectorRegistry
     metrics: WorkerRunTracker
     run: Loop
@@ -87,7 +87,7 @@ async def open_renewing(
         ca = opened.ca
         ca.now = clock.now
         ca.said = IssuerMetadata(renewal_info=ari)
-        registry, room = CollectorRegistry(), Room()
+        registry, room = CollectorRegistry(), FakeBudget()
         metrics = worker_metrics(registry)
         settings, state = opened.base.context.settings, opened.state
         if limits:

@@ -13,12 +13,12 @@ from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.errors import IssuerUnavailable
-from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world
 
 
 async def failing(world: World, domain: str, **state: object) -> None:
     """A certificate whose renewal fails."""
-    stored = await world.certificates.request(ALICE, wish(domain=domain))
+    stored = await world.certificates.request(ALICE, certificate_params(domain=domain))
     renewal_state = {"error": "no such zone", "cause": "unknown_zone", "cure": "person", "failures": 1, **state}
     world.state.publish_renewal_state(
         stored.certificate.id.key,
@@ -26,7 +26,7 @@ async def failing(world: World, domain: str, **state: object) -> None:
     )
 
 
-async def told(world: World, owner: str = "") -> Mapping[str, str]:
+async def alert_titles(world: World, owner: str = "") -> Mapping[str, str]:
     seen = await world.services.alerts.take_snapshot()
     assert seen.is_complete
     alerts = world.services.alerts.compute_alerts(
@@ -38,19 +38,19 @@ async def told(world: World, owner: str = "") -> Mapping[str, str]:
 async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
-            assert await told(world) == {}
+            assert await alert_titles(world) == {}
             for name in ("a.shop.test", "b.shop.test", "c.other.test"):
                 await failing(world, name)
             for name in ("d.x.test", "e.y.test"):
                 await failing(world, name, error="wrong password", cause="credentials")
             await failing(world, "passes.test", error="a timeout", cause="timeout", cure="another_ca", failures=2)
-            assert await told(world) == {
+            assert await alert_titles(world) == {
                 "certificates renewal test shop.test": "2 certificates in shop.test: the renewal is failing",
                 "certificates renewal test other.test": "c.other.test: the renewal is failing",
                 "certificates credentials test": "2 certificates: the renewal is failing",
             }
-            assert await told(world, "alice") == await told(world)
-            assert await told(world, "bob") == {}
+            assert await alert_titles(world, "alice") == await alert_titles(world)
+            assert await alert_titles(world, "bob") == {}
 
 
 async def test_only_expired_certificates_are_reported_as_expired() -> None:
@@ -61,14 +61,14 @@ async def test_only_expired_certificates_are_reported_as_expired() -> None:
             first = world.state.certificates.records()[0]
             world.state.publish_certificate(replace(first, expires=format_go_time(NOW - timedelta(hours=1))))
             title = f"{first.domain}: expired, and 2 more with other problems"
-            assert await told(world) == {"certificates renewal test shop.test": title}
+            assert await alert_titles(world) == {"certificates renewal test shop.test": title}
 
 
 async def test_notification_about_expired_certificates_begins_with_a_noun() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             for name, beginning in (("a.shop.test", "a.shop.test has"), ("b.shop.test", "2 certificates have")):
-                stored = await world.certificates.request(ALICE, wish(domain=name))
+                stored = await world.certificates.request(ALICE, certificate_params(domain=name))
                 world.state.publish_certificate(
                     replace(stored.certificate, expires=format_go_time(NOW - timedelta(hours=1)))
                 )
@@ -106,15 +106,15 @@ async def test_ca_outage_is_one_alert_for_all_resulting_failures() -> None:
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             await failing(world, "a.test", error="down", cause="ca_unavailable", cure="another_ca", failures=9)
-            assert await told(world) == {}
+            assert await alert_titles(world) == {}
             world.findings.record_check("test", IssuerUnavailable("down"))
-            assert await told(world) == {"issuer test": "Issuer test is unavailable"}
+            assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
             await failing(world, "b.test", error="it is not validated there", cause="account")
-            assert await told(world) == {"issuer test": "Issuer test is unavailable"}
+            assert await alert_titles(world) == {"issuer test": "Issuer test is unavailable"}
             world.state.publish_certificate(
                 world.state.certificates.records()[1].with_renewal_issuer("bare")
             )  # as during a migration away from that CA
-            assert (await told(world))["certificates account bare"] == "b.test: the renewal is failing"
+            assert (await alert_titles(world))["certificates account bare"] == "b.test: the renewal is failing"
 
 
 async def test_expiring_token_raises_no_alert_once_replaced() -> None:
@@ -122,11 +122,11 @@ async def test_expiring_token_raises_no_alert_once_replaced() -> None:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
-            assert await told(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
+            assert await alert_titles(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
             alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
             assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
-            assert await told(world) == {}
+            assert await alert_titles(world) == {}
 
 
 async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> None:
@@ -146,18 +146,18 @@ async def test_token_still_in_use_is_not_replaced_by_another_hosts_token() -> No
                     services.fetches.record_token_use(name)
                 await services.fetches.flush()
                 clock.at = NOW
-                assert list(await told(world)) == expected
+                assert list(await alert_titles(world)) == expected
 
 
 async def test_forgotten_paused_bulk_operation_raises_an_alert() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
             await world.operations.start_operation(BulkOperationKind.REVOKE, OperationParams(all=True), "somebody")
             await world.operations.change_state("1", BulkOperationState.PAUSED)
-            assert await told(world) == {}
+            assert await alert_titles(world) == {}
             clock.at += timedelta(days=60)
             [held] = world.state.certificates.records()
             assert world.services.plans.plan_renewal(held, clock.now()) is None, "it is renewed"
-            assert (await told(world))["operation 1"] == "Bulk operation 1 is paused"
+            assert (await alert_titles(world))["operation 1"] == "Bulk operation 1 is paused"

@@ -34,7 +34,7 @@ _DATA = Path(__file__).parents[2] / "data"
 FIRST_RELEASE = json.loads((_DATA / "first-release.json").read_text())
 FORMAT_6 = json.loads((_DATA / "format-6.json").read_text())
 FORMAT_16 = json.loads((_DATA / "format-16.json").read_text())
-WANTED = Certificate(owner="alice", issuer="test", domain="example.com", san="www.example.com", labels="team=web")
+CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com", san="www.example.com", labels="team=web")
 
 
 class Limited(MemoryStorage):
@@ -139,7 +139,7 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
 @pytest.mark.parametrize("own_key", [True, False])
 async def test_order_record_round_trips_in_every_format(format: int, own_key: bool) -> None:
     certificate = replace(
-        WANTED,
+        CERTIFICATE,
         quoted_csr=encode_quoted_text(csr_for("example.com", "www.example.com") if own_key else ""),
         dns_challenge="x",
     )
@@ -160,7 +160,7 @@ async def test_order_record_round_trips_in_every_format(format: int, own_key: bo
 
 async def test_large_order_stores_challenge_records_separately_in_format_1() -> None:
     traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(200))
-    record = OrderRecord(certificate=WANTED, csr=b"csr", expected=0, order=PlacedOrder("https://ca/1", traces))
+    record = OrderRecord(certificate=CERTIFICATE, csr=b"csr", expected=0, order=PlacedOrder("https://ca/1", traces))
     storage = Limited(FixedClock())
     order_records = OrderRecordStore(storage, "certificates", lambda: formats.FIRST)
     await order_records.write(record)

@@ -14,7 +14,7 @@ from acme_manager.errors import (
     RateLimited,
     StorageUnavailable,
 )
-from tests.unit.services.world import ALICE, World, open_world, wish
+from tests.unit.services.world import ALICE, World, certificate_params, open_world
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 
@@ -25,18 +25,18 @@ def _counts(world: World) -> list[int]:
 
 async def test_create_and_recreate_share_a_window_and_other_actions_are_not_counted() -> None:
     async with open_world(common=LIMITED) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(labels="a=b"))
+            await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(labels="a=b"))
         await world.certificates.renew(first.certificate.id, "it is time")
         with pytest.raises(RateLimited):
-            await world.certificates.update(ALICE, wish(san="b.example.com"))
+            await world.certificates.update(ALICE, certificate_params(san="b.example.com"))
         with pytest.raises(RateLimited):
             await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="example.com"))
         await world.removal.delete(first.certificate.id, revoke=True)
         with pytest.raises(RateLimited):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         labels = {"issuer": "test", "owner": "alice"}
         for operation, times in (("create", 1), ("update", 2)):
             blocked = world.registry.get_sample_value(
@@ -56,7 +56,7 @@ async def test_identical_concurrent_requests_share_one_slot_and_others_are_refus
 
         async def ask(san: str) -> None:
             try:
-                await world.certificates.request(ALICE, wish(san=san))
+                await world.certificates.request(ALICE, certificate_params(san=san))
                 results.append("issued")
             except (OperationInProgress, RateLimited) as error:
                 results.append(type(error).__name__)
@@ -78,17 +78,17 @@ async def test_a_request_that_reaches_no_ca_costs_nothing() -> None:
     async with open_world(common=LIMITED, before=away) as world:
         for _ in range(2):
             with pytest.raises(IssuerUnavailable):
-                await world.certificates.request(ALICE, wish())
+                await world.certificates.request(ALICE, certificate_params())
         assert _counts(world) == []
 
 
 async def test_request_during_a_storage_outage_is_not_counted() -> None:
     async with open_world(common=attrs.evolve(LIMITED, rate_limit_max_requests=2)) as world:
-        await world.certificates.request(ALICE, wish(name="n"))
+        await world.certificates.request(ALICE, certificate_params(name="n"))
         world.storage.down = StorageUnavailable("sealed")
         for _ in range(2):
             with pytest.raises(StorageUnavailable):
-                await world.certificates.update(ALICE, wish(name="n", san="b.example.com"))
+                await world.certificates.update(ALICE, certificate_params(name="n", san="b.example.com"))
         assert _counts(world) == [1]
 
 
@@ -101,10 +101,10 @@ async def test_retry_for_a_running_order_is_not_rate_limited() -> None:
 
     async with open_world(common=LIMITED, before=before) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         failing = False
         with pytest.raises(RateLimited):
-            await world.certificates.request(ALICE, wish(san="b.example.com"))
-        await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params(san="b.example.com"))
+        await world.certificates.request(ALICE, certificate_params())
         assert len(world.ca.resumed) == 1
         assert _counts(world) == [1]

@@ -21,11 +21,11 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.test_audit import open_audited
 from tests.unit.services.cleaning import open_cleaning, secret
 from tests.unit.services.cleanup.test_run import stored
-from tests.unit.services.notifications.test_dispatcher import scene, teller
+from tests.unit.services.notifications.test_dispatcher import make_dispatcher, scene
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders import test_left_records as left
 from tests.unit.services.revocation.test_revocation import EXAMPLE, LEFT, unrevoked
-from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, audit_on, certificate_params, open_world, token_params
 
 YEAR = timedelta(days=365)
 
@@ -35,7 +35,7 @@ async def test_token_is_refused_during_clock_error_and_works_afterwards() -> Non
     async with open_world(clock=clock) as world:
         registry = CollectorRegistry()
         worker = ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit)
-        token, bearer = await world.tokens.create_token(token_wish(duration="90d"))
+        token, bearer = await world.tokens.create_token(token_params(duration="90d"))
         clock.ahead = YEAR
         await worker.report_and_remove_expired()
         with pytest.raises(NotAuthenticated, match="expired"):
@@ -113,8 +113,8 @@ async def test_a_certificate_that_its_ca_has_yet_to_revoke_is_not_taken_for_expi
 
     clock = MovableClock()
     async with open_world(ca=MemoryCa(before), clock=clock) as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         clock.ahead = YEAR
         await trio.sleep(3600)
         await unrevoked(world).run_once()
@@ -137,7 +137,7 @@ def test_orders_that_were_counted_in_the_future_leave_the_whole_window(ahead: ti
 
 async def test_alerts_are_notified_normally_after_clock_correction() -> None:
     async with scene() as now:
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         now.clock.ahead = YEAR
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         assert await now.after(node) == []
@@ -148,7 +148,7 @@ async def test_alerts_are_notified_normally_after_clock_correction() -> None:
 
 async def test_notification_that_failed_during_clock_error_is_retried_soon() -> None:
     async with scene() as now:
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         await now.after(node)
         now.clock.ahead, now.box.unheard = YEAR, "Issuer"

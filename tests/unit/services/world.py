@@ -99,23 +99,23 @@ class MovableClock:
         return self.at
 
 
-def nowhere(**options: Any) -> DnsSolverFactory:
+def unreachable_dns(**options: Any) -> DnsSolverFactory:
     """The DNS of a host that reaches no resolver."""
     return DnsSolverFactory(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
 
 
-async def unasked(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
+async def fake_http01_probe(name: str, addresses: Sequence[str]) -> tuple[bool | None, str]:
     """Simulate the HTTP-01 probe without contacting any address."""
     return (
         (False, "it leads to another one") if "elsewhere" in name else (True, f"{addresses[-1]} leads to this server")
     )
 
 
-async def well() -> None:
+async def always_healthy() -> None:
     """Pass the storage health check."""
 
 
-def base_of(
+def make_partial_deps(
     storage: Storage, cluster: SingleNode, clock: Clock, settings: Settings, state: ClusterState | None = None
 ) -> NodeDeps:
     """Return the subset of NodeDeps that the authentication services need."""
@@ -144,7 +144,7 @@ def audit_on(
 ) -> AuditLog:
     cluster, clock = cluster or SingleNode(), clock or FixedClock()
     settings = settings_with(CommonConfig(rootpath_certificate=folder))
-    base = base_of(storage or MemoryStorage(clock), cluster, clock, settings)
+    base = make_partial_deps(storage or MemoryStorage(clock), cluster, clock, settings)
     return AuditLog(
         base, AuditMetrics(registry or CollectorRegistry()), AuditObjectOwnerResolver(base.state, lambda _account: "")
     )
@@ -217,7 +217,7 @@ async def open_world(
     )
     runner = PluginRunner(PluginMetrics(registry), clock)
     state = ClusterState(cluster)
-    solvers = nowhere(find_confusable_owners=OwnerDirectory(state, settings).find_similar_owners)
+    solvers = unreachable_dns(find_confusable_owners=OwnerDirectory(state, settings).find_similar_owners)
     if lookup or fallback:
         solvers.lookup = lookup or MemoryLookup({})
     context = NodeContext(
@@ -234,8 +234,10 @@ async def open_world(
     )
     base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)
-    made = make_services(base, challenges, acme_clients, storage_health=well)
-    services = attrs.evolve(made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=unasked))
+    made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
+    services = attrs.evolve(
+        made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)
+    )
     with (
         state.subscribed(),
         services.budgets.subscribed(),
@@ -280,12 +282,14 @@ async def open_world(
 
 def preflight(world: World, dns: DnsSolverFactory | None = None, **changes: Any) -> PreflightChecker:
     """Return a preflight checker for a node with `changes`. By default, it reaches no resolver."""
-    return attrs.evolve(world.services.preflight, deps=attrs.evolve(world.base, **changes), dns=dns or nowhere())
+    return attrs.evolve(
+        world.services.preflight, deps=attrs.evolve(world.base, **changes), dns=dns or unreachable_dns()
+    )
 
 
-def wish(**changes: Any) -> CertificateParams:
+def certificate_params(**changes: Any) -> CertificateParams:
     return attrs.evolve(CertificateParams(domain="example.com", issuer="test"), **changes)
 
 
-def token_wish(**changes: Any) -> TokenParams:
+def token_params(**changes: Any) -> TokenParams:
     return attrs.evolve(TokenParams(username="bob", scope=("read",)), **changes)

@@ -13,7 +13,7 @@ from acme_manager.storage.errors import (
     translate_vault_error,
 )
 
-NEED = RequiredPermission("list", "secret/metadata/certificates")
+PERMISSION = RequiredPermission("list", "secret/metadata/certificates")
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,10 @@ def test_missing_response_is_transient() -> None:
 def test_only_the_log_names_the_server_that_does_not_answer() -> None:
     error = VaultNoResponseError("can't be reached (Connection refused)", "vault.internal:8200")
     assert str(error) == "vault.internal:8200 can't be reached (Connection refused)"
-    assert str(translate_vault_error(error, NEED)) == "Vault is unavailable: it can't be reached (Connection refused)"
+    assert (
+        str(translate_vault_error(error, PERMISSION))
+        == "Vault is unavailable: it can't be reached (Connection refused)"
+    )
 
 
 def test_retry_after_only_lengthens_delay_up_to_limit() -> None:
@@ -67,14 +70,14 @@ def test_a_404_with_a_reason_is_not_a_missing_secret() -> None:
 
 
 def test_a_denial_names_capability_path_and_remedy() -> None:
-    error = translate_vault_error(VaultResponseError(403, ["permission denied"], {}), NEED)
+    error = translate_vault_error(VaultResponseError(403, ["permission denied"], {}), PERMISSION)
     assert isinstance(error, StorageDenied)
     assert "list on secret/metadata/certificates" in str(error)
     assert "config/vault-policy.hcl" in str(error)
 
 
 def test_a_sealed_vault_is_called_sealed() -> None:
-    error = translate_vault_error(VaultResponseError(503, ["Vault is sealed"], {}), NEED)
+    error = translate_vault_error(VaultResponseError(503, ["Vault is sealed"], {}), PERMISSION)
     assert isinstance(error, StorageUnavailable)
     assert "sealed" in str(error)
 
@@ -82,18 +85,18 @@ def test_a_sealed_vault_is_called_sealed() -> None:
 @pytest.mark.parametrize("message", ["internal error", "1 error occurred:\n\t* internal error\n\n"])
 def test_internal_error_hints_at_audit_log(message: str) -> None:
     assert "often its audit log can't be written" in str(
-        translate_vault_error(VaultResponseError(500, [message], {}), NEED)
+        translate_vault_error(VaultResponseError(500, [message], {}), PERMISSION)
     )
 
 
 def test_a_missing_engine_names_the_setting() -> None:
     assert "storage.vault.secret_engine ('secret')" in str(
-        translate_vault_error(VaultResponseError(404, ["no handler"], {}), NEED)
+        translate_vault_error(VaultResponseError(404, ["no handler"], {}), PERMISSION)
     )
 
 
 def test_retry_after_is_passed_on() -> None:
-    assert translate_vault_error(VaultResponseError(429, ["quota"], {}, retry_after=12), NEED).retry_after == 12.0
+    assert translate_vault_error(VaultResponseError(429, ["quota"], {}, retry_after=12), PERMISSION).retry_after == 12.0
 
 
 @pytest.mark.parametrize(
@@ -113,5 +116,5 @@ def test_retry_after_is_passed_on() -> None:
 def test_oversized_record_error_is_permanent_and_names_the_limit(status: int, message: str, setting: str) -> None:
     refusal = VaultResponseError(status, [message], {})
     assert not is_transient_error(refusal)
-    assert setting in str(build_record_too_large_error(refusal, NEED))
-    assert "unavailable" not in str(build_record_too_large_error(refusal, NEED))
+    assert setting in str(build_record_too_large_error(refusal, PERMISSION))
+    assert "unavailable" not in str(build_record_too_large_error(refusal, PERMISSION))

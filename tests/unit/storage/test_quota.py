@@ -18,7 +18,14 @@ from acme_manager.storage.vault import VaultStorage
 from tests.fakes.clock import elapsed
 
 CONFIG = VaultConfig(url="https://v", role_id="r", secret_id="s", secret_engine="e", certificate_prefix="c")
-ANSWER = {"type": "kv", "options": {"version": "2"}, "data": {}, "metadata": {"version": 4}, "version": 5, "keys": []}
+RESPONSE_DATA = {
+    "type": "kv",
+    "options": {"version": "2"},
+    "data": {},
+    "metadata": {"version": 4},
+    "version": 5,
+    "keys": [],
+}
 
 
 class LimitedVault(VaultTransport):
@@ -45,7 +52,7 @@ class LimitedVault(VaultTransport):
             self.refused += 1
             raise VaultResponseError(429, ["rate limit quota exceeded"], {}, self.retry_after)
         self.answered.append(now)
-        return {"data": ANSWER}
+        return {"data": RESPONSE_DATA}
 
 
 def storage_on(vault: LimitedVault) -> VaultStorage:

@@ -11,11 +11,11 @@ from acme_manager.util.clock import OBSERVATION_WINDOW_SECONDS, SystemClock
 
 NOW = datetime(2026, 12, 22, 12, tzinfo=UTC)
 YEAR = timedelta(days=365)
-NOTHING = datetime(1970, 1, 1, tzinfo=UTC)
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MINUTE = 60.0
 
 
-def after(*spans: tuple[float, timedelta]) -> datetime:
+def passed_time_after(*spans: tuple[float, timedelta]) -> datetime:
     """Return the certainly passed time after spans of (hours, clock offset). The clock is read every minute."""
     readings = SystemClock()
     now = 0.0
@@ -27,26 +27,30 @@ def after(*spans: tuple[float, timedelta]) -> datetime:
 
 
 def test_nothing_has_passed_until_the_process_has_run_for_a_day() -> None:
-    assert after((22.9, timedelta())) == NOTHING
-    assert after((23.1, timedelta())) == NOW + timedelta(minutes=1)
-    assert SystemClock().certainly_passed_time() == NOTHING
+    assert passed_time_after((22.9, timedelta())) == EPOCH
+    assert passed_time_after((23.1, timedelta())) == NOW + timedelta(minutes=1)
+    assert SystemClock().certainly_passed_time() == EPOCH
 
 
 def test_certainly_passed_time_lags_by_a_day() -> None:
-    assert timedelta(hours=23) <= NOW + timedelta(hours=100) - after((100, timedelta())) <= timedelta(hours=23.5)
+    assert (
+        timedelta(hours=23)
+        <= NOW + timedelta(hours=100) - passed_time_after((100, timedelta()))
+        <= timedelta(hours=23.5)
+    )
 
 
 def test_clock_that_is_ahead_for_hours_is_ignored() -> None:
-    assert after((48, timedelta()), (20, YEAR)) < NOW + timedelta(hours=48)
-    assert after((48, timedelta()), (20, YEAR), (20, timedelta())) < NOW + timedelta(hours=88)
+    assert passed_time_after((48, timedelta()), (20, YEAR)) < NOW + timedelta(hours=48)
+    assert passed_time_after((48, timedelta()), (20, YEAR), (20, timedelta())) < NOW + timedelta(hours=88)
 
 
 def test_clock_jump_is_trusted_after_a_day() -> None:
-    assert after((48, timedelta()), (24, YEAR)) > NOW + YEAR
+    assert passed_time_after((48, timedelta()), (24, YEAR)) > NOW + YEAR
 
 
 def test_a_clock_that_was_ahead_since_the_start_is_not_believed_after_its_correction() -> None:
-    assert after((48, YEAR), (0.1, timedelta())) < NOW + timedelta(hours=49)
+    assert passed_time_after((48, YEAR), (0.1, timedelta())) < NOW + timedelta(hours=49)
 
 
 def test_slower_peer_clock_limits_passed_time() -> None:
@@ -63,4 +67,4 @@ def test_passed_time_is_never_in_future_if_clock_was_right_in_last_day(
 ) -> None:
     spans = [(hours, timedelta(days=days)) for hours, days in before]
     lived = sum(round(hours * 60) for hours, _ in [*spans, (0.1, 0), (wrong_for, 0)])
-    assert after(*spans, (0.1, timedelta()), (wrong_for, YEAR)) <= NOW + timedelta(minutes=lived)
+    assert passed_time_after(*spans, (0.1, timedelta()), (wrong_for, YEAR)) <= NOW + timedelta(minutes=lived)

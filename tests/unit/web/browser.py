@@ -42,7 +42,7 @@ class Element:
 
         `class_` matches any of the classes.
         """
-        return [element for element in self._inside() if _fits(element, tag, wanted)]
+        return [element for element in self._inside() if _has_attributes(element, tag, wanted)]
 
     def one(self, tag: str = "", **wanted: str) -> Element:
         """Return the matching descendant, and fail unless there is exactly one."""
@@ -76,7 +76,7 @@ class Page:
 
     @cached_property
     def root(self) -> Element:
-        return _parsed(self.body)
+        return _parse_html(self.body)
 
     @property
     def text(self) -> str:
@@ -128,7 +128,7 @@ class Form:
     def read(cls, element: Element) -> Form:
         found: dict[str, list[str]] = {}
         for field in element.all():
-            if field.attributes.get("name") and (value := _value(field)) is not None:
+            if field.attributes.get("name") and (value := _get_field_value(field)) is not None:
                 found.setdefault(field["name"], []).append(value)
         values = {name: values[0] if len(values) == 1 else tuple(values) for name, values in found.items()}
         return cls(element["action"], element.attributes.get("method", "get"), values)
@@ -220,7 +220,7 @@ async def owner(api: Api, *scopes: Scope, username: str = "alice", **facts: Any)
     return await Browser(api).log_in(bearer)
 
 
-def _fits(one: Element, tag: str, wanted: Mapping[str, str]) -> bool:
+def _has_attributes(one: Element, tag: str, wanted: Mapping[str, str]) -> bool:
     if tag and one.tag != tag:
         return False
     for name, value in wanted.items():
@@ -232,7 +232,7 @@ def _fits(one: Element, tag: str, wanted: Mapping[str, str]) -> bool:
     return True
 
 
-def _value(field: Element) -> str | None:
+def _get_field_value(field: Element) -> str | None:
     """Return the value that a field submits, or None if it submits nothing."""
     match field.tag:
         case "input":
@@ -277,7 +277,7 @@ class _Parser(HTMLParser):
         self._open[-1].parts.append(data)
 
 
-def _parsed(text: str) -> Element:
+def _parse_html(text: str) -> Element:
     parser = _Parser()
     parser.feed(text)
     parser.close()

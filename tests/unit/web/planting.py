@@ -26,15 +26,15 @@ from acme_manager.domain.token import Scope, Token, hash_secret
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import NOW, wish, with_limits
+from tests.unit.services.world import NOW, certificate_params, with_limits
 
 _WORD = re.compile(r"zq[a-z]+")
 _RANDOM = re.compile(r"-----BEGIN .+?-----END|^set-cookie: [^;]+", re.DOTALL | re.MULTILINE | re.IGNORECASE)
 
 
-def words(text: str) -> set[str]:
+def find_marker_words(text: str) -> set[str]:
     """Return the marker words in a text.
 
     Certificates and cookies are skipped, as they can contain any word by chance.
@@ -43,7 +43,7 @@ def words(text: str) -> set[str]:
 
 
 @attrs.frozen
-class Things:
+class OwnerData:
     """The data of one owner.
 
     Every text is built from one word. `mark` adds the owner's letters, and the suffix with which tests of escaping
@@ -82,14 +82,14 @@ class Things:
     @property
     def stranger(self) -> x509.Certificate:
         """A certificate that a third party has issued for one of the owner's names."""
-        return made(self.domain("issued"), self.domain("issued"), by=self.prefix + "stranger")
+        return make_certificate(self.domain("issued"), self.domain("issued"), by=self.prefix + "stranger")
 
 
-ALICE, BOB = Things("alice", "mine"), Things("zqbob", "zq")
+ALICE, BOB = OwnerData("alice", "mine"), OwnerData("zqbob", "zq")
 
 
 @asynccontextmanager
-async def open_planted(*owners: Things, **world: Any) -> AsyncIterator[Api]:
+async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
     """Open a node on which all owners have the same kinds of data, and administrators have data of their own."""
     common = CommonConfig(
         rate_limit_enabled=True,
@@ -132,7 +132,7 @@ def _configure(api: Api) -> None:
     settings.apply_config(attrs.evolve(settings.config, dns_credentials=sets, issuers=issuers))
 
 
-async def _plant(api: Api, things: Things) -> None:
+async def _plant(api: Api, things: OwnerData) -> None:
     mark, owner = things.mark, things.owner
     world, services = api.world, api.services
     token = Token(
@@ -145,7 +145,7 @@ async def _plant(api: Api, things: Things) -> None:
     world.state.tokens.put(token.id, token)
     machine = attrs.evolve(token, id=mark("machine"), scope=(Scope.READ,), purpose=f"host {things.domain('new')}")
     world.state.tokens.put(machine.id, machine)
-    issued = await world.certificates.request(token, wish(domain=things.domain("issued")))
+    issued = await world.certificates.request(token, certificate_params(domain=things.domain("issued")))
     failing = _certificate(things)
     world.state.publish_certificate(failing)
     world.state.publish_certificate(
@@ -169,7 +169,7 @@ async def _plant(api: Api, things: Things) -> None:
     )
 
 
-def _certificate(things: Things) -> Certificate:
+def _certificate(things: OwnerData) -> Certificate:
     mark = things.mark
     return certificate(
         things.domain("domain"),
@@ -187,7 +187,7 @@ def _certificate(things: Things) -> Certificate:
     )
 
 
-def _report(things: Things, name: str) -> AgentHostReport:
+def _report(things: OwnerData, name: str) -> AgentHostReport:
     """Send a host report, without the characters that report validation rejects."""
     reason, seen, agent = ("".join(filter(str.isprintable, things.mark(word))) for word in ("why", "seen", "agent"))
     served = ServedCertificateProbe(ok=False, why=reason, fingerprint=seen)
@@ -209,7 +209,7 @@ def _renewal(one: Certificate, mark: Any) -> RenewalState:
     )
 
 
-def _attempts(things: Things, failing: Certificate) -> Iterable[tuple[str, list[dict[str, Any]]]]:
+def _attempts(things: OwnerData, failing: Certificate) -> Iterable[tuple[str, list[dict[str, Any]]]]:
     mark, began = things.mark, format_rfc3339(NOW - timedelta(minutes=5))
     server = {"server": things.domain("server"), "complete": False, "words": mark("words")}
     record = {

@@ -15,7 +15,7 @@ from tests.fakes.pki_engine import ROOT_FINGERPRINT
 from tests.unit.api.world import Api
 
 
-class Who(Enum):
+class Role(Enum):
     """The minimum role that a route requires."""
 
     STRANGER = "has not logged in"
@@ -29,7 +29,7 @@ class Who(Enum):
 class Get:
     """A GET route. `query` selects an object, with the placeholders of `planting.Things`; `html` is False for files."""
 
-    who: Who
+    who: Role
     query: Mapping[str, str] = {}
     about_one: bool = False  # belongs to an owner, and is not found for other owners
     html: bool = True
@@ -39,7 +39,7 @@ class Get:
 class Post:
     """A POST route. `fields` are the values that the form's page would submit."""
 
-    who: Who
+    who: Role
     fields: Mapping[str, str] = {}
 
 
@@ -48,141 +48,141 @@ _ROOT = {"issuer": "private", "fingerprint": ROOT_FINGERPRINT}
 _PLAIN = {"owner": "{owner}", "issuer": "test", "domain": "{domain}"}
 
 GETS: Mapping[str, Get] = {
-    "ui_home.show_overview_page": Get(who=Who.PUBLIC),
-    "ui_find.show_search_results": Get(who=Who.PUBLIC, query={"q": "{domain}"}),
-    "ui_login.show_login_page": Get(who=Who.STRANGER, query={"next": "certificates?q={name}"}),
-    "ui_login.begin_oidc_login": Get(who=Who.STRANGER),
-    "ui_login.handle_oidc_callback": Get(who=Who.STRANGER, query={"state": "x", "code": "{token}"}),
-    "ui_events.stream_change_events": Get(who=Who.PUBLIC, html=False),
-    "ui_audit.show_audit_log_page": Get(who=Who.OWNER),
-    "ui_readiness.show_compliance_report": Get(who=Who.ADMIN),
-    "ui_readiness.export_compliance_csv": Get(who=Who.ADMIN, html=False),
-    "ui_readiness.export_compliance_cyclonedx": Get(who=Who.ADMIN, html=False),
-    "ui_audit.export_audit_csv": Get(who=Who.OWNER, html=False),
-    "ui_audit.show_audit_verification": Get(who=Who.ADMIN),
-    "ui_certificates.show_certificates_page": Get(who=Who.PUBLIC),
-    "ui_certificates.export_certificates_csv": Get(who=Who.PUBLIC, html=False),
-    "ui_hosts.show_hosts_page": Get(who=Who.PUBLIC),
-    "ui_hosts.show_add_host_page": Get(who=Who.ADMIN),
-    "ui_hosts.show_remove_host_form": Get(who=Who.ADMIN, query={"id": "{machine}"}),
-    "ui_emergencies.show_lock_out_host_form": Get(who=Who.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
-    "ui_emergencies.show_replace_key_form": Get(who=Who.SCOPED, query=_NAMED, about_one=True),
-    "ui_fleet.show_insights_page": Get(who=Who.PUBLIC),
-    "ui_fleet.export_insights_csv": Get(who=Who.PUBLIC, html=False),
-    "ui_findings.show_discovery_page": Get(who=Who.OWNER, query={"q": "{domain}"}),
-    "ui_findings.export_discovery_csv": Get(who=Who.OWNER, html=False),
-    "ui_findings.show_discovered_certificate_page": Get(who=Who.OWNER, query={"id": "{seen}"}, about_one=True),
-    "ui_findings.show_discovery_import_form": Get(who=Who.OWNER),
-    "ui_issuers.show_issuers_page": Get(who=Who.PUBLIC),
-    "ui_private_ca.show_private_ca_page": Get(who=Who.ADMIN, query={"issuer": "private"}),
-    "ui_private_ca.show_retire_root_form": Get(who=Who.ADMIN, query=_ROOT),
-    "ui_dns.show_dns_page": Get(who=Who.PUBLIC),
-    "ui_issuers.show_rate_limits_page": Get(who=Who.PUBLIC),
-    "ui_cluster.show_cluster_page": Get(who=Who.PUBLIC),
-    "ui_cluster.show_remove_node_form": Get(who=Who.ADMIN, query={"name": "node-9"}),
-    "ui_tokens.show_tokens_page": Get(who=Who.PUBLIC),
-    "ui_tokens.show_create_token_form": Get(who=Who.ADMIN),
-    "ui_tokens.show_replace_token_form": Get(who=Who.ADMIN, query={"id": "{token}"}),
-    "ui_tokens.show_rotate_token_form": Get(who=Who.ADMIN, query={"id": "{token}"}),
-    "ui_tokens.show_revoke_token_form": Get(who=Who.ADMIN, query={"id": "{token}"}),
-    "ui_teams.show_teams_page": Get(who=Who.ADMIN),
-    "ui_teams.show_team_form": Get(who=Who.ADMIN, query={"owner": "{owner}"}),
-    "ui_teams.show_delete_team_form": Get(who=Who.ADMIN, query={"owner": "{owner}"}),
-    "ui_approvals.show_approvals_page": Get(who=Who.OWNER),
-    "ui_certificate.show_certificate_page": Get(who=Who.PUBLIC, query=_NAMED, about_one=True),
-    "ui_certificate_changes.show_certificate_request_form": Get(who=Who.SCOPED, query=_PLAIN, about_one=True),
-    "ui_certificate_changes.show_update_certificate_form": Get(who=Who.SCOPED, query=_NAMED, about_one=True),
-    "ui_certificate_changes.show_revoke_certificate_form": Get(who=Who.SCOPED, query=_NAMED, about_one=True),
-    "ui_certificate_changes.show_delete_certificate_form": Get(who=Who.SCOPED, query=_NAMED, about_one=True),
+    "ui_home.show_overview_page": Get(who=Role.PUBLIC),
+    "ui_find.show_search_results": Get(who=Role.PUBLIC, query={"q": "{domain}"}),
+    "ui_login.show_login_page": Get(who=Role.STRANGER, query={"next": "certificates?q={name}"}),
+    "ui_login.begin_oidc_login": Get(who=Role.STRANGER),
+    "ui_login.handle_oidc_callback": Get(who=Role.STRANGER, query={"state": "x", "code": "{token}"}),
+    "ui_events.stream_change_events": Get(who=Role.PUBLIC, html=False),
+    "ui_audit.show_audit_log_page": Get(who=Role.OWNER),
+    "ui_readiness.show_compliance_report": Get(who=Role.ADMIN),
+    "ui_readiness.export_compliance_csv": Get(who=Role.ADMIN, html=False),
+    "ui_readiness.export_compliance_cyclonedx": Get(who=Role.ADMIN, html=False),
+    "ui_audit.export_audit_csv": Get(who=Role.OWNER, html=False),
+    "ui_audit.show_audit_verification": Get(who=Role.ADMIN),
+    "ui_certificates.show_certificates_page": Get(who=Role.PUBLIC),
+    "ui_certificates.export_certificates_csv": Get(who=Role.PUBLIC, html=False),
+    "ui_hosts.show_hosts_page": Get(who=Role.PUBLIC),
+    "ui_hosts.show_add_host_page": Get(who=Role.ADMIN),
+    "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
+    "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
+    "ui_emergencies.show_replace_key_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_fleet.show_insights_page": Get(who=Role.PUBLIC),
+    "ui_fleet.export_insights_csv": Get(who=Role.PUBLIC, html=False),
+    "ui_findings.show_discovery_page": Get(who=Role.OWNER, query={"q": "{domain}"}),
+    "ui_findings.export_discovery_csv": Get(who=Role.OWNER, html=False),
+    "ui_findings.show_discovered_certificate_page": Get(who=Role.OWNER, query={"id": "{seen}"}, about_one=True),
+    "ui_findings.show_discovery_import_form": Get(who=Role.OWNER),
+    "ui_issuers.show_issuers_page": Get(who=Role.PUBLIC),
+    "ui_private_ca.show_private_ca_page": Get(who=Role.ADMIN, query={"issuer": "private"}),
+    "ui_private_ca.show_retire_root_form": Get(who=Role.ADMIN, query=_ROOT),
+    "ui_dns.show_dns_page": Get(who=Role.PUBLIC),
+    "ui_issuers.show_rate_limits_page": Get(who=Role.PUBLIC),
+    "ui_cluster.show_cluster_page": Get(who=Role.PUBLIC),
+    "ui_cluster.show_remove_node_form": Get(who=Role.ADMIN, query={"name": "node-9"}),
+    "ui_tokens.show_tokens_page": Get(who=Role.PUBLIC),
+    "ui_tokens.show_create_token_form": Get(who=Role.ADMIN),
+    "ui_tokens.show_replace_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
+    "ui_tokens.show_rotate_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
+    "ui_tokens.show_revoke_token_form": Get(who=Role.ADMIN, query={"id": "{token}"}),
+    "ui_teams.show_teams_page": Get(who=Role.ADMIN),
+    "ui_teams.show_team_form": Get(who=Role.ADMIN, query={"owner": "{owner}"}),
+    "ui_teams.show_delete_team_form": Get(who=Role.ADMIN, query={"owner": "{owner}"}),
+    "ui_approvals.show_approvals_page": Get(who=Role.OWNER),
+    "ui_certificate.show_certificate_page": Get(who=Role.PUBLIC, query=_NAMED, about_one=True),
+    "ui_certificate_changes.show_certificate_request_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_certificate_changes.show_update_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_certificate_changes.show_revoke_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
+    "ui_certificate_changes.show_delete_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_certificate.download_certificate_pem": Get(
-        who=Who.SCOPED, query=_PLAIN | {"part": "leaf"}, about_one=True, html=False
+        who=Role.SCOPED, query=_PLAIN | {"part": "leaf"}, about_one=True, html=False
     ),
-    "ui_certificate.show_pkcs12_password_form": Get(who=Who.SCOPED, query=_PLAIN, about_one=True),
-    "ui_operations.show_bulk_operations_page": Get(who=Who.ADMIN),
-    "ui_acme_clients.show_pending_acme_clients": Get(who=Who.ADMIN),
-    "ui_notifications.show_notifications_page": Get(who=Who.ADMIN),
-    "ui_operations.show_bulk_operation_details": Get(who=Who.ADMIN, query={"id": "{operation}"}),
-    "ui_operations.show_bulk_operation_form": Get(who=Who.ADMIN, query={"owners": "{owner}"}),
-    "ui_operations.show_abort_bulk_operation_form": Get(who=Who.ADMIN, query={"id": "{operation}"}),
+    "ui_certificate.show_pkcs12_password_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_operations.show_bulk_operations_page": Get(who=Role.ADMIN),
+    "ui_acme_clients.show_pending_acme_clients": Get(who=Role.ADMIN),
+    "ui_notifications.show_notifications_page": Get(who=Role.ADMIN),
+    "ui_operations.show_bulk_operation_details": Get(who=Role.ADMIN, query={"id": "{operation}"}),
+    "ui_operations.show_bulk_operation_form": Get(who=Role.ADMIN, query={"owners": "{owner}"}),
+    "ui_operations.show_abort_bulk_operation_form": Get(who=Role.ADMIN, query={"id": "{operation}"}),
 }
 
 POSTS: Mapping[str, Post] = {
-    "ui_login.submit_logout": Post(who=Who.OWNER),
-    "ui_login.submit_switch_owner": Post(who=Who.OWNER),
-    "ui_cluster.submit_remove_node": Post(who=Who.ADMIN, fields={"name": "node-9", "typed": "node-9"}),
-    "ui_cluster.submit_storage_resync": Post(who=Who.ADMIN),
+    "ui_login.submit_logout": Post(who=Role.OWNER),
+    "ui_login.submit_switch_owner": Post(who=Role.OWNER),
+    "ui_cluster.submit_remove_node": Post(who=Role.ADMIN, fields={"name": "node-9", "typed": "node-9"}),
+    "ui_cluster.submit_storage_resync": Post(who=Role.ADMIN),
     "ui_private_ca.submit_revoke_private_certificate": Post(
-        who=Who.ADMIN, fields={"issuer": "private", "serial": "abc"}
+        who=Role.ADMIN, fields={"issuer": "private", "serial": "abc"}
     ),
-    "ui_private_ca.submit_add_ca_root": Post(who=Who.ADMIN, fields={"issuer": "private"}),
-    "ui_private_ca.submit_retire_ca_root": Post(who=Who.ADMIN, fields=_ROOT | {"typed": "retire"}),
-    "ui_dns.submit_dns_provider_test": Post(who=Who.ADMIN, fields={"domain": "{domain}", "provider": "rfc2136"}),
+    "ui_private_ca.submit_add_ca_root": Post(who=Role.ADMIN, fields={"issuer": "private"}),
+    "ui_private_ca.submit_retire_ca_root": Post(who=Role.ADMIN, fields=_ROOT | {"typed": "retire"}),
+    "ui_dns.submit_dns_provider_test": Post(who=Role.ADMIN, fields={"domain": "{domain}", "provider": "rfc2136"}),
     "ui_tokens.submit_create_token": Post(
-        who=Who.ADMIN, fields={"username": "{owner}", "scope": "read", "duration": "1d"}
+        who=Role.ADMIN, fields={"username": "{owner}", "scope": "read", "duration": "1d"}
     ),
     "ui_tokens.submit_replace_token": Post(
-        who=Who.ADMIN, fields={"id": "{token}", "username": "{owner}", "scope": "read"}
+        who=Role.ADMIN, fields={"id": "{token}", "username": "{owner}", "scope": "read"}
     ),
-    "ui_tokens.submit_rotate_token": Post(who=Who.ADMIN, fields={"id": "{token}"}),
-    "ui_tokens.submit_limit_token_reading": Post(who=Who.ADMIN, fields={"id": "{token}"}),
-    "ui_tokens.submit_allow_token_renewal": Post(who=Who.ADMIN, fields={"id": "{token}"}),
-    "ui_tokens.submit_revoke_token": Post(who=Who.ADMIN, fields={"id": "{token}", "typed": "{owner}"}),
-    "ui_teams.submit_save_team": Post(who=Who.ADMIN, fields={"owner": "{owner}"}),
-    "ui_teams.submit_delete_team": Post(who=Who.ADMIN, fields={"owner": "{owner}"}),
-    "ui_teams.submit_team_contact": Post(who=Who.ADMIN, fields={"contact": "{owner}"}),
-    "ui_approvals.submit_approve_request": Post(who=Who.SCOPED, fields={"id": "x"}),
-    "ui_approvals.submit_deny_request": Post(who=Who.SCOPED, fields={"id": "x"}),
-    "ui_approvals.submit_withdraw_request": Post(who=Who.SCOPED, fields={"id": "x"}),
-    "ui_approvals.submit_dismiss_queued_request": Post(who=Who.SCOPED, fields={"key": "{owner}/test/{domain}"}),
-    "ui_acme_clients.show_eab_credentials": Post(who=Who.ADMIN, fields={"id": "{token}"}),
-    "ui_acme_clients.submit_approve_acme_client": Post(who=Who.ADMIN, fields={"account": "x", "token": "{token}"}),
-    "ui_acme_clients.submit_deny_acme_client": Post(who=Who.ADMIN, fields={"account": "x"}),
-    "ui_acme_clients.submit_clear_pending_acme_clients": Post(who=Who.ADMIN),
+    "ui_tokens.submit_rotate_token": Post(who=Role.ADMIN, fields={"id": "{token}"}),
+    "ui_tokens.submit_limit_token_reading": Post(who=Role.ADMIN, fields={"id": "{token}"}),
+    "ui_tokens.submit_allow_token_renewal": Post(who=Role.ADMIN, fields={"id": "{token}"}),
+    "ui_tokens.submit_revoke_token": Post(who=Role.ADMIN, fields={"id": "{token}", "typed": "{owner}"}),
+    "ui_teams.submit_save_team": Post(who=Role.ADMIN, fields={"owner": "{owner}"}),
+    "ui_teams.submit_delete_team": Post(who=Role.ADMIN, fields={"owner": "{owner}"}),
+    "ui_teams.submit_team_contact": Post(who=Role.ADMIN, fields={"contact": "{owner}"}),
+    "ui_approvals.submit_approve_request": Post(who=Role.SCOPED, fields={"id": "x"}),
+    "ui_approvals.submit_deny_request": Post(who=Role.SCOPED, fields={"id": "x"}),
+    "ui_approvals.submit_withdraw_request": Post(who=Role.SCOPED, fields={"id": "x"}),
+    "ui_approvals.submit_dismiss_queued_request": Post(who=Role.SCOPED, fields={"key": "{owner}/test/{domain}"}),
+    "ui_acme_clients.show_eab_credentials": Post(who=Role.ADMIN, fields={"id": "{token}"}),
+    "ui_acme_clients.submit_approve_acme_client": Post(who=Role.ADMIN, fields={"account": "x", "token": "{token}"}),
+    "ui_acme_clients.submit_deny_acme_client": Post(who=Role.ADMIN, fields={"account": "x"}),
+    "ui_acme_clients.submit_clear_pending_acme_clients": Post(who=Role.ADMIN),
     "ui_certificate_changes.submit_certificate_request": Post(
-        who=Who.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
+        who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
     ),
     "ui_certificate_changes.show_request_preflight_results": Post(
-        who=Who.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
+        who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
     ),
     "ui_certificate_changes.submit_dismiss_failed_request": Post(
-        who=Who.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
+        who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}
     ),
-    "ui_certificate_changes.submit_update_certificate": Post(who=Who.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
-    "ui_certificate_changes.show_certificate_update_preview": Post(who=Who.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
-    "ui_certificate.submit_renew_certificate": Post(who=Who.SCOPED, fields=_PLAIN),
-    "ui_certificate.submit_revoke_earlier_versions": Post(who=Who.SCOPED, fields=_PLAIN),
+    "ui_certificate_changes.submit_update_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
+    "ui_certificate_changes.show_certificate_update_preview": Post(who=Role.SCOPED, fields=_PLAIN | {"labels": "a=b"}),
+    "ui_certificate.submit_renew_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_certificate.submit_revoke_earlier_versions": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_certificate_changes.submit_revoke_certificate": Post(
-        who=Who.SCOPED, fields=_PLAIN | {"reason": "superseded", "confirm": "{domain}"}
+        who=Role.SCOPED, fields=_PLAIN | {"reason": "superseded", "confirm": "{domain}"}
     ),
-    "ui_certificate_changes.submit_delete_certificate": Post(who=Who.SCOPED, fields=_PLAIN | {"confirm": "{domain}"}),
-    "ui_certificate.submit_restore_certificate": Post(who=Who.SCOPED, fields=_PLAIN),
-    "ui_home.submit_retry_failed_certificates": Post(who=Who.SCOPED, fields=_PLAIN),
-    "ui_home.submit_dismiss_failed_requests": Post(who=Who.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}),
-    "ui_hosts.submit_dismiss_hosts": Post(who=Who.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),
-    "ui_hosts.submit_redeploy_certificates": Post(who=Who.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),
-    "ui_hosts.submit_generate_install_command": Post(who=Who.ADMIN, fields={"certificate": "{owner}/test/{domain}"}),
-    "ui_hosts.submit_remove_host": Post(who=Who.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
-    "ui_emergencies.submit_lock_out_host": Post(who=Who.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
-    "ui_emergencies.submit_replace_key": Post(who=Who.SCOPED, fields=_PLAIN | {"reason": "keyCompromise"}),
+    "ui_certificate_changes.submit_delete_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"confirm": "{domain}"}),
+    "ui_certificate.submit_restore_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_home.submit_retry_failed_certificates": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_home.submit_dismiss_failed_requests": Post(who=Role.SCOPED, fields=_PLAIN | {"domain": "new.{domain}"}),
+    "ui_hosts.submit_dismiss_hosts": Post(who=Role.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),
+    "ui_hosts.submit_redeploy_certificates": Post(who=Role.SCOPED, fields={"owner": "{owner}", "host": "{host}"}),
+    "ui_hosts.submit_generate_install_command": Post(who=Role.ADMIN, fields={"certificate": "{owner}/test/{domain}"}),
+    "ui_hosts.submit_remove_host": Post(who=Role.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
+    "ui_emergencies.submit_lock_out_host": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
+    "ui_emergencies.submit_replace_key": Post(who=Role.SCOPED, fields=_PLAIN | {"reason": "keyCompromise"}),
     "ui_findings.submit_ignore_discovered_certificate": Post(
-        who=Who.SCOPED, fields={"id": "{seen}", "why": "x", "until": "2027-11-24"}
+        who=Role.SCOPED, fields={"id": "{seen}", "why": "x", "until": "2027-11-24"}
     ),
-    "ui_findings.submit_discovery_import": Post(who=Who.OWNER, fields={"text": "nothing"}),
-    "ui_notifications.submit_test_notification": Post(who=Who.ADMIN, fields={"name": "operations"}),
-    "ui_operations.show_prefilled_bulk_operation_form": Post(who=Who.ADMIN, fields={"serials": "01,02"}),
-    "ui_operations.show_bulk_labels_form": Post(who=Who.ADMIN, fields={"serials": "01,02"}),
-    "ui_operations.submit_bulk_label_change": Post(who=Who.ADMIN, fields={"owners": "{owner}", "add": "a=b"}),
-    "ui_operations.show_bulk_transfer_form": Post(who=Who.ADMIN, fields={"serials": "01,02"}),
-    "ui_operations.submit_bulk_owner_transfer": Post(who=Who.ADMIN, fields={"owners": "{owner}", "to": "{owner}"}),
-    "ui_operations.submit_preview_bulk_operation": Post(who=Who.ADMIN, fields={"kind": "renew", "owners": "{owner}"}),
+    "ui_findings.submit_discovery_import": Post(who=Role.OWNER, fields={"text": "nothing"}),
+    "ui_notifications.submit_test_notification": Post(who=Role.ADMIN, fields={"name": "operations"}),
+    "ui_operations.show_prefilled_bulk_operation_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),
+    "ui_operations.show_bulk_labels_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),
+    "ui_operations.submit_bulk_label_change": Post(who=Role.ADMIN, fields={"owners": "{owner}", "add": "a=b"}),
+    "ui_operations.show_bulk_transfer_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),
+    "ui_operations.submit_bulk_owner_transfer": Post(who=Role.ADMIN, fields={"owners": "{owner}", "to": "{owner}"}),
+    "ui_operations.submit_preview_bulk_operation": Post(who=Role.ADMIN, fields={"kind": "renew", "owners": "{owner}"}),
     "ui_operations.submit_start_bulk_operation": Post(
-        who=Who.ADMIN, fields={"kind": "renew", "owners": "{owner}", "typed": "3"}
+        who=Role.ADMIN, fields={"kind": "renew", "owners": "{owner}", "typed": "3"}
     ),
-    "ui_operations.submit_pause_bulk_operation": Post(who=Who.ADMIN, fields={"id": "{operation}"}),
-    "ui_operations.submit_resume_bulk_operation": Post(who=Who.ADMIN, fields={"id": "{operation}"}),
-    "ui_operations.submit_abort_bulk_operation": Post(who=Who.ADMIN, fields={"id": "{operation}", "typed": "abort"}),
-    "ui_certificate.download_private_key": Post(who=Who.SCOPED, fields=_PLAIN),
-    "ui_certificate.download_pkcs12": Post(who=Who.SCOPED, fields=_PLAIN | {"password": "a password of some length"}),
+    "ui_operations.submit_pause_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
+    "ui_operations.submit_resume_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}"}),
+    "ui_operations.submit_abort_bulk_operation": Post(who=Role.ADMIN, fields={"id": "{operation}", "typed": "abort"}),
+    "ui_certificate.download_private_key": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_certificate.download_pkcs12": Post(who=Role.SCOPED, fields=_PLAIN | {"password": "a password of some length"}),
 }
 
 ELSEWHERE = frozenset(
@@ -209,19 +209,19 @@ def page_routes(api: Api) -> Iterator[tuple[str, str, str]]:
                 yield method, str(rule).removeprefix("/ui").removeprefix("/"), rule.endpoint
 
 
-def filled(texts: Mapping[str, str], places: Mapping[str, str]) -> dict[str, str]:
+def fill_placeholders(texts: Mapping[str, str], places: Mapping[str, str]) -> dict[str, str]:
     """Fill in the placeholders of a query or form."""
     return {name: text.format(**places) for name, text in texts.items()}
 
 
-def gets(api: Api) -> Sequence[tuple[str, Get]]:
+def get_routes(api: Api) -> Sequence[tuple[str, Get]]:
     """Return all GET routes by path."""
     return [
         (path, GETS[endpoint]) for method, path, endpoint in page_routes(api) if method == "GET" and endpoint in GETS
     ]
 
 
-def posts(api: Api) -> Sequence[tuple[str, Post]]:
+def post_routes(api: Api) -> Sequence[tuple[str, Post]]:
     """Return all POST routes by path."""
     return [
         (path, POSTS[endpoint]) for method, path, endpoint in page_routes(api) if method == "POST" and endpoint in POSTS
@@ -230,5 +230,5 @@ def posts(api: Api) -> Sequence[tuple[str, Post]]:
 
 def address_of(path: str, one: Get, places: Mapping[str, str]) -> str:
     """Return the URL of a page, with its placeholders filled in."""
-    query = urlencode(filled(one.query, places))
+    query = urlencode(fill_placeholders(one.query, places))
     return f"{path}?{query}" if query else path

@@ -14,7 +14,7 @@ from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed
 from acme_manager.web import acme_clients as pages
-from tests.unit.acme_server.world import URL, csr_for, open_house
+from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
 from tests.unit.api.world import Api, open_api
 from tests.unit.web.browser import Form, Page, administrator, owner
 
@@ -23,11 +23,11 @@ DIRECTORY = f"{URL}/acme/directory"
 
 @asynccontextmanager
 async def open_shop() -> AsyncIterator[tuple[Api, AcmeServer]]:
-    async with open_house(serve=False) as acme_site:
+    async with open_acme_test_server(serve=False) as acme_site:
         yield Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app), acme_site.acme  # type: ignore[arg-type]
 
 
-def to_copy(page: Page) -> list[str]:
+def copyable_texts(page: Page) -> list[str]:
     return [button["data-copy"] for button in page.root.all("button") if "data-copy" in button.attributes]
 
 
@@ -42,7 +42,7 @@ async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -
         page = await admin.submit(form)
         assert page.status == 200
         key = await acme.master_secret.get_eab_credentials(token)
-        copied = to_copy(page)
+        copied = copyable_texts(page)
         assert copied[:3] == [DIRECTORY, key.kid, key.hmac_key]
         certbot = next(one for one in copied if one.startswith("certbot"))
         assert f"--server {DIRECTORY}" in certbot
@@ -65,7 +65,7 @@ async def test_non_admins_get_only_their_own_eab_credentials() -> None:
         form = (await browser.get("certificates")).form("acme-key")
         page = await browser.submit(form)
         assert page.status == 200
-        assert to_copy(page)[1] != other.id
+        assert copyable_texts(page)[1] != other.id
         assert (await browser.submit(form, id=other.id)).status == 403
         reader = await owner(api, Scope.READ, username="web", domains=("*.shop.example",))
         assert not (await reader.get("certificates")).has_form("acme-key")
@@ -82,7 +82,7 @@ async def test_no_eab_credentials_without_acme_server() -> None:
 
 
 async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
-    async with open_house() as acme_site:
+    async with open_acme_test_server() as acme_site:
         api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
         token, other = await acme_site.token("web"), await acme_site.token("web")
         for one, name in ((token, "www.example.com"), (other, "api.example.com")):
@@ -98,7 +98,7 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
 
 
 async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
-    async with open_house() as acme_site:
+    async with open_acme_test_server() as acme_site:
         services, state = acme_site.world.services, acme_site.world.state
         with services.catalogue.watch_state(), services.reports.subscribed():
             token, unlimited = await acme_site.token(duration="3d"), await acme_site.token(domains=())
@@ -119,7 +119,7 @@ async def test_only_latest_clients_are_listed_without_reading_storage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(pages, "_MAX_LISTED_ACCOUNTS", 1)
-    async with open_house() as acme_site:
+    async with open_acme_test_server() as acme_site:
         token = await acme_site.token()
         for name in ("a.example.com", "b.example.com", "c.example.com"):
             client = acme_site.client()
@@ -140,7 +140,7 @@ async def test_acme_client_certificates_are_titled_by_domain() -> None:
         if refused:
             raise IssuanceFailed("no")
 
-    async with open_house(before=perhaps_refuse) as acme_site:
+    async with open_acme_test_server(before=perhaps_refuse) as acme_site:
         with acme_site.world.services.catalogue.watch_state():
             client = await acme_site.registered()
             await client.certificate("www.example.com")

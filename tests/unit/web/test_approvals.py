@@ -11,7 +11,7 @@ from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, hash_secret
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
-from tests.unit.services.world import open_world, token_wish
+from tests.unit.services.world import open_world, token_params
 from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.test_teams import GROUP, member
 
@@ -107,7 +107,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
         await api.services.teams.save_team("pay", PROTECTING)
-        token, bearer = await api.services.tokens.create_token(token_wish(username="shop", scope=tuple(Scope)))
+        token, bearer = await api.services.tokens.create_token(token_params(username="shop", scope=tuple(Scope)))
         shop = await Browser(api).log_in(bearer)
         pending = await shop.follow(await request_certificate(shop))
         if event == "token revoked":

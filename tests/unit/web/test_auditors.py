@@ -11,8 +11,8 @@ from acme_manager.domain.token import Scope, hash_secret
 from acme_manager.web.viewer import Viewer
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, administrator
-from tests.unit.web.planting import BOB, open_planted, words
-from tests.unit.web.routes import Who, address_of, filled, gets, posts
+from tests.unit.web.planting import BOB, find_marker_words, open_planted
+from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.web.test_isolation import SECRETS, snapshot
 
 KEY = {"X-API-Key": "looks"}
@@ -24,7 +24,7 @@ FORMS = {
 }
 
 
-def admit(api: Api, *, read_only: bool = True) -> None:
+def add_auditor_key(api: Api, *, read_only: bool = True) -> None:
     """Configure an API key for an auditor."""
     settings = api.services.settings
     keys = (ApiKey(hash=hash_secret("looks"), purpose="Auditor", read_only=read_only),)
@@ -33,18 +33,18 @@ def admit(api: Api, *, read_only: bool = True) -> None:
 
 async def test_auditor_sees_every_admin_page_without_buttons() -> None:
     async with open_planted() as api:
-        admit(api)
+        add_auditor_key(api)
         admin, auditor = await administrator(api), await Browser(api).log_in("looks")
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if path == "events" or path.startswith("login"):
                 continue
             address = address_of(path, route, BOB.place)
             page, theirs = await auditor.get(address), await admin.get(address)
-            if path in FORMS or (route.who is Who.SCOPED and route.html):
+            if path in FORMS or (route.who is Role.SCOPED and route.html):
                 assert page.status == 403, path
                 continue
             assert page.status == theirs.status == 200, path
-            shown, all = (words(each.text if route.html else each.body) for each in (page, theirs))
+            shown, all = (find_marker_words(each.text if route.html else each.body) for each in (page, theirs))
             missing = {BOB.mark("domain")} if path == "dns" else set()  # in snippets for config.yml
             assert all - missing <= shown <= all, path
             data, theirs = await auditor.json(address), await admin.json(address)
@@ -57,14 +57,14 @@ async def test_auditor_sees_every_admin_page_without_buttons() -> None:
 
 async def test_auditor_is_refused_by_every_form() -> None:
     async with open_planted() as api:
-        admit(api)
+        add_auditor_key(api)
         auditor = await Browser(api).log_in("looks")
         token, before = (await auditor.get()).form("logout").values["form_token"], snapshot(api)
-        for path, form in posts(api):
+        for path, form in post_routes(api):
             if path != "logout":
-                page = await auditor.post(path, filled(form.fields, BOB.place) | {"form_token": token})
+                page = await auditor.post(path, fill_placeholders(form.fields, BOB.place) | {"form_token": token})
                 assert (page.status, "BEGIN" in page.body) == (403, False), path
-                assert words(page.body) & SECRETS == set()
+                assert find_marker_words(page.body) & SECRETS == set()
         assert snapshot(api) == before
 
 
@@ -82,7 +82,7 @@ def api_routes(api: Api) -> Iterator[tuple[str, str]]:
 
 async def test_auditor_can_read_but_not_write_through_the_api() -> None:
     async with open_planted() as api:
-        admit(api)
+        add_auditor_key(api)
         before, tried = snapshot(api), set[str]()
         for method, path in api_routes(api):
             response = await api.client.open(path, method=method, headers=KEY, json={})
@@ -102,10 +102,10 @@ async def test_auditor_can_read_but_not_write_through_the_api() -> None:
 
 async def test_changing_read_only_flag_ends_the_session() -> None:
     async with open_planted() as api:
-        admit(api, read_only=False)
+        add_auditor_key(api, read_only=False)
         browser = await Browser(api).log_in("looks")
         assert (await browser.get("token-create")).status == 200
-        admit(api)
+        add_auditor_key(api)
         assert (await browser.get("token-create")).goes_to.startswith("login")
         await browser.log_in("looks")
         assert (await browser.get("token-create")).status == 403

@@ -15,13 +15,13 @@ from acme_manager.web.bulk_operations import BulkOperationDraft, group_failures_
 from acme_manager.web.forms import Form
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.orders.test_fallback import second_ca
-from tests.unit.services.world import ALICE, NOW, MovableClock, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import administrator, owner
 
 
 async def make(api: Api, clock: MovableClock, *owners: str) -> None:
     for name in owners:
-        await api.world.certificates.request(attrs.evolve(ALICE, username=name), wish())
+        await api.world.certificates.request(attrs.evolve(ALICE, username=name), certificate_params())
     clock.at = NOW + timedelta(hours=1)
 
 

@@ -20,7 +20,7 @@ from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuanceFailed, StorageUnavailable
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 KEPT = certificate("www.example", issuer="test", name="web", san="*.xn--mller-kva.example", labels="env=prod")
@@ -141,7 +141,7 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
         again = "certificate-request?owner=alice&domain=example.com&issuer=test"
         assert page.root.all("a", class_="button", href=again)
         assert (await alice.json(address)).json["attempts"][0]["error"] == "no such zone"
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         page = await alice.get(address)
         assert page.id("whole").all(id="chain")
         assert (await (await owner(api, username="bob")).get(address)).status == 404
@@ -170,7 +170,7 @@ async def test_failed_request_is_retried_with_all_parameters() -> None:
     async with open_api(before=refuse) as api:
         request_body = {"san": "www.example.com,b.example.com", "key_type": "RSA3072", "labels": "env=prod"}
         with pytest.raises(IssuanceFailed):
-            await api.world.certificates.request(ALICE, wish(name="shop", **request_body))
+            await api.world.certificates.request(ALICE, certificate_params(name="shop", **request_body))
         alice = await owner(api)
         for address in ("certificate?owner=alice&name=shop", ""):
             page = await alice.get(address)
@@ -195,13 +195,13 @@ async def test_only_failed_requests_can_be_dismissed() -> None:
         assert "has been dismissed" in page.said
         assert "alert needs attention" not in page.text
         assert api.world.certificates.list(ALL_CERTIFICATES) == []
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         assert (await alice.post("certificate-dismiss", fields | token)).status == 409
 
 
 async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, wish())
+        stored = await api.world.certificates.request(ALICE, certificate_params())
         admin, address = await administrator(api), "certificate?owner=alice&issuer=test&domain=example.com"
         page = await admin.get(address)
         assert stored.certificate.serial in page.id("versions").text
@@ -221,7 +221,7 @@ async def test_page_shows_chain_and_versions_and_survives_storage_outage() -> No
 
 async def test_manually_deleted_secret_is_not_reported_as_unreadable() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         await api.world.storage.purge("certificates/alice/test/example.com")
         page = await (await administrator(api)).get("certificate?owner=alice&issuer=test&domain=example.com")
         assert "no longer in storage. Its secret was deleted directly in storage" in page.said

@@ -18,7 +18,7 @@ from acme_manager.errors import IssuerUnavailable
 from tests.unit.api.served import Follower
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, Form, administrator, owner
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
@@ -31,12 +31,12 @@ POSTS = PAGES | dict.fromkeys(
 
 
 @asynccontextmanager
-async def with_one(**facts: object) -> AsyncIterator[tuple[Api, StoredCertificate]]:
+async def open_with_certificate(**facts: object) -> AsyncIterator[tuple[Api, StoredCertificate]]:
     """Open a node on which Alice has a certificate."""
     cluster = Follower()
     cluster.leading = True
     async with open_api(cluster=cluster, waits=ForwardingTimeouts(leader_election=0.05, retry_delay=0.01)) as api:
-        yield api, await api.services.certificates.request(ALICE, wish(**facts))
+        yield api, await api.services.certificates.request(ALICE, certificate_params(**facts))
 
 
 async def form_on(browser: Browser, page: str, query: str = OF_EXAMPLE) -> Form:
@@ -44,7 +44,7 @@ async def form_on(browser: Browser, page: str, query: str = OF_EXAMPLE) -> Form:
 
 
 async def test_changing_names_places_an_order_but_changing_labels_does_not() -> None:
-    async with with_one(san="xn--bcher-kva.example.com", labels="env=test") as (api, first):
+    async with open_with_certificate(san="xn--bcher-kva.example.com", labels="env=test") as (api, first):
         alice = await owner(api)
         form = await form_on(alice, "certificate-update")
         assert (form.values["san"], form.values["labels"]) == ("bücher.example.com", "env=test")
@@ -66,7 +66,7 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
 
 
 async def test_form_input_survives_session_expiry() -> None:
-    async with with_one(san="www.example.com", labels="env=test", bundle=True) as (api, _):
+    async with open_with_certificate(san="www.example.com", labels="env=test", bundle=True) as (api, _):
         alice, anna = await owner(api), await administrator(api)
         request_body = {"san": "www.example.com\nshop.example.com", "labels": "env=prod"}
         new = {"username": "bob", "purpose": "b\u00fcro", "scope": ("read", "update"), "duration": "7d"}
@@ -88,7 +88,7 @@ async def test_form_input_survives_session_expiry() -> None:
 
 async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
     csr = csr_for("example.com")
-    async with with_one(csr=csr, key_type="EC384") as (api, _):
+    async with open_with_certificate(csr=csr, key_type="EC384") as (api, _):
         alice = await owner(api)
         form = await form_on(alice, "certificate-update")
         assert form.values["key"] == "kept"
@@ -103,14 +103,14 @@ async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
 
 
 async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
-    async with with_one(name="shop") as (api, _):
+    async with open_with_certificate(name="shop") as (api, _):
         alice = await owner(api)
         form = await form_on(alice, "certificate-update", "owner=alice&name=shop")
         page = await alice.submit(form, domain="other.example", labels="a=b")
         assert page.goes_to == "certificate?owner=alice&name=shop&said=changing"
         await api.settle()
         assert api.services.certificates.get_metadata(CertificateId("alice", name="shop")).domain == "other.example"
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         admin = await administrator(api)
         form = await form_on(admin, "certificate-update")
         missing = await admin.submit(form, domain="other.example")
@@ -119,9 +119,9 @@ async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
 
 
 async def test_owner_and_admin_renew_with_one_click() -> None:
-    async with with_one() as (api, first):
+    async with open_with_certificate() as (api, first):
         for browser in (await owner(api), await administrator(api)):
-            token = await token_of(browser)
+            token = await csrf_token_of(browser)
             page = await browser.post("certificate-renew", {**NAMED, "form_token": token})
             assert page.goes_to == f"certificate?{OF_EXAMPLE}&said=renewing"
             await api.settle()
@@ -132,7 +132,7 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
 
 
 async def test_replaced_versions_are_listed_and_revoked_with_one_click() -> None:
-    async with with_one() as (api, first):
+    async with open_with_certificate() as (api, first):
         alice = await owner(api)
         assert not (await alice.get(f"certificate?{OF_EXAMPLE}")).has_form("certificate-revoke-earlier")
         await api.services.certificates.renew(EXAMPLE, "a test")
@@ -147,7 +147,7 @@ async def test_replaced_versions_are_listed_and_revoked_with_one_click() -> None
 
 
 async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> None:
-    async with with_one() as (api, first):
+    async with open_with_certificate() as (api, first):
         served = InstalledCertificate(
             issuer="test",
             domain="example.com",
@@ -178,7 +178,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
 
 async def test_deletion_requires_confirmation_and_revokes_only_on_request() -> None:
     for change, revoked in (({}, []), ({"revoke": "on", "reason": "cessationOfOperation"}, [5])):
-        async with with_one() as (api, _):
+        async with open_with_certificate() as (api, _):
             admin = await administrator(api)
             form = await form_on(admin, "certificate-delete")
             assert list((await admin.submit(form, confirm="")).wrong()) == ["confirm"]
@@ -192,7 +192,7 @@ async def test_deletion_requires_confirmation_and_revokes_only_on_request() -> N
 
 
 async def test_changes_require_ownership_scope_and_csrf_token() -> None:
-    async with with_one() as (api, first):
+    async with open_with_certificate() as (api, first):
         alice, bob = await owner(api), await owner(api, username="bob")
         reader = await owner(api, Scope.READ, Scope.CREATE)
         for page in PAGES:
@@ -202,8 +202,8 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
             assert (await alice.get(f"{page}?owner=alice&name=none")).status == 404
         values = {**NAMED, "confirm": "example.com", "reason": "superseded", "days": "30"}
         for post in POSTS:
-            assert (await bob.post(post, {**values, "form_token": await token_of(bob)})).status == 404
-            assert (await reader.post(post, {**values, "form_token": await token_of(reader)})).status == 403
+            assert (await bob.post(post, {**values, "form_token": await csrf_token_of(bob)})).status == 404
+            assert (await reader.post(post, {**values, "form_token": await csrf_token_of(reader)})).status == 403
             assert (await alice.post(post, values)).status == 403
             assert (await Browser(api).post(post, values)).status == 401
         await api.settle()
@@ -212,7 +212,7 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
 
 
 async def test_forms_keep_input_when_there_is_no_leader() -> None:
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         admin, cluster = await administrator(api), api.world.cluster
         forms = {page: await form_on(admin, page) for page in PAGES}
         assert isinstance(cluster, Follower)
@@ -223,7 +223,7 @@ async def test_forms_keep_input_when_there_is_no_leader() -> None:
             assert response.status == 503
             assert "no node leads yet" in response.said
             assert typed.items() <= response.form(page).values.items()
-        token = await token_of(admin)
+        token = await csrf_token_of(admin)
         assert (await admin.post("certificate-renew", {**NAMED, "form_token": token})).status == 503
 
 
@@ -233,7 +233,7 @@ async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:
             raise IssuerUnavailable("the CA does not answer")
 
     async with open_api(before=before) as api:
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         alice = await owner(api)
         form = await form_on(alice, "certificate-revoke")
         assert (await alice.submit(form, reason="superseded", confirm="example.com")).status == 303
@@ -242,7 +242,7 @@ async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:
         assert "does not answer" in str(api.services.certificates.get_attempts(EXAMPLE)[0])
 
 
-async def token_of(browser: Browser) -> str:
+async def csrf_token_of(browser: Browser) -> str:
     found = (await browser.get("certificates")).form("logout").values["form_token"]
     assert isinstance(found, str)
     return found

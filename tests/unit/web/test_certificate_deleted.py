@@ -6,11 +6,11 @@ from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
 from tests.unit.api.test_audit import audited
 from tests.unit.web.browser import administrator, owner
-from tests.unit.web.test_certificate_changes import EXAMPLE, NAMED, OF_EXAMPLE, form_on, with_one
+from tests.unit.web.test_certificate_changes import EXAMPLE, NAMED, OF_EXAMPLE, form_on, open_with_certificate
 
 
 async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
-    async with with_one() as (api, first), audited(api):
+    async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)
         ways = "message", "audit log", "address"
         for way in ways:
@@ -31,7 +31,7 @@ async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_u
 
 
 async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() -> None:
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         await api.services.removal.delete(EXAMPLE, revoke=False)
         reader = await owner(api, Scope.READ)
         page = await reader.get(f"certificate?{OF_EXAMPLE}")
@@ -45,7 +45,7 @@ async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() 
 
 
 async def test_deleted_certificate_page_reports_storage_outage() -> None:
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         admin = await administrator(api)
         await api.services.removal.delete(EXAMPLE, revoke=False)
         api.world.storage.down = StorageUnavailable("Vault is sealed")
@@ -57,7 +57,7 @@ async def test_deleted_certificate_page_reports_storage_outage() -> None:
 
 
 async def test_revoked_certificate_cannot_be_restored() -> None:
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         await api.services.removal.delete(EXAMPLE, revoke=True)
         page = await (await administrator(api)).get(f"certificate?{OF_EXAMPLE}")
         assert not page.has_form("certificate-restore")

@@ -23,7 +23,7 @@ from tests.unit.api.served import Follower
 from tests.unit.api.test_audit import open_audited
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, preflight, wish
+from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 EXAMPLE_NAMES = (parse_identifier("example.com"),)
@@ -67,7 +67,7 @@ async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> N
     async with open_api() as api:
         finance = attrs.evolve(ALICE, username="finance")
         await api.world.certificates.request(
-            finance, wish(domain="*.example.com", san="example.com", dns_challenge="auto")
+            finance, certificate_params(domain="*.example.com", san="example.com", dns_challenge="auto")
         )
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
@@ -202,7 +202,7 @@ async def token_of(browser: Browser) -> str:
 async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
     async with open_api() as api:
         api.token(username="alice")
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "alcie", "domain": "example.com", "issuer": "test"}
@@ -237,7 +237,7 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
             in (await alice.post("certificate-check", form.values)).id("ahead").text
         )
 
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         page = await alice.post("certificate-check", form.with_({"domain": "example.com", "issuer": "test"}))
         assert "already exists" in page.said
 
@@ -272,7 +272,7 @@ async def test_issuers_show_description_and_last_used_is_preselected() -> None:
         page = await alice.get(FORM)
         assert (page.form(FORM).values["issuer"], "test · For tests" in page.id("in-issuer").text) == ("", True)
         assert "For tests" in (await alice.get("issuers")).text
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         assert (await alice.get(FORM)).form(FORM).values["issuer"] == "test"
         assert (await alice.get(f"{FORM}?issuer=bare")).form(FORM).values["issuer"] == "bare"
 

@@ -23,7 +23,7 @@ MANY = (
 )
 
 
-def keep(api: Api, *certificates: Certificate) -> None:
+def publish_certificates(api: Api, *certificates: Certificate) -> None:
     for record in certificates:
         api.world.state.publish_certificate(record)
 
@@ -32,13 +32,13 @@ def titles(page: Page) -> list[str]:
     return [row.all("a")[0].text for row in page.root.all("th", scope="row")]
 
 
-def heads(page: Page) -> list[str]:
+def column_headings(page: Page) -> list[str]:
     return [head.text for head in page.root.one("thead").all("th") if head.all("a") or head.text == "Hosts"]
 
 
 async def test_rows_are_searched_filtered_and_sorted() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
         for address, expected in (
             ("certificates?q=MUELLER", ["mueller"]),
@@ -57,7 +57,7 @@ async def test_rows_are_searched_filtered_and_sorted() -> None:
 
 async def test_quick_filters_link_to_their_rows_and_keep_other_filters() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
         page = await admin.get("certificates?q=example")
         shown = {link.text: link["href"] for link in page.root.all("a", class_="quick-filter")}
@@ -68,25 +68,25 @@ async def test_quick_filters_link_to_their_rows_and_keep_other_filters() -> None
 
 async def test_columns_are_in_the_url_and_remembered() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
-        usual = heads(await admin.get("certificates"))
+        usual = column_headings(await admin.get("certificates"))
         assert usual == ["Status", "Domain", "Issuer", "Owner", "Expires", "Next renewal", "Labels"]
         page = await admin.get("certificates?columns=hosts&columns=serial&columns=domain&columns=x&remember=columns")
-        assert heads(page) == ["Domain", "Serial", "Hosts"]
+        assert column_headings(page) == ["Domain", "Serial", "Hosts"]
         assert "columns=domain%2Cserial%2Chosts" in page.root.one("thead").all("a")[0]["href"]
-        assert heads(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
-        assert heads(await admin.get("certificates?columns=issuer")) == ["Issuer"]  # a link from another user
-        assert heads(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
+        assert column_headings(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
+        assert column_headings(await admin.get("certificates?columns=issuer")) == ["Issuer"]  # a link from another user
+        assert column_headings(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
 
 
 async def test_owner_sees_own_certificates_without_owner_column() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         alice = await owner(api, Scope.READ)
         page = await alice.get("certificates")
         assert sorted(titles(page)) == ["*.a.example", "b.example", "mueller"]
-        assert "Owner" not in heads(page)
+        assert "Owner" not in column_headings(page)
         assert "bob" not in page.body
         assert "certificate-request" not in page.body
         assert not page.root.all("input", name="serials")
@@ -113,7 +113,7 @@ async def test_empty_list_shows_first_steps() -> None:
 
 async def test_invalid_query_shows_table_with_error() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
         for address in ("sort=colour", "condition=odd", "limit=many", "expiring=-1", "offset=99999999999"):
             page = await admin.get(f"certificates?{address}")
@@ -124,7 +124,7 @@ async def test_invalid_query_shows_table_with_error() -> None:
 
 async def test_csv_export_has_all_matches_and_no_formulas() -> None:
     async with open_api() as api:
-        keep(api, *MANY, certificate("d.example", issuer="test", labels="=1+1", profile="@SUM(A1)"))
+        publish_certificates(api, *MANY, certificate("d.example", issuer="test", labels="=1+1", profile="@SUM(A1)"))
         response = await (await administrator(api)).get("certificates-csv?sort=domain&limit=1&offset=3")
         assert response.headers["Content-Disposition"] == 'attachment; filename="certificates.csv"'
         rows = list(csv.DictReader(io.StringIO(response.body)))
@@ -142,7 +142,9 @@ async def test_csv_export_has_all_matches_and_no_formulas() -> None:
 
 async def test_long_exports_are_complete() -> None:
     async with open_api() as api:
-        keep(api, *(certificate(f"{number}.example", issuer="test", labels=f"a={'x' * 5000}") for number in range(90)))
+        publish_certificates(
+            api, *(certificate(f"{number}.example", issuer="test", labels=f"a={'x' * 5000}") for number in range(90))
+        )
         admin = await administrator(api)
         assert len((await admin.get("certificates-csv")).body.splitlines()) == 91
         assert len((await admin.json("certificates")).json) == 90
@@ -152,7 +154,7 @@ async def test_serial_numbers_are_protected_from_rounding_in_csv_and_unchanged_i
     serials = {"a.example": "5108180234714197", "b.example": "12e45", "c.example": "7e4d12"}
     async with open_api() as api:
         known = (certificate(name, issuer="test", serial=one, labels=f"old={one}") for name, one in serials.items())
-        keep(api, *known)
+        publish_certificates(api, *known)
         admin, found = await administrator(api), []
         for accept in ("text/html", "*/*"):
             text = (await admin.get("certificates-csv?sort=domain", Accept=accept)).body
@@ -164,7 +166,7 @@ async def test_serial_numbers_are_protected_from_rounding_in_csv_and_unchanged_i
 
 async def test_json_has_go_compatible_records_with_effective_challenge() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
         response = await admin.json("certificates")
         records = {item["domain"]: item for item in response.json}
@@ -180,7 +182,7 @@ async def test_json_has_go_compatible_records_with_effective_challenge() -> None
 
 async def test_admin_starts_bulk_operation_from_selection() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         page = await (await administrator(api)).get("certificates?issuer=test")
         boxes = page.root.all("input", name="serials")
         assert [checkbox["value"] for checkbox in boxes] == [

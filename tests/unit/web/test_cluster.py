@@ -19,7 +19,7 @@ from tests.unit.services.world import NOW
 from tests.unit.web.browser import Browser, administrator, owner
 
 
-class Three(SingleNode):
+class ThreeNodeCluster(SingleNode):
     """A cluster with a leader, a dead node and a voter that was never seen. The last two can be forgotten."""
 
     def __init__(self) -> None:
@@ -51,12 +51,12 @@ class Three(SingleNode):
         self.forgotten.append(name)
 
 
-class Stopped(Three):
+class Stopped(ThreeNodeCluster):
     def describe_members(self) -> list[dict[str, Any]]:
         return [one | {"status": "left"} if one["name"] == "node-2" else one for one in super().describe_members()]
 
 
-class Leaderless(Three):
+class Leaderless(ThreeNodeCluster):
     def is_leader(self) -> bool:
         return False
 
@@ -76,7 +76,7 @@ class Two(SingleNode):
 
 
 async def test_page_shows_members_leader_and_missing_nodes() -> None:
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         page = await (await administrator(api)).get("cluster")
         picture = page.root.one("svg", class_="ring")
         assert picture["role"] == "img"
@@ -108,7 +108,7 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
     async def look() -> HealthResults:
         return {CLUSTER_COMPONENT: describe_down_voters(servers, 0)}
 
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         for host, more in (("10.0.0.2", []), ("10.0.0.3", ["Embedded storage on this node needs attention (cluster)"])):
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
             await api.services.dependencies.run_probe(look)
@@ -128,7 +128,7 @@ async def test_without_quorum_every_page_warns_that_changes_are_impossible() -> 
 
 
 async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
-    async with open_api(replaced={"cluster": Three()}) as api:
+    async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         alice = await owner(api, Scope.READ)
         page = await alice.get("cluster")
         assert page.root.all("svg", class_="ring")
@@ -143,7 +143,7 @@ async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
 
 
 async def test_member_is_forgotten_after_typed_confirmation() -> None:
-    async with open_api(replaced={"cluster": (cluster := Three())}) as api:
+    async with open_api(replaced={"cluster": (cluster := ThreeNodeCluster())}) as api:
         admin = await administrator(api)
         page = await admin.get("cluster-forget?name=node-2")
         assert (
@@ -165,7 +165,7 @@ async def test_stopped_member_can_be_forgotten_immediately() -> None:
 
 
 async def test_live_or_unknown_member_cannot_be_forgotten() -> None:
-    async with open_api(replaced={"cluster": (cluster := Three())}) as api:
+    async with open_api(replaced={"cluster": (cluster := ThreeNodeCluster())}) as api:
         admin = await administrator(api)
         assert (await admin.get("cluster-forget?name=node-1")).status == 409
         assert (await admin.get("cluster-forget?name=node-9")).status == 404
@@ -188,7 +188,7 @@ async def test_resync_shows_corrections() -> None:
         assert "alice/test/a.example" in page.text
 
 
-class TwoFiles(NodeStatusExchange):
+class MixedConfigCluster(NodeStatusExchange):
     """A cluster in which two nodes have different `config.yml` files."""
 
     config_digest = "b" * 12
@@ -199,7 +199,7 @@ class TwoFiles(NodeStatusExchange):
 
 async def test_a_node_whose_configuration_differs_is_marked() -> None:
     cluster = Two("node-1")
-    watch = TwoFiles(cluster, cast("Settings", None))
+    watch = MixedConfigCluster(cluster, cast("Settings", None))
     async with open_api(replaced={"cluster": cluster, "node_watch": watch}) as api:
         page = await (await administrator(api)).get("cluster")
         rows = [row.text for row in page.id("cluster-now").one("tbody").all("tr")]

@@ -24,17 +24,19 @@ from acme_manager.domain.keys import build_x509_name
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.domain.test_pem_files import BEGIN, LEAF
-from tests.unit.services.discovery.test_inventory import told
-from tests.unit.services.world import ALICE, MovableClock, wish, with_limits
+from tests.unit.services.discovery.test_inventory import build_report
+from tests.unit.services.world import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.web.browser import Page, administrator, owner
 
 TYPES = ("ec256", "ec256", "ec384", "ec256", "ec384")
 
 
-async def furnish(api: Api) -> None:
+async def create_sample_certificates(api: Api) -> None:
     """Create five certificates: two deployed, one only installed, and two without host reports."""
     issued_record = [
-        (await api.world.certificates.request(ALICE, wish(domain=f"{number}.example", key_type=kind))).certificate
+        (
+            await api.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example", key_type=kind))
+        ).certificate
         for number, kind in enumerate(TYPES)
     ]
     seen = ServedCertificateProbe(ok=True, at="2026-11-24T12:00:00Z")
@@ -54,7 +56,7 @@ def shown(page: Page, card: str) -> Mapping[str, str]:
 
 async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await furnish(api)
+        await create_sample_certificates(api)
         browser = await administrator(api)
         page, table = await browser.get("readiness"), await browser.get("readiness-csv")
         inventory = await browser.get("readiness-cyclonedx")
@@ -113,7 +115,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
 
 async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
     async with open_api(common=CommonConfig(cert_days_renewal="20-30")) as api, audited(api):
-        await furnish(api)
+        await create_sample_certificates(api)
         with_limits(api.services.settings, "letsencrypt")
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
@@ -134,7 +136,11 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
         made = []
         for number, purposes in enumerate((both, both[:1], both[::-1], both[1:], [])):
             api.world.ca.purposes = purposes
-            made.append((await api.world.certificates.request(ALICE, wish(domain=f"{number}.example"))).certificate)
+            made.append(
+                (
+                    await api.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
+                ).certificate
+            )
         browser = await administrator(api)
         page = await browser.get("readiness")
         assert [link.text for link in page.id("losing").all("a")] == ["0.example", "2.example"]
@@ -155,14 +161,14 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
 
 async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
-        await furnish(api)
+        await create_sample_certificates(api)
         witness, sightings = api.services.witness, api.services.discovery
         gone = api.world.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))
         await api.world.storage.purge(path)
         with sightings.watch_shared_map():
-            await sightings.record_submission("alice", told("nmap", (LEAF, "10.0.0.1:443")))
+            await sightings.record_submission("alice", build_report("nmap", (LEAF, "10.0.0.1:443")))
             report, page = await witness.build_report(), await (await administrator(api)).get("readiness")
         assert (report.total, report.unread, sum(report.counts["key"].values())) == (5, 1, 4)
         assert report.elsewhere == {"unknown": 1}
@@ -177,11 +183,11 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
         key, SHA256()
     )
     async with open_api(clock=MovableClock()) as api:
-        await furnish(api)
+        await create_sample_certificates(api)
         browser = await administrator(api)
         assert "None found" in (await browser.get("inventory")).id("weak").text
         await api.services.discovery.record_submission(
-            "", told("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
+            "", build_report("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
         )
 
         weaknesses = (await browser.get("inventory")).id("weak").text

@@ -9,11 +9,11 @@ from acme_manager.domain.keys import key_to_pem
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
-from tests.unit.domain.test_pem_files import KEY, LEAF, made, pem, scan
-from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.domain.test_pem_files import KEY, LEAF, make_certificate, pem, scan
+from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import administrator, owner
 
-SHOP = made("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA")
+SHOP = make_certificate("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA")
 
 
 async def test_uploaded_certificate_can_be_taken_over_with_prefilled_request() -> None:
@@ -71,7 +71,9 @@ async def test_certificate_is_ignored_with_reason_until_a_date() -> None:
         ):
             assert invalid in (await admin.submit(form, **changed)).wrong()
         await admin.submit(form, why="The shop's own", until=f"{NOW + timedelta(days=60):%Y-%m-%d}")
-        renewed = made("shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA", serial=78)
+        renewed = make_certificate(
+            "shop.example.com", "shop.example.com", "www.shop.example.com", by="Other CA", serial=78
+        )
         await admin.submit((await admin.get("findings-add")).form("findings-add"), text=pem(renewed))
         assert [item["verdict"] for item in (await admin.json("findings")).json] == ["known", "known"]
         assert "The shop's own" in (await admin.get(found)).text
@@ -79,7 +81,7 @@ async def test_certificate_is_ignored_with_reason_until_a_date() -> None:
 
 async def test_report_token_cannot_read_and_other_tokens_can_report() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(domain="www.example.com", issuer="test"))
+        await api.world.certificates.request(ALICE, certificate_params(domain="www.example.com", issuer="test"))
         found = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "a:443"}]}
         for scope, seen in ((Scope.REPORT, 0), (Scope.READ, 1)):
             headers = api.token(scope)
@@ -97,7 +99,9 @@ async def test_certificate_with_a_managed_successor_is_called_replaced() -> None
     async with open_api() as api:
         alice = await owner(api)
         await alice.submit((await alice.get("findings-add")).form("findings-add"), text=pem(SHOP))
-        await api.world.certificates.request(ALICE, wish(domain="shop.example.com", san="www.shop.example.com"))
+        await api.world.certificates.request(
+            ALICE, certificate_params(domain="shop.example.com", san="www.shop.example.com")
+        )
         (row,) = (await alice.get("findings")).id("found").one("tbody").all("tr")
         assert " Replaced " in row.text
         (found,) = (await alice.json("findings")).json

@@ -12,7 +12,7 @@ from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import open_audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 QUERY = "owner=alice&issuer=test&domain=example.com"
@@ -27,7 +27,7 @@ async def downloads(api: Api) -> list[tuple[str, str, int]]:
 
 async def test_pem_is_the_leaf_its_chain_or_both() -> None:
     async with open_api() as api:
-        stored = await api.world.certificates.request(ALICE, wish())
+        stored = await api.world.certificates.request(ALICE, certificate_params())
         reader = await owner(api, Scope.READ)
         found = {
             part: await reader.get(f"certificate-file?{QUERY}&part={part}") for part in ("leaf", "chain", "fullchain")
@@ -50,7 +50,7 @@ async def test_pem_is_the_leaf_its_chain_or_both() -> None:
 
 async def test_owner_downloads_private_key_and_it_is_audited() -> None:
     async with open_audited() as api:
-        stored = await api.world.certificates.request(ALICE, wish())
+        stored = await api.world.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         response = await alice.submit((await alice.get(PAGE)).form("certificate-key"))
         assert response.body == stored.private_key
@@ -65,7 +65,7 @@ async def test_owner_downloads_private_key_and_it_is_audited() -> None:
 
 async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
     async with open_audited() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         form = (await alice.get(f"certificate-pkcs12?{QUERY}")).form("certificate-pkcs12")
         refused = await alice.submit(form, password="")
@@ -83,7 +83,7 @@ async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
 
 async def test_nobody_else_gets_the_private_key() -> None:
     async with open_audited() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         alice = await owner(api, Scope.READ)
         form = (await alice.get(PAGE)).form("certificate-key")
 
@@ -107,7 +107,7 @@ async def test_nobody_else_gets_the_private_key() -> None:
 
 async def test_host_generated_key_is_not_offered() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         alice = await owner(api)
         page = await alice.get(PAGE)
         assert not page.has_form("certificate-key")

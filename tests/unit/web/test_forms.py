@@ -9,13 +9,13 @@ from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.errors import EditConflict
 from acme_manager.web.forms import Form, check_no_concurrent_edit, rebase_form
 from tests.unit.web.browser import administrator, owner
-from tests.unit.web.test_certificate_changes import EXAMPLE, form_on, with_one
+from tests.unit.web.test_certificate_changes import EXAMPLE, form_on, open_with_certificate
 
 UPDATE = "certificate-update"
 
 
 async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
-    async with with_one(labels="env=test", san="www.example.com") as (api, _):
+    async with open_with_certificate(labels="env=test", san="www.example.com") as (api, _):
         alice, admin = await owner(api), await administrator(api)
         first, second = await form_on(alice, UPDATE), await form_on(admin, UPDATE)
         assert (await alice.submit(first, san="www.example.com\nshop.example.com")).status == 303
@@ -36,7 +36,7 @@ async def test_second_edit_shows_the_conflict_and_can_continue() -> None:
 
 
 async def test_renewal_or_identical_change_is_no_conflict() -> None:
-    async with with_one(labels="env=test") as (api, _):
+    async with open_with_certificate(labels="env=test") as (api, _):
         alice, admin = await owner(api), await administrator(api)
         first, second = await form_on(alice, UPDATE), await form_on(admin, UPDATE)
         await api.services.certificates.renew(EXAMPLE, "test")
@@ -50,7 +50,7 @@ async def test_renewal_or_identical_change_is_no_conflict() -> None:
 
 
 async def test_removal_is_refused_if_certificate_changed_since_confirmation_page() -> None:
-    async with with_one() as (api, _):
+    async with open_with_certificate() as (api, _):
         admin = await administrator(api)
         for page in ("certificate-revoke", "certificate-delete"):
             form = await form_on(admin, page)

@@ -19,7 +19,7 @@ from acme_manager.web.guides import ServerEndpoint, SetupGuide, build_installati
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 
 PAGE = "certificate?owner=alice&issuer=test&domain=example.com"
@@ -79,7 +79,7 @@ def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_g
 
 async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         admin = await administrator(api)
         page = await admin.get(PAGE)
         assert "http://localhost/api/v1/certificate/test/example.com" in copied(page)
@@ -104,7 +104,7 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
 
 async def test_no_guide_without_read_permission() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         reader = await owner(api, Scope.READ)
         assert "TOKEN" in copied(await reader.get(PAGE))
         assert not (await (await owner(api, Scope.UPDATE)).get(PAGE)).root.all(id="install")
@@ -123,7 +123,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         certificate = api.services.certificates.list(ALL_CERTIFICATES)[0]
         leaf = replace((await api.services.certificates.get_chain(certificate.id))[0], usages=("client auth",))
 
@@ -141,7 +141,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
 
 async def test_pages_explain_second_host_for_host_generated_key() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         admin = await administrator(api)
         adding = await admin.get("host-add")
         assert "No certificate yet" not in adding.text

@@ -21,7 +21,7 @@ from acme_manager.domain.host_report import AgentHostReport, InstalledCertificat
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.web.page import TLS_EXTENSION
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, wish
+from tests.unit.services.world import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 from tests.unit.web.test_login import configure
 
@@ -29,13 +29,13 @@ KEY = "alice/test/example.com"
 PAGE = f"host-add?certificate={KEY}"
 
 
-async def page_with_line(api: Api) -> tuple[Page, str]:
+async def page_with_install_command(api: Api) -> tuple[Page, str]:
     admin = await administrator(api)
     page = await admin.submit((await admin.get(PAGE)).form("host-add"))
     return page, page.id("line").all("pre")[0].text
 
 
-def said_by(script: str, **environ: str) -> str:
+def run_aborting_script(script: str, **environ: str) -> str:
     """Run a script that is expected to abort, and return its output."""
     run = subprocess.run(
         ["sh"], input=script, capture_output=True, text=True, timeout=60, check=False, env=os.environ | environ
@@ -74,7 +74,7 @@ def test_install_script_explains_in_one_sentence_why_agent_is_unavailable(
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     script = install_script("deb amd64 agent.deb 1.0 0123")
-    assert said_by(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == said
+    assert run_aborting_script(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == said
 
 
 def test_unsupported_system_is_pointed_to_acme_clients(tmp_path: Path) -> None:
@@ -84,32 +84,34 @@ def test_unsupported_system_is_pointed_to_acme_clients(tmp_path: Path) -> None:
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     script = install_script("rpm x86_64 agent.rpm 1.0 0123")
-    (output,) = said_by(script, PATH=str(tmp_path)).splitlines()
+    (output,) = run_aborting_script(script, PATH=str(tmp_path)).splitlines()
     assert output.endswith("there are ACME clients: https://acme.test/ui/manual/deployment/acme-clients.html")
 
 
 async def test_enrollment_token_is_in_script_but_not_in_logs(capsys: pytest.CaptureFixture[str]) -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
-        await api.world.certificates.request(ALICE, wish())
-        page, line = await page_with_line(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        page, line = await page_with_install_command(api)
         assert "only on hosts that already have the agent" in page.said
         match = re.fullmatch(r"curl -fsS http://localhost(/install/([a-z2-7-]{29})) \| sudo sh", line)
         assert match, line
         for _ in range(2):  # downloading the script does not use up the enrollment token
             script = await (await api.client.get(match[1])).get_data(as_text=True)
             assert f"code={match[2]}\n" in script
-        assert said_by(script.replace('main "$@"', "exit 1")) == ""
+        assert run_aborting_script(script.replace('main "$@"', "exit 1")) == ""
         assert match[2] not in capsys.readouterr().out
 
         error_response = await api.client.get(f"/install/{'a' * 24}")
-        assert "the code is wrong, or older than an hour" in said_by(await error_response.get_data(as_text=True))
+        assert "the code is wrong, or older than an hour" in run_aborting_script(
+            await error_response.get_data(as_text=True)
+        )
 
 
 async def test_unattended_command_waits_for_network_and_fails_without_response(tmp_path: Path) -> None:
     """Otherwise cloud-init and Ansible would consider the host set up."""
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        page, line = await page_with_line(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        page, line = await page_with_install_command(api)
         unattended = page.id("unattended").one("pre").text
         assert unattended == page.id("unattended").one("button")["data-copy"]
         assert line.removesuffix(" | sudo sh") in unattended
@@ -119,13 +121,15 @@ async def test_unattended_command_waits_for_network_and_fails_without_response(t
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
-    assert "--retry" in said_by(unattended, PATH=path, SCRIPT="", CODE="7")
-    assert said_by(unattended, PATH=path, SCRIPT='echo "got $*" >&2; exit 1', CODE="0").endswith("got -yes\n")
+    assert "--retry" in run_aborting_script(unattended, PATH=path, SCRIPT="", CODE="7")
+    assert run_aborting_script(unattended, PATH=path, SCRIPT='echo "got $*" >&2; exit 1', CODE="0").endswith(
+        "got -yes\n"
+    )
 
 
 async def test_install_command_pins_server_key_without_proxy_and_requires_tls() -> None:
     async with open_api(replaced={"agent_packages": AgentPackageRepository("")}) as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
         assert tls.identity
         code, _ = await api.services.host_codes.create_enrollment_code(
@@ -147,7 +151,7 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
 async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
 
         def reports(
@@ -158,7 +162,7 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
             )
             api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
-        page, _ = await page_with_line(api)
+        page, _ = await page_with_install_command(api)
         assert "No hosts yet" in page.id("arrivals").text
         code, _ = await api.services.host_codes.create_enrollment_code(installable)
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
@@ -183,8 +187,8 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
 
 async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        page, line = await page_with_line(api)
+        await api.world.certificates.request(ALICE, certificate_params())
+        page, line = await page_with_install_command(api)
         body = {
             "code": line.partition("/install/")[2].partition(" ")[0],
             "host": "web-1",
@@ -200,7 +204,7 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
 
 async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         api.world.state.publish_certificate(
             Certificate(owner="alice", issuer="test", domain="b.test", acme_account="a")
         )
@@ -224,11 +228,11 @@ async def test_install_command_passes_a_client_certificate_if_the_server_require
         ServerIdentity(b"clients").build_certificate_chain(["ca.test"], MovableClock().now())
     )
     async with open_api(replaced={"agent_packages": AgentPackageRepository("/nowhere")}) as api:
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         api.app.extensions[TLS_EXTENSION] = ServerTlsManager(
             Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem")
         )
-        page, line = await page_with_line(api)
+        page, line = await page_with_install_command(api)
         assert "This server requires a client certificate" in page.id("line").text
         assert " --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key " in line
         script = await (await api.client.get(re.findall(r"/install/\S+", line)[0])).get_data(as_text=True)
@@ -236,6 +240,6 @@ async def test_install_command_passes_a_client_certificate_if_the_server_require
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     path = f"{tmp_path}:{os.environ['PATH']}"
-    assert "-client.tls-key-file=/etc/acme-manager/client.key" in said_by(script, PATH=path)
-    with_other_key = said_by(f"set -- --client.tls-key-file /my.key\n{script}", PATH=path)
+    assert "-client.tls-key-file=/etc/acme-manager/client.key" in run_aborting_script(script, PATH=path)
+    with_other_key = run_aborting_script(f"set -- --client.tls-key-file /my.key\n{script}", PATH=path)
     assert "-client.tls-cert-file=/etc/acme-manager/client.crt -client.tls-key-file=/my.key" in with_other_key

@@ -9,11 +9,11 @@ from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Element, Page, administrator
 
 
-async def let_in(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:
+async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = True) -> dict[str, str]:
     """Enroll a machine, fetch its certificate, and send its report."""
     (found,) = [
         record
@@ -43,8 +43,8 @@ def boxes(page: Page, id: str) -> list[Element]:
 async def test_only_selected_machine_is_removed_when_names_collide() -> None:
     async with open_api() as api, audited(api):
         for domain in ("a.example", "b.example"):
-            await api.world.certificates.request(ALICE, wish(domain=domain))
-        first, second = [await let_in(api, domain, "localhost") for domain in ("a.example", "b.example")]
+            await api.world.certificates.request(ALICE, certificate_params(domain=domain))
+        first, second = [await enroll_machine(api, domain, "localhost") for domain in ("a.example", "b.example")]
         admin = await administrator(api)
         row = (await admin.get("hosts")).id("host-list").one("tbody").one("tr")
         assert "2 machines are enrolled under this name" in row.text
@@ -67,7 +67,7 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert "token has been revoked. Its certificates stay valid" in done.said
         assert [await works(api, one) for one in (first, second)] == [True, False]
 
-        both = await let_in(api, "b.example", "localhost"), await let_in(api, "a.example", "localhost")
+        both = await enroll_machine(api, "b.example", "localhost"), await enroll_machine(api, "a.example", "localhost")
         page = await admin.get("host-remove?owner=alice&host=localhost")
         everything = tuple(checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine"))
         await admin.submit(page.form("host-remove"), typed="alice", machine=everything)
@@ -79,11 +79,11 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
 
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        stranger = await let_in(api, "example.com", "web-1", reports=False)
+        await api.world.certificates.request(ALICE, certificate_params())
+        stranger = await enroll_machine(api, "example.com", "web-1", reports=False)
         admin = await administrator(api)
         assert "web-1 of alice fetched from" in (await admin.get("hosts")).id("unheard").text
-        host = await let_in(api, "example.com", "web-1")
+        host = await enroll_machine(api, "example.com", "web-1")
         page = await admin.get("hosts")
         link = page.id("unheard").all("a")[-1]
         form = (await admin.get(link["href"])).form("host-remove")
@@ -95,8 +95,8 @@ async def test_enrolled_host_without_report_is_listed_and_removed_individually()
 
 async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        host = await let_in(api, "example.com", "web-1", reports=False)
+        await api.world.certificates.request(ALICE, certificate_params())
+        host = await enroll_machine(api, "example.com", "web-1", reports=False)
         api.services.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
         page = await admin.get("hosts")
@@ -109,7 +109,7 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
 
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
-        await api.world.certificates.request(ALICE, wish())
+        await api.world.certificates.request(ALICE, certificate_params())
         (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
         code, _ = await api.services.host_codes.create_enrollment_code(installable)
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
@@ -117,7 +117,7 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
         assert "by '\"'\"'stranger'\"'\"'. A code works only once" in script
         assert "If you did not use it, lock out the host" in script
-        host = await let_in(api, "example.com", "web-1")
+        host = await enroll_machine(api, "example.com", "web-1")
 
         admin = await administrator(api)
         link = next(link for link in (await admin.get("hosts")).id("unheard").all("a") if "replace" in link.text)
@@ -136,8 +136,8 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
 
 async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish())
-        host = await let_in(api, "example.com", "web-1")
+        await api.world.certificates.request(ALICE, certificate_params())
+        host = await enroll_machine(api, "example.com", "web-1")
         api.token(Scope.UPDATE)
         api.token(username="bob")
         request_body: dict[str, Any] = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}

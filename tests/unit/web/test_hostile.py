@@ -12,15 +12,15 @@ from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, Page, administrator, owner
-from tests.unit.web.planting import Things, open_planted, words
-from tests.unit.web.routes import Who, address_of, gets
+from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
+from tests.unit.web.routes import Role, address_of, get_routes
 from tests.unit.web.test_security import check_headers, check_markup
 
 HARM = "<zqtag onclick=alert(1)>\"'><script>alert(2)</script>javascript:alert(3)\x1b[31m\u202e\u2066"
-EVE = Things("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)
+EVE = OwnerData("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)
 
 
-class Odd(SingleNode):
+class HostileCluster(SingleNode):
     """A cluster with a member whose name is an attack string."""
 
     def describe_members(self) -> Any:
@@ -52,17 +52,17 @@ def check(page: Page) -> set[str]:
     assert not page.root.all("zqtag")
     for raw in ("<zqtag", "<script>alert", "\x1b", "\u202e", "\u2066"):
         assert raw not in page.body, raw
-    return words(page.body)
+    return find_marker_words(page.body)
 
 
 async def test_untrusted_text_is_escaped_on_every_page() -> None:
-    async with open_planted(EVE, cluster=Odd()) as api:
+    async with open_planted(EVE, cluster=HostileCluster()) as api:
         plant_more(api)
         seen = set()
         configured = await administrator(api), await owner(api, username=EVE.owner)
         for viewer in configured:
-            for path, route in gets(api):
-                if path != "events" and route.html and (route.who is not Who.ADMIN or viewer is configured[0]):
+            for path, route in get_routes(api):
+                if path != "events" and route.html and (route.who is not Role.ADMIN or viewer is configured[0]):
                     page = await viewer.get(address_of(path, route, EVE.place))
                     assert page.status < 500, (path, page.said)
                     seen |= check(page)
@@ -101,7 +101,7 @@ async def test_caller_supplied_text_is_escaped() -> None:
 async def test_json_cannot_be_sniffed_as_html() -> None:
     async with open_planted(EVE) as api:
         admin = await administrator(api)
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if path == "events":
                 continue
             page = await admin.json(address_of(path, route, EVE.place))

@@ -23,7 +23,7 @@ def report(api: Api, who: str, host: str, *installed: InstalledCertificate) -> N
     api.services.reports.accept_report(who, AgentHostReport(host=host, version="1.2.3", certificates=installed))
 
 
-def has(domain: str, **facts: Any) -> InstalledCertificate:
+def installed_certificate(domain: str, **facts: Any) -> InstalledCertificate:
     return InstalledCertificate(issuer="le", domain=domain, **{"fingerprint": f"of {domain}", **facts})
 
 
@@ -35,13 +35,13 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
     async with open_api() as api:
         for one in ("a.example", "b.example"):
             api.world.state.publish_certificate(certificate(one))
-        report(api, "alice", "calm", has("a.example"), has("b.example"))
+        report(api, "alice", "calm", installed_certificate("a.example"), installed_certificate("b.example"))
         report(
             api,
             "alice",
             "lb-1",
-            has("a.example"),
-            has("b.example", served=ServedCertificateProbe(why="shows 01", serial="1")),
+            installed_certificate("a.example"),
+            installed_certificate("b.example", served=ServedCertificateProbe(why="shows 01", serial="1")),
         )
         report(api, "bob", "mail")
         admin = await administrator(api)
@@ -73,7 +73,7 @@ async def test_outdated_host_shows_expiry_and_fix_command() -> None:
         for name, days in (("a.example", -1), ("b.example", 9)):
             api.world.state.publish_certificate(certificate(name, age=30))
             old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=days)))
-            report(api, "alice", f"host-of-{name}", has(name, fingerprint="before", served=old))
+            report(api, "alice", f"host-of-{name}", installed_certificate(name, fingerprint="before", served=old))
         page = await (await administrator(api)).get("hosts")
         table_rows = rows(page)
         assert "Expired on host expired on" in table_rows["host-of-a.example"]
@@ -98,7 +98,10 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
     async with open_api(clock=clock) as api:
         for host in ("web-0", "web-1", "web-2"):
             report(api, "alice", host)
-        agents = has("a.example"), has("b.example")  # reports of one host, each with a certificate
+        agents = (
+            installed_certificate("a.example"),
+            installed_certificate("b.example"),
+        )  # reports of one host, each with a certificate
         take = api.services.reports.accept_report
         take("alice", AgentHostReport(host="two", certificates=agents[:1]), can_see=agents[0].__eq__)
         clock.at += timedelta(days=8)
@@ -131,7 +134,7 @@ async def test_redelivery_request_reaches_agents_for_a_limited_time() -> None:
             return (await (await api.client.get("/api/v1/events", headers=headers)).get_json()).get("redeliver")
 
         api.world.state.publish_certificate(certificate("a.example"))
-        old = has("a.example", fingerprint="before")
+        old = installed_certificate("a.example", fingerprint="before")
         report(api, "alice", "web-1", old)
         for reason in (
             "refused",

@@ -19,7 +19,7 @@ MANY = (
 )
 
 
-def keep(api: Api, *certificates: Certificate) -> None:
+def publish_certificates(api: Api, *certificates: Certificate) -> None:
     for record in certificates:
         api.world.state.publish_certificate(record)
     api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed("a.example"),)))
@@ -53,7 +53,7 @@ async def leads_to(browser: Browser, href: str) -> int:
 
 async def test_every_count_links_to_its_certificates() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         for browser, total in (await administrator(api), 4), (await owner(api, username="bob"), 1):
             page = await browser.get("inventory")
             shown = list(figures(page))
@@ -65,10 +65,10 @@ async def test_every_count_links_to_its_certificates() -> None:
 
 async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None:
     async with open_api() as api:
-        keep(api, MANY[0])
+        publish_certificates(api, MANY[0])
         admin = await administrator(api)
         assert "None found" in (await admin.get("inventory")).id("weak").text
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         page = await admin.get("inventory")
         weak = page.id("weak").text
         for words in ("RSA keys shorter than 2048 bits", "Host keys", "Certificates without a readable expiry date"):
@@ -84,7 +84,7 @@ async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None
 
 async def test_owner_sees_only_own_counts() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         bob = await owner(api, username="bob")
         page, record = await bob.get("inventory"), (await bob.json("inventory")).json
         assert record["total"] == 1
@@ -97,7 +97,7 @@ async def test_owner_sees_only_own_counts() -> None:
 
 async def test_counts_are_exported_as_json_and_csv() -> None:
     async with open_api() as api:
-        keep(api, *MANY)
+        publish_certificates(api, *MANY)
         admin = await administrator(api)
         record = (await admin.json("inventory")).json
         assert record["issuers"] == {"test": 3, "gone": 1}

@@ -9,8 +9,18 @@ from urllib.parse import urlencode
 from acme_manager.domain.token import Scope, hash_secret
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, Page, administrator, owner
-from tests.unit.web.planting import ALICE, BOB, open_planted, words
-from tests.unit.web.routes import ELSEWHERE, GETS, POSTS, Who, address_of, filled, gets, page_routes, posts
+from tests.unit.web.planting import ALICE, BOB, find_marker_words, open_planted
+from tests.unit.web.routes import (
+    ELSEWHERE,
+    GETS,
+    POSTS,
+    Role,
+    address_of,
+    fill_placeholders,
+    get_routes,
+    page_routes,
+    post_routes,
+)
 from tests.unit.web.test_login import configure
 
 PLANTED = """
@@ -96,14 +106,14 @@ async def test_admins_see_all_markers_except_secrets() -> None:
     """Without this, the tests that other users can't see the markers would prove nothing."""
     async with open_planted() as api:
         admin, seen = await administrator(api), ""
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if not path.startswith(("events", "login")):
                 for ask in (admin.get, admin.json):
                     seen += (await ask(address_of(path, route, BOB.place))).body
         seen += (await admin.get(f"certificates?{VARIANTS[0]}")).body
         planted = set(map(BOB.mark, PLANTED.split()))
-        assert planted - words(seen) == set()
-        assert words(seen) & SECRETS == set()
+        assert planted - find_marker_words(seen) == set()
+        assert find_marker_words(seen) & SECRETS == set()
         assert hash_secret("zqhidden") not in seen
         assert "PRIVATE KEY" not in seen
 
@@ -111,26 +121,26 @@ async def test_admins_see_all_markers_except_secrets() -> None:
 async def test_owner_sees_no_data_of_other_owners_with_any_query() -> None:
     async with open_planted() as api:
         alice, theirs = await owner(api), places(BOB.place)
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if path == "events":
                 continue  # tests/unit/web/test_live.py
-            own = filled(route.query, places(ALICE.place))
-            turned = () if route.who is Who.ADMIN else TURNED if route.about_one else ASKED
-            queries = [urlencode(own | filled(texts, theirs)) for texts in (route.query, *turned)]
+            own = fill_placeholders(route.query, places(ALICE.place))
+            turned = () if route.who is Role.ADMIN else TURNED if route.about_one else ASKED
+            queries = [urlencode(own | fill_placeholders(texts, theirs)) for texts in (route.query, *turned)]
             more = VARIANTS if turned is ASKED else ()
             for ask, asked in ((alice.get, [*queries, *more]), (alice.json, [queries[0], *more])):
                 for query in asked:
                     page = await ask(f"{path}?{query}")
-                    leaked = words(shown(page)) - words(query)
+                    leaked = find_marker_words(shown(page)) - find_marker_words(query)
                     assert not leaked, (path, query, page.status, leaked)
                     assert page.status < 500, (path, query)
-                    assert route.who is not Who.ADMIN or page.status == 403, (path, query)
+                    assert route.who is not Role.ADMIN or page.status == 403, (path, query)
 
 
 async def test_other_owners_objects_are_indistinguishable_from_missing_ones() -> None:
     async with open_planted() as api:
         alice = await owner(api)
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if not route.query or path.startswith("login"):
                 continue
             for ask in (alice.get, alice.json):
@@ -152,14 +162,14 @@ async def test_owner_cannot_change_data_of_other_owners() -> None:
         alice = await owner(api)
         token = (await alice.get()).form("logout").values["form_token"]
         before = snapshot(api)
-        for path, form in posts(api):
+        for path, form in post_routes(api):
             if path in {"logout", "login-owner", "findings-add"}:  # the form is not about an existing object
                 continue
             for placeholders in (BOB.place, NOBODYS):
-                fields = filled(form.fields, placeholders)
+                fields = fill_placeholders(form.fields, placeholders)
                 page = await alice.post(path, fields | {"form_token": token})
-                assert page.status == (403 if form.who is Who.ADMIN else 404), (path, page.status)
-                assert words(shown(page)) <= words(urlencode(fields)), path
+                assert page.status == (403 if form.who is Role.ADMIN else 404), (path, page.status)
+                assert find_marker_words(shown(page)) <= find_marker_words(urlencode(fields)), path
         assert snapshot(api) == before
 
 
@@ -169,21 +179,21 @@ async def test_missing_scope_hides_button_and_is_refused() -> None:
         token = (await reader.get()).form("logout").values["form_token"]
         before = snapshot(api)
         allowed = {"certificate-key", "certificate-pkcs12", "findings-add", "logout"}
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             page = await reader.get(address_of(path, route, ALICE.place)) if path != "events" else None
             if page is None or not route.html or page.status != 200 or path.startswith("login"):
                 continue
             offered = {form["action"] for form in page.root.all("form", method="post")}
             assert offered <= allowed, (path, offered)
-        for path, form in posts(api):
+        for path, form in post_routes(api):
             if path not in allowed:
-                page = await reader.post(path, filled(form.fields, ALICE.place) | {"form_token": token})
+                page = await reader.post(path, fill_placeholders(form.fields, ALICE.place) | {"form_token": token})
                 assert page.status == 403, path
         idle = await owner(api, Scope.DELETE)
         token = (await idle.get()).form("logout").values["form_token"]
         for path in ("certificate-key", "certificate-pkcs12"):
-            form = dict(posts(api))[path]
-            page = await idle.post(path, filled(form.fields, ALICE.place) | {"form_token": token})
+            form = dict(post_routes(api))[path]
+            page = await idle.post(path, fill_placeholders(form.fields, ALICE.place) | {"form_token": token})
             assert (page.status, "BEGIN" in page.body) == (403, False)
         assert snapshot(api) == before
 
@@ -193,8 +203,8 @@ async def test_admins_never_get_private_keys() -> None:
         admin = await administrator(api)
         token = (await admin.get()).form("logout").values["form_token"]
         for path in ("certificate-key", "certificate-pkcs12"):
-            form = dict(posts(api))[path]
-            page = await admin.post(path, filled(form.fields, BOB.place) | {"form_token": token})
+            form = dict(post_routes(api))[path]
+            page = await admin.post(path, fill_placeholders(form.fields, BOB.place) | {"form_token": token})
             assert (page.status, "BEGIN" in page.body) == (403, False)
 
 
@@ -205,20 +215,20 @@ async def test_public_access_is_limited_to_viewing_certificates() -> None:
         hidden = PRIVATE | {
             BOB.mark(word) for word in ("fetcher", "program", "auditobject", "auditactor", "auditerror")
         }
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if path == "events" or path.startswith("login"):
                 continue
             for placeholders in (ALICE.place, BOB.place):
                 for ask in (stranger.get, stranger.json):
                     page = await ask(address_of(path, route, placeholders))
-                    refused = route.who in {Who.OWNER, Who.SCOPED, Who.ADMIN}
+                    refused = route.who in {Role.OWNER, Role.SCOPED, Role.ADMIN}
                     assert (page.status in {303, 401, 403}) == refused, (path, page.status)
                     assert "BEGIN CERTIFICATE" not in page.body
                     assert "ouraccount" not in page.body, path
-                    assert words(shown(page)) & hidden - words(path) == set(), path
+                    assert find_marker_words(shown(page)) & hidden - find_marker_words(path) == set(), path
                     assert not page.root.all("form", method="post"), path
-        for path, form in posts(api):
-            page = await stranger.post(path, filled(form.fields, BOB.place) | {"form_token": "x"})
+        for path, form in post_routes(api):
+            page = await stranger.post(path, fill_placeholders(form.fields, BOB.place) | {"form_token": "x"})
             assert page.status == 401, path
         for path in ("audit", "findings"):
             assert '"log in first"' in (await stranger.json(path)).body, "an administrator's key is not needed"
@@ -228,14 +238,14 @@ async def test_public_access_is_limited_to_viewing_certificates() -> None:
 async def test_anonymous_users_reach_only_the_login() -> None:
     async with open_planted() as api:
         stranger = Browser(api)
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             address = address_of(path, route, BOB.place)
-            if route.who is Who.STRANGER:
+            if route.who is Role.STRANGER:
                 assert (await stranger.get(address)).status < 500
                 continue
             page = await stranger.get(address)
             assert page.goes_to.startswith("login"), path
-            assert words(page.goes_to) <= words(address)
+            assert find_marker_words(page.goes_to) <= find_marker_words(address)
             assert (await stranger.json(address)).status == 401, path
-        for path, form in posts(api):
-            assert (await stranger.post(path, filled(form.fields, BOB.place))).status == 401, path
+        for path, form in post_routes(api):
+            assert (await stranger.post(path, fill_placeholders(form.fields, BOB.place))).status == 401, path

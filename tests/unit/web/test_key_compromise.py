@@ -11,7 +11,7 @@ from acme_manager.services.bulk_operations.key_compromise import MAX_KEY_REPLACE
 from tests.integration.site import csr_for
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, token_wish, wish
+from tests.unit.services.world import ALICE, certificate_params, token_params
 from tests.unit.web.browser import administrator, owner
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=2880, rate_limit_max_requests=1)
@@ -22,7 +22,7 @@ LOCK_OUT = "/api/v1/hosts/lock-out"
 
 
 async def new_token(api, *scope):
-    token, bearer = await api.services.tokens.create_token(token_wish(username="alice", scope=scope))
+    token, bearer = await api.services.tokens.create_token(token_params(username="alice", scope=scope))
     return token, {"Authorization": f"Bearer {bearer}"}
 
 
@@ -105,7 +105,7 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
 
 async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         leaked, _ = await new_token(api, "read")
         kept, _ = await new_token(api, "read")
         admin = await administrator(api)
@@ -121,7 +121,7 @@ async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
 
 async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_token():
     async with open_api() as api:
-        await api.services.certificates.request(ALICE, wish())
+        await api.services.certificates.request(ALICE, certificate_params())
         shared, shared_headers = await new_token(api, "create", "read")
         reading, reading_headers = await new_token(api, "read")
         await report(api, shared_headers, "mail", "example.com")
@@ -146,7 +146,7 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
 async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_certificates_alive(interface):
     async with open_api() as api, audited(api):
         for domain in ("own.example", "shared.example", "other.example"):
-            await api.services.certificates.request(ALICE, wish(domain=domain))
+            await api.services.certificates.request(ALICE, certificate_params(domain=domain))
         _, headers = await new_token(api, "read")
         bystander, other_headers = await new_token(api, "read")
         await report(api, headers, "mail", "own.example", "shared.example")

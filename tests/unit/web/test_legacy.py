@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 BROWSER = {"Accept": "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"}
 JSON = {"Accept": "application/json"}
@@ -17,7 +17,7 @@ JSON = {"Accept": "application/json"}
 
 async def make(api: Api, *owners: str) -> None:
     for owner in owners:
-        await api.world.certificates.request(attrs.evolve(ALICE, username=owner), wish())
+        await api.world.certificates.request(attrs.evolve(ALICE, username=owner), certificate_params())
 
 
 @pytest.mark.parametrize("page", ["", "certificates", "tokens", "ratelimits"])

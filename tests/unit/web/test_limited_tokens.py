@@ -17,15 +17,15 @@ from acme_manager.web.viewer import SESSION_COOKIE
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, owner
 from tests.unit.web.planting import ALICE as OWN
-from tests.unit.web.planting import Things, open_planted, words
-from tests.unit.web.routes import Who, address_of, filled, gets, posts
+from tests.unit.web.planting import OwnerData, find_marker_words, open_planted
+from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.web.test_isolation import NOBODYS, plain, shown, snapshot
 from tests.unit.web.test_login import configure
 
-OTHER = Things("alice", "zq")  # certificates of the same owner, with other names
+OTHER = OwnerData("alice", "zq")  # certificates of the same owner, with other names
 API = (
     "/api/v1/certificate/metadata",
     "/api/v1/certificate/metadata?q=zq",
@@ -62,19 +62,19 @@ async def test_restricted_token_sees_no_other_certificates_of_its_owner(by: str)
     async with open_planted(OWN, OTHER) as api:
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
-        for path, route in gets(api):
-            if path == "events" or route.who is Who.ADMIN:
+        for path, route in get_routes(api):
+            if path == "events" or route.who is Role.ADMIN:
                 continue
             for ask in (alice.get, alice.json):
                 address = address_of(path, route, OTHER.place)
                 page = await ask(address)
-                assert not words(shown(page)) - words(address), (address, page.status)
+                assert not find_marker_words(shown(page)) - find_marker_words(address), (address, page.status)
                 if route.about_one and path != "certificate-request":
                     assert page.status == 404, address
         for path in API:
             address = path.format(**OTHER.place)
             response = await api.client.get(address, headers=headers)
-            assert not words(await response.get_data(as_text=True)) - words(address), address
+            assert not find_marker_words(await response.get_data(as_text=True)) - find_marker_words(address), address
             assert response.status_code == (404 if "zq" in address and "?q=" not in address else 200), address
         seen = await alice.get("certificates")
         assert "mineissued" in seen.text
@@ -99,7 +99,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
         before = snapshot(api)
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if route.query and not path.startswith("login"):
                 for ask in (alice.get, alice.json):
                     pages = [
@@ -107,16 +107,16 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                         for placeholders in (OTHER.place, NOTHING)
                     ]
                     assert pages[0] == pages[1], path
-        for path, form in posts(api):
+        for path, form in post_routes(api):
             if path != "logout":
                 for placeholders in (OTHER.place, NOTHING):
-                    page = await alice.post(path, filled(form.fields, placeholders) | {"form_token": token})
+                    page = await alice.post(path, fill_placeholders(form.fields, placeholders) | {"form_token": token})
                     pages = [*pages[-1:], plain(page, placeholders)]
                 assert pages[0] == pages[1], path
         for method, path, body in (*(("GET", one.removeprefix("/api/v1"), None) for one in API if "{" in one), *WRITES):
             answers = []
             for placeholders in (OTHER.place, NOTHING):
-                sent = body and filled(body, placeholders)
+                sent = body and fill_placeholders(body, placeholders)
                 address = f"/api/v1{path.format(**placeholders)}"
                 response = await api.client.open(address, method=method, json=sent, headers=headers)
                 text = await response.get_data(as_text=True)
@@ -135,8 +135,8 @@ async def test_restricted_token_sees_all_certificates_it_covers() -> None:
     async with open_planted(OWN) as api:
         limited = await owner(api, domains=("mine*",), limits_reading=True)
         whole = await owner(api, Scope.READ, Scope.CREATE, Scope.UPDATE, Scope.DELETE)
-        for path, route in gets(api):
-            if path not in {"events", "audit"} and route.who is not Who.ADMIN:
+        for path, route in get_routes(api):
+            if path not in {"events", "audit"} and route.who is not Role.ADMIN:
                 address = address_of(path, route, OWN.place)
                 assert words_of(await limited.json(address)) == words_of(await whole.json(address)), address
 
@@ -147,7 +147,7 @@ def words_of(page: Any) -> set[str]:
 
 
 async def test_audit_log_shows_only_covered_certificates_and_own_actions() -> None:
-    async with with_two(limits_reading=True) as (api, headers), audited(api):
+    async with open_with_two_certificates(limits_reading=True) as (api, headers), audited(api):
         fields = {"owner": "alice", "status": 200}
         api.world.audit.record_action(
             action="certificate.renew", object="alice/test/one.example", actor="API key", **fields
@@ -165,17 +165,19 @@ BOTH = {"domain": "two.example", "issuer": "test", "san": "one.example"}
 
 
 @asynccontextmanager
-async def with_two(**facts: Any) -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
+async def open_with_two_certificates(**facts: Any) -> AsyncIterator[tuple[Api, Mapping[str, str]]]:
     """Open a node with one fully and one partly covered certificate, and yield the restricted token's headers too."""
     async with open_api() as api:
         for one in (ONE, BOTH, {**BOTH, "name": "web"}):
-            await api.world.certificates.request(ALICE, wish(**one))
+            await api.world.certificates.request(ALICE, certificate_params(**one))
         yield api, api.token(**{"domains": ("one.*",), **facts})
 
 
 async def test_conflict_with_hidden_certificate_suggests_choosing_a_name() -> None:
     async with open_api() as api:
-        await api.world.certificates.request(ALICE, wish(domain="one.example", issuer="test", san="two.example"))
+        await api.world.certificates.request(
+            ALICE, certificate_params(domain="one.example", issuer="test", san="two.example")
+        )
         headers = api.token(domains=("one.*",), limits_reading=True)
         response = await api.client.post("/api/v1/certificate", json=ONE, headers=headers)
         assert (response.status_code, (await response.get_json())["type"]) == (409, "/problems/certificate-exists")
@@ -198,7 +200,7 @@ CHANGES = (
 
 @pytest.mark.parametrize(("limits_reading", "status"), [(True, 404), (False, 403)])
 async def test_restricted_token_changes_only_fully_covered_certificates(limits_reading: bool, status: int) -> None:
-    async with with_two(limits_reading=limits_reading) as (api, headers):
+    async with open_with_two_certificates(limits_reading=limits_reading) as (api, headers):
         before = dict(api.world.state.certificates.items())
         for method, path, body in CHANGES:
             response = await api.client.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
@@ -215,14 +217,14 @@ async def test_restricted_token_changes_only_fully_covered_certificates(limits_r
 
 
 async def test_issuer_restrictions_work_like_name_restrictions() -> None:
-    async with with_two(domains=(), issuers=("other",), limits_reading=True) as (api, headers):
+    async with open_with_two_certificates(domains=(), issuers=("other",), limits_reading=True) as (api, headers):
         assert await (await api.client.get("/api/v1/certificate/metadata", headers=headers)).get_json() == []
         response = await api.client.delete("/api/v1/certificate/test/one.example", headers=headers)
         assert response.status_code == 404
 
 
 async def test_legacy_token_keeps_its_read_access() -> None:
-    async with with_two() as (api, headers):
+    async with open_with_two_certificates() as (api, headers):
         for path in ("/api/v1/certificate/test/two.example", "/api/v1/certificate/web"):
             assert (await (await api.client.get(path, headers=headers)).get_json())["private_key"]
         listed = await api.client.get("/api/v1/certificate/metadata", headers=headers)
@@ -234,7 +236,7 @@ async def test_legacy_token_keeps_its_read_access() -> None:
 
 
 async def test_restrictions_apply_to_ui_forms() -> None:
-    async with with_two() as (api, _):
+    async with open_with_two_certificates() as (api, _):
         alice = await owner(api, domains=("one.*",))
         form_token = (await alice.get()).form("logout").values["form_token"]
         about = {"owner": "alice", "issuer": "test", "domain": "two.example", "form_token": form_token}
@@ -251,7 +253,7 @@ async def test_restrictions_apply_to_ui_forms() -> None:
 
 
 async def test_host_reports_are_limited_to_covered_certificates() -> None:
-    async with with_two(limits_reading=True) as (api, headers):
+    async with open_with_two_certificates(limits_reading=True) as (api, headers):
         installed = [{"issuer": "test", "domain": f"{name}.example", "fingerprint": "x"} for name in ("one", "two")]
         report = {"host": "web1", "certificates": installed}
         response = await api.client.post("/api/v1/certificate/report", json=report, headers=headers)
@@ -260,7 +262,7 @@ async def test_host_reports_are_limited_to_covered_certificates() -> None:
 
 
 async def test_hidden_lookalikes_are_not_named() -> None:
-    async with with_two(limits_reading=True) as (api, headers):
+    async with open_with_two_certificates(limits_reading=True) as (api, headers):
         for name, domain in (("a b", "one.example"), ("ab", "two.example")):
             api.world.state.publish_certificate(certificate(domain, "alice", issuer="test", name=name))
         for path in ("/api/v1/certificate/metadata?name=a+b", "/certificates"):

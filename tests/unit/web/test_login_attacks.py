@@ -12,7 +12,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.web.page import redirect_to
 from tests.unit.api.served import SOON, open_server
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 SESSION = "acme_manager_session"
@@ -155,7 +155,7 @@ async def test_download_file_names_are_sanitized() -> None:
             "x" * 200,
         ):
             try:
-                await api.world.certificates.request(ALICE, wish(domain="n.example", name=name))
+                await api.world.certificates.request(ALICE, certificate_params(domain="n.example", name=name))
             except InvalidRequest:
                 continue
             taken += 1

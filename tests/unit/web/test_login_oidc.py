@@ -25,7 +25,7 @@ from tests.fakes.oidc import CLIENT_ID, CLIENT_SECRET, ISSUER, FakeProvider
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, Page
 from tests.unit.web.test_login import configure
 
@@ -41,7 +41,7 @@ OIDC = OidcConfig(
 
 
 @attrs.frozen
-class Desk:
+class SsoSite:
     """A browser and a node that is configured with an identity provider."""
 
     api: Api
@@ -63,11 +63,11 @@ class Desk:
 
 
 @asynccontextmanager
-async def open_desk(config: OidcConfig = OIDC, outside: str = OUTSIDE, **world: Any) -> AsyncIterator[Desk]:
+async def open_sso_site(config: OidcConfig = OIDC, outside: str = OUTSIDE, **world: Any) -> AsyncIterator[SsoSite]:
     provider = FakeProvider()
     async with open_api(replaced={"oidc": OidcClientCache(FixedClock(), provider)}, **world) as api:
         configure(api, oidc=config, external_url=outside)
-        yield Desk(api, provider, Browser(api))
+        yield SsoSite(api, provider, Browser(api))
 
 
 def logout_link(page: Page) -> dict[str, list[str]]:
@@ -78,14 +78,14 @@ def logout_link(page: Page) -> dict[str, list[str]]:
 
 @pytest.mark.parametrize("quick", [0, 1, 4])
 async def test_first_tab_logs_in_and_other_tabs_reuse_the_session(quick: int) -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         tabs = [await site.begin(f"hosts?q={tab}") for tab in range(5)]
         assert (await site.come_back(tabs.pop(quick))).goes_to == f"hosts?q={quick}"
         assert {(await site.come_back(tab)).goes_to for tab in tabs} == {"./"}
 
 
 async def test_pending_logins_of_other_tabs_leave_room_for_the_latest() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         pages = [f"certificates?q={tab}{'x' * 900}" for tab in range(9)]
         tabs = [await site.begin(page) for page in pages]
         assert len(site.browser.cookie("acme_manager_oidc")) <= MAX_SEALED_COOKIE_LENGTH
@@ -93,7 +93,7 @@ async def test_pending_logins_of_other_tabs_leave_room_for_the_latest() -> None:
 
 
 async def test_member_of_many_teams_logs_in_behind_proxy_with_small_buffers() -> None:
-    async with open_desk(attrs.evolve(OIDC, owners=())) as site:
+    async with open_sso_site(attrs.evolve(OIDC, owners=())) as site:
         groups = [f"cn=certificates of team {number},ou=groups,dc=example,dc=com" for number in range(80)]
         for number, group in enumerate(groups):
             await site.api.services.teams.save_team(f"team-{number}", Team(groups=(group,)))
@@ -104,7 +104,7 @@ async def test_member_of_many_teams_logs_in_behind_proxy_with_small_buffers() ->
 
 
 async def test_login_before_teams_are_loaded_is_not_refused_permanently() -> None:
-    async with open_desk(load=False) as site:
+    async with open_sso_site(load=False) as site:
         site.provider.claims["groups"] = ["a-team"]
         page = await site.come_back(await site.begin())
         assert (page.status, "Ask an ACME Manager administrator" in page.said) == (503, False)
@@ -115,7 +115,7 @@ async def test_login_before_teams_are_loaded_is_not_refused_permanently() -> Non
 async def test_member_of_several_teams_can_switch_owner() -> None:
     mail = OidcOwner("admins", "mail", (Scope.READ,))
     config = attrs.evolve(OIDC, owners=(*OIDC.owners, mail, OidcOwner("others", "secret", (Scope.READ,))))
-    async with open_desk(config) as site, audited(site.api):
+    async with open_sso_site(config) as site, audited(site.api):
         for owner in ("web", "mail", "secret"):
             site.api.world.state.publish_certificate(certificate(f"{owner}.example", owner))
         await site.come_back(await site.begin())
@@ -136,7 +136,7 @@ async def test_member_of_several_teams_can_switch_owner() -> None:
 
 
 async def test_missing_groups_claim_is_explained() -> None:
-    async with open_desk(attrs.evolve(OIDC, own_username_scope=(Scope.CREATE,))) as site:
+    async with open_sso_site(attrs.evolve(OIDC, own_username_scope=(Scope.CREATE,))) as site:
         site.provider.claims["groups"] = []
         await site.come_back(await site.begin())
         assert "None of your SSO groups is mapped to a team" in (await site.browser.get()).text
@@ -149,15 +149,15 @@ async def test_missing_groups_claim_is_explained() -> None:
 
 @pytest.mark.parametrize(("scope", "has_key"), [(Scope.READ, True), (Scope.REPORT, False)])
 async def test_report_only_user_can_view_without_private_keys(scope: Scope, has_key: bool) -> None:
-    async with open_desk(attrs.evolve(OIDC, owners=(OidcOwner("web-team", "alice", (scope,)),))) as site:
-        await site.api.services.certificates.request(ALICE, wish(domain="hers.example"))
+    async with open_sso_site(attrs.evolve(OIDC, owners=(OidcOwner("web-team", "alice", (scope,)),))) as site:
+        await site.api.services.certificates.request(ALICE, certificate_params(domain="hers.example"))
         await site.come_back(await site.begin())
         page = await site.browser.get("certificate?owner=alice&issuer=test&domain=hers.example")
         assert (page.status, page.has_form("certificate-key")) == (200, has_key)
 
 
 async def test_owner_gets_group_permissions_and_requested_page() -> None:
-    async with open_desk() as site, audited(site.api):
+    async with open_sso_site() as site, audited(site.api):
         for one in (certificate("hers.example", "web"), certificate("other.example", "alice")):
             site.api.world.state.publish_certificate(one)
         wanted = await site.browser.get("certificates?q=example")
@@ -185,7 +185,7 @@ async def test_owner_gets_group_permissions_and_requested_page() -> None:
 
 
 async def test_admin_has_full_access_and_logs_out_at_the_provider() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         site.provider.claims["groups"] = ["root", "web-team"]
         assert (await site.come_back(await site.begin())).goes_to == "./"
         page = await site.browser.get("token-create")
@@ -203,7 +203,7 @@ async def test_admin_has_full_access_and_logs_out_at_the_provider() -> None:
 
 @pytest.mark.parametrize("groups", [120, 300])
 async def test_long_id_token_is_omitted_to_fit_proxy_header_limits(groups: int) -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         site.provider.claims["groups"] = ["root", *(f"group {number}" for number in range(groups))]
         page = await site.come_back(await site.begin())
         assert page.goes_to == "./"
@@ -214,7 +214,7 @@ async def test_long_id_token_is_omitted_to_fit_proxy_header_limits(groups: int) 
 
 
 async def test_user_without_mapped_group_is_refused_with_reason() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         site.provider.claims["groups"] = ["others"]
         page = await site.come_back(await site.begin("tokens"))
         assert page.status == 403
@@ -225,7 +225,7 @@ async def test_user_without_mapped_group_is_refused_with_reason() -> None:
 
 
 async def test_malicious_username_does_not_become_an_owner() -> None:
-    async with open_desk(attrs.evolve(OIDC, owners=(), own_username_scope=tuple(Scope))) as site:
+    async with open_sso_site(attrs.evolve(OIDC, owners=(), own_username_scope=tuple(Scope))) as site:
         for name in ("../web", "web/x", "<script>/", "a\x00b", " a", ".a"):
             site.provider.claims |= {"groups": [], "preferred_username": name}
             page = await site.come_back(await site.begin())
@@ -250,7 +250,7 @@ async def test_malicious_username_does_not_become_an_owner() -> None:
     ],
 )
 async def test_invalid_provider_response_is_rejected(changed: dict[str, str], status: int, words: str) -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         page = await site.come_back(await site.begin(), **changed)
         assert page.status == status
         assert words in page.said
@@ -262,7 +262,7 @@ async def test_invalid_provider_response_is_rejected(changed: dict[str, str], st
 
 
 async def test_callback_works_once_and_only_in_the_initiating_browser() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         link = await site.begin()
         other = attrs.evolve(site, browser=Browser(site.api))
         page = await other.come_back(link)
@@ -278,7 +278,7 @@ async def test_callback_works_once_and_only_in_the_initiating_browser() -> None:
 
 
 async def test_encrypted_cookie_is_valid_for_one_purpose_only() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         await site.come_back(await site.begin())
         session = site.browser.cookie("acme_manager_session")
         await site.begin()
@@ -293,7 +293,7 @@ async def test_encrypted_cookie_is_valid_for_one_purpose_only() -> None:
 
 async def test_expired_login_attempt_must_restart() -> None:
     clock = MovableClock()
-    async with open_desk(clock=clock) as site:
+    async with open_sso_site(clock=clock) as site:
         link = await site.begin()
         clock.at += timedelta(minutes=10, seconds=1)
         page = await site.come_back(link)
@@ -302,7 +302,7 @@ async def test_expired_login_attempt_must_restart() -> None:
 
 
 async def test_api_keys_and_tokens_work_during_provider_outage() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         site.provider.answers["openid-configuration"] = httpx.ConnectError("away")
         page = await site.browser.get("login-oidc?next=tokens")
         assert page.status == 503
@@ -311,7 +311,7 @@ async def test_api_keys_and_tokens_work_during_provider_outage() -> None:
 
 
 async def test_provider_outage_during_login_is_not_blamed_on_the_user() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         for _ in range(12):
             link = await site.begin()
             site.provider.answers["token"] = httpx.ConnectError("away")
@@ -321,7 +321,7 @@ async def test_provider_outage_during_login_is_not_blamed_on_the_user() -> None:
 
 
 async def test_external_url_prefix_is_kept() -> None:
-    async with open_desk(outside="https://proxy.example/certs") as site:
+    async with open_sso_site(outside="https://proxy.example/certs") as site:
         link = await site.begin()
         assert parse_qs(urlsplit(link).query)["redirect_uri"] == ["https://proxy.example/certs/ui/login-callback"]
 
@@ -330,12 +330,12 @@ async def test_external_url_prefix_is_kept() -> None:
     "next", ["https://evil.example", "//evil.example", "/x", "javascript:alert(1)", "a\r\nb", "logout"]
 )
 async def test_no_open_redirect_after_login(next: str) -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         assert (await site.come_back(await site.begin(next))).goes_to == "./"
 
 
 async def test_callback_guesses_are_throttled() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         for _ in range(10):
             assert (await site.browser.get("login-callback?state=x&code=y")).status == 401
         page = await site.browser.get("login-callback?state=x&code=y")
@@ -345,7 +345,7 @@ async def test_callback_guesses_are_throttled() -> None:
 
 
 async def test_login_does_not_start_without_storage_or_provider() -> None:
-    async with open_desk() as site:
+    async with open_sso_site() as site:
         site.api.world.storage.down = StorageUnavailable("sealed")
         assert (await site.browser.get("login-oidc")).status == 503
     async with open_api() as api:

@@ -8,7 +8,7 @@ from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import stored_certificate_to_json
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator, owner
 
 PATH = "/api/v1/certificate"
@@ -17,7 +17,7 @@ PATH = "/api/v1/certificate"
 async def test_new_lookalike_is_refused_and_existing_ones_stay_separate() -> None:
     async with open_api() as api:
         caller, alice, admin = api.token(), await owner(api), await administrator(api)
-        first = await api.services.certificates.request(ALICE, wish(name="web"))
+        first = await api.services.certificates.request(ALICE, certificate_params(name="web"))
         response = await api.client.post(
             PATH, json={"domain": "a.example", "issuer": "test", "name": "Web "}, headers=caller
         )

@@ -29,7 +29,7 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, NOW, wish
+from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 ALL = "All 3 certificates are deployed"
@@ -44,7 +44,7 @@ async def in_disorder(number: int = 300) -> AsyncIterator[Api]:
         yield api
 
 
-def wrong(page: Page) -> dict[str, Any]:
+def alerts_by_title(page: Page) -> dict[str, Any]:
     """Return the alerts on a page by title."""
     items = page.id("wrong").one("ul", class_="wrong").parts
     return {one.one("h3").text: one for one in items if not isinstance(one, str) and one.all("h3")}
@@ -93,7 +93,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
 
 async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> None:
     async with open_api() as api:
-        known = (await api.world.certificates.request(ALICE, wish())).certificate
+        known = (await api.world.certificates.request(ALICE, certificate_params())).certificate
         served = ServedCertificateProbe(
             ok=True, serial=known.serial, not_after=format_rfc3339(NOW + timedelta(days=60))
         )
@@ -104,7 +104,7 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         admin = await administrator(api)
         await api.services.removal.delete(known.id, revoke=False)
         page = await admin.get()
-        (problem,) = wrong(page).values()
+        (problem,) = alerts_by_title(page).values()
         assert get_runbook_entry("deleted").format_title("web-1", "example.com") in problem.text
         assert "outage expected in 60 days" in problem.text
         assert page.root.one("h1").text.startswith("Outage expected in")
@@ -134,7 +134,7 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
-        alerts = wrong(page)
+        alerts = alerts_by_title(page)
         assert page.root.one("h1").text == "Outage in progress: clients see certificate errors"
         assert f"{len(alerts)} alerts need attention" in page.id("summary").text
         unreachable = next(one for title, one in alerts.items() if "and 37 more" in title)
@@ -154,13 +154,16 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
 async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
     async with open_api() as api:
         world, admin, alice = api.world, await administrator(api), await owner(api)
-        ids = [(await world.certificates.request(ALICE, wish(domain=f"{n}.example"))).certificate.id for n in range(4)]
+        ids = [
+            (await world.certificates.request(ALICE, certificate_params(domain=f"{n}.example"))).certificate.id
+            for n in range(4)
+        ]
         renewed, *compared, _kept = ids
         for id in (renewed, *compared):
             await world.storage.purge(f"certificates/{id.key}")
         with pytest.raises(CertificateNotFound):
             await world.certificates.renew(renewed, "due")
-        (problem,) = wrong(await admin.get()).values()
+        (problem,) = alerts_by_title(await admin.get()).values()
         assert "0.example" in problem.text
         assert "missing from storage, but was not deleted through this server" in problem.text
         assert "Failed" not in problem.text
@@ -172,7 +175,7 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
 
         await world.reconciler.resync()
         home = await admin.get()
-        (problem,) = wrong(home).values()
+        (problem,) = alerts_by_title(home).values()
         assert "and 1 more" not in problem.text
         assert all(f"{n}.example" in problem.text for n in range(3))
         home = await admin.follow(await admin.submit(home.form("certificates-dismiss")))
@@ -182,7 +185,7 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
 async def test_manually_restored_secret_raises_no_alert() -> None:
     async with open_api() as api:
         world = api.world
-        id = (await world.certificates.request(ALICE, wish())).certificate.id
+        id = (await world.certificates.request(ALICE, certificate_params())).certificate.id
         key = f"certificates/{id.key}"
         secret = await world.storage.get(key)
         await world.storage.purge(key)
@@ -215,7 +218,7 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
         api.world.cluster.put("attempt/alice/test/new.nowhere.example", json.dumps([asked]).encode())
         admin = await administrator(api)
         page = await admin.get()
-        ((title, alerts),) = wrong(page).items()
+        ((title, alerts),) = alerts_by_title(page).items()
         assert title == "Zone nowhere.example: 4 certificates"
         assert "1 expired 2 renewal failed 1 request failed" in alerts.text
         assert "Retry all 4" in alerts.text
@@ -241,41 +244,41 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         assert page.root.one("h1").text.startswith("Outage expected in ")
         assert "UTC, a.example on lb-1 will expire" in page.id("summary").text
         assert "1 alert needs attention" in page.id("summary").text
-        assert list(wrong(page)) == ["lb-1 serves 3 old certificates"]
+        assert list(alerts_by_title(page)) == ["lb-1 serves 3 old certificates"]
 
 
 async def test_alerts_are_ordered_by_user_impact() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
-        titles = list(wrong(page))
+        titles = list(alerts_by_title(page))
         assert titles[0].startswith("Expired ")
-        assert "causing an outage" in wrong(page)[titles[0]].text
+        assert "causing an outage" in alerts_by_title(page)[titles[0]].text
         assert titles[1] == "Storage is unavailable"
-        assert "outage expected in" in wrong(page)[titles[1]].text
+        assert "outage expected in" in alerts_by_title(page)[titles[1]].text
         assert titles.index("The new config.yml can't be applied") > max(
-            number for number, title in enumerate(titles) if "outage expected in" in wrong(page)[title].text
+            number for number, title in enumerate(titles) if "outage expected in" in alerts_by_title(page)[title].text
         )
 
 
 async def test_node_alerts_have_plain_descriptions() -> None:
     async with in_disorder() as api:
-        titles = list(wrong(await (await administrator(api)).get()))
+        titles = list(alerts_by_title(await (await administrator(api)).get()))
         assert {
             "Issuer test is unavailable",
             "The cleanup worker is failing on node-1",
             "The rate limits of test are exhausted",
             "The new config.yml can't be applied",
         } <= set(titles)
-        alerts = wrong(await (await owner(api)).get())["Issuer test is unavailable"].text
+        alerts = alerts_by_title(await (await owner(api)).get())["Issuer test is unavailable"].text
         assert "contact your administrator" in alerts
         assert "ca_dir_url" not in alerts
         await api.services.dependencies.run_probe(lacking)
-        alerts = wrong(await (await administrator(api)).get())
+        alerts = alerts_by_title(await (await administrator(api)).get())
         assert "Lego provides it." in alerts["DNS provider route53 can't be used"].text
         assert "This node can't reach the leader" in alerts
         api.world.cluster.leading = False
         page = await (await administrator(api)).get()
-        assert "outage expected in" in wrong(page)["The cluster has no leader"].text
+        assert "outage expected in" in alerts_by_title(page)["The cluster has no leader"].text
         assert "no leader" in page.id("cluster").text
 
 
@@ -290,12 +293,12 @@ async def test_missing_server_certificate_is_one_named_alert() -> None:
         api.world.ca._before = refuse
         with pytest.raises(IssuanceFailed):
             await api.world.certificates.request(
-                SERVER_CALLER, wish(domain="acme.example.com", name=API_CERTIFICATE_NAME)
+                SERVER_CALLER, certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
             )
         admin = await administrator(api)
-        assert list(wrong(await admin.get())) == ["Request failed acme.example.com"]
+        assert list(alerts_by_title(await admin.get())) == ["Request failed acme.example.com"]
         await api.services.dependencies.run_probe(unordered)  # which only the leader knows
-        assert list(wrong(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
+        assert list(alerts_by_title(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
 
 async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None:
@@ -307,11 +310,11 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
     cluster.describe_members = lambda: [{"name": "node-2", "state": "ACTIVE", "trouble": text}]  # type: ignore[method-assign]
     async with open_api(cluster=cluster, replaced={"health": NodeHealthChecker({}, [restored])}) as api:
         await api.services.health.refresh()
-        alerts = wrong(await (await administrator(api)).get())
+        alerts = alerts_by_title(await (await administrator(api)).get())
         assert text[1:] in alerts["Node node-2 can't use the cluster's storage"].text
         assert "certificates lost: 1 (a/b)" in alerts["Storage was restored from a snapshot"].text
         cluster.storage.error = WrongStorage(text)
-        alerts = wrong(await (await administrator(api)).get())
+        alerts = alerts_by_title(await (await administrator(api)).get())
         assert text[1:] in alerts["This node can't use the cluster's storage"].text
 
 
@@ -336,7 +339,7 @@ async def test_owner_sees_no_data_of_other_owners() -> None:
         for text in (page.body, reply.body):
             assert "team03" in text
             assert not any(f"team{number:02}" in text for number in range(20) if number != 3)
-        titles = set(wrong(page))
+        titles = set(alerts_by_title(page))
         assert "Issuer test is unavailable" in titles
         assert not {"The new config.yml can't be applied", "The cleanup worker is failing on node-1"} & titles
         assert not page.has_form("certificate-renew")
@@ -352,7 +355,7 @@ async def test_public_mode_shows_everything_without_buttons() -> None:
         page = await Browser(api).get()
         assert "alerts need attention" in page.id("summary").text
         assert page.root.all("form", method="post") == []
-        assert "The new config.yml can't be applied" not in wrong(page)
+        assert "The new config.yml can't be applied" not in alerts_by_title(page)
 
 
 async def test_empty_overview_shows_first_steps() -> None:

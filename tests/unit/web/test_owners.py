@@ -18,7 +18,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.web.bulk_operations import BulkOperationDraft
 from acme_manager.web.forms import Form
 from tests.unit.api.world import ADMIN, Api, open_api
-from tests.unit.services.world import ALICE, MovableClock, token_wish, wish
+from tests.unit.services.world import ALICE, MovableClock, certificate_params, token_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 EVE, TWIN = "eve", "eve "
@@ -30,7 +30,7 @@ async def with_twins() -> AsyncIterator[tuple[Api, Browser]]:
     async with open_api(clock=(clock := MovableClock())) as api:
         for name in (EVE, TWIN):
             for fields in ({"name": "own"}, {}):
-                await api.world.certificates.request(attrs.evolve(ALICE, username=name), wish(**fields))
+                await api.world.certificates.request(attrs.evolve(ALICE, username=name), certificate_params(**fields))
         clock.at += timedelta(minutes=1)
         yield api, await administrator(api)
 
@@ -136,13 +136,13 @@ async def test_lookalikes_are_marked() -> None:
 
 async def test_a_new_lookalike_is_refused_and_a_wrong_name_can_be_corrected() -> None:
     async with open_api() as api:
-        wrong, _ = await api.services.tokens.create_token(token_wish(username="eve "))
+        wrong, _ = await api.services.tokens.create_token(token_params(username="eve "))
         response = await api.client.post("/api/v1/token", json={"username": "Eve", "scope": ["read"]}, headers=ADMIN)
         assert response.status_code == 400
         assert "similar to the existing owner 'eve '" in (await response.get_json())["detail"]
         with pytest.raises(InvalidRequest, match="'acme-server': choose a different name"):
-            await api.services.tokens.create_token(token_wish(username="ACME-Server"))
-        await api.services.tokens.create_token(token_wish(username="eve "))
-        replaced, _ = await api.services.tokens.create_token(token_wish(username="bob "))
-        await api.services.tokens.replace_token(token_wish(id=replaced.id, username="bob"))
+            await api.services.tokens.create_token(token_params(username="ACME-Server"))
+        await api.services.tokens.create_token(token_params(username="eve "))
+        replaced, _ = await api.services.tokens.create_token(token_params(username="bob "))
+        await api.services.tokens.replace_token(token_params(id=replaced.id, username="bob"))
         assert api.services.tokens.get_token(wrong.id).username == "eve "

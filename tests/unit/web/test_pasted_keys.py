@@ -10,11 +10,11 @@ import trio.testing
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.keys import KeyType, create_csr, generate_private_key, key_to_pem
 from acme_manager.domain.names import parse_identifier
-from tests.unit.api.test_pasted_keys import everything
+from tests.unit.api.test_pasted_keys import dump_node_data
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
-from tests.unit.web.routes import filled, posts
+from tests.unit.web.routes import fill_placeholders, post_routes
 
 OWN = generate_private_key(KeyType.EC256)
 KEY = key_to_pem(OWN)
@@ -37,15 +37,15 @@ async def test_every_form_field_rejects_private_keys() -> None:
         admin = await administrator(api)
         token = (await admin.get()).form("logout").values["form_token"]
         with structlog.testing.capture_logs() as logs:
-            for path, form in posts(api):
+            for path, form in post_routes(api):
                 if path == "logout":
                     continue
-                fields = filled(form.fields, ALICE.place) | {"form_token": token}
+                fields = fill_placeholders(form.fields, ALICE.place) | {"form_token": token}
                 page = await admin.post(path, fields | {"labels": KEY})
                 assert BODY not in f"{page.body}{page.headers}", path
                 assert page.status >= 400 or path in CHECKS, path
         assert BODY not in str(logs)
-        assert BODY not in everything(api)
+        assert BODY not in dump_node_data(api)
 
 
 async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:

@@ -9,11 +9,11 @@ from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 
-def stock(api: Api) -> None:
+def add_sample_data(api: Api) -> None:
     for one in (
         certificate("wiki.staging.example", labels="team=web"),
         certificate("grafana.example", "bob"),
@@ -54,7 +54,7 @@ def hits(page: Page) -> dict[str, list[str]]:
 )
 async def test_search_finds_all_kinds_of_objects_despite_typos(typed: str, kind: str, first: str) -> None:
     async with open_api() as api:
-        stock(api)
+        add_sample_data(api)
         admin = await administrator(api)
         page = await admin.get(f"find?q={typed}")
         results = hits(page)
@@ -65,7 +65,7 @@ async def test_search_finds_all_kinds_of_objects_despite_typos(typed: str, kind:
 
 async def test_search_suggests_corrections() -> None:
     async with open_api() as api:
-        stock(api)
+        add_sample_data(api)
         admin = await administrator(api)
         assert "Showing results for “grafana”" in (page := await admin.get("find?q=grafna")).text
         assert [len(one) for one in hits(page).values()] == [3]
@@ -97,7 +97,7 @@ async def test_name_matches_rank_before_serial_number_matches() -> None:
 
 async def test_results_and_suggestions_respect_permissions() -> None:
     async with open_api() as api:
-        stock(api)
+        add_sample_data(api)
         alice = await owner(api, Scope.READ)
         for typed in ("bob", "backup-3", "bakcup-3", "new token", "tokens", "operations"):
             assert hits(await alice.get(f"find?q={typed}")) == {}, typed
@@ -110,7 +110,7 @@ async def test_results_and_suggestions_respect_permissions() -> None:
 
 async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() -> None:
     async with open_api() as api:
-        issued_record = await api.world.certificates.request(ALICE, wish())
+        issued_record = await api.world.certificates.request(ALICE, certificate_params())
         shown = (
             x509.load_pem_x509_certificate(issued_record.cert.encode()).fingerprint(hashes.SHA256()).hex(":").upper()
         )

@@ -21,7 +21,7 @@ from acme_manager.web.site import SECURITY_HEADERS
 from tests.unit.api.world import ADMIN
 from tests.unit.web.browser import Browser, Element, Page, administrator, owner
 from tests.unit.web.planting import ALICE, open_planted
-from tests.unit.web.routes import Who, address_of, filled, gets, posts
+from tests.unit.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.web.test_isolation import NOBODYS, snapshot
 
 POLICY = {
@@ -93,7 +93,7 @@ async def test_pages_have_security_headers_and_no_inline_code() -> None:
     async with open_planted() as api:
         viewers = [await administrator(api), await owner(api), Browser(api)]
         for viewer in viewers:
-            for path, route in gets(api):
+            for path, route in get_routes(api):
                 if path == "events":
                     continue  # tests/unit/web/test_live.py
                 for places in (ALICE.place, NOBODYS):
@@ -123,9 +123,9 @@ async def test_forms_require_the_csrf_token_of_the_same_session() -> None:
         own, other, theirs = [(await one.get()).form("logout").values["form_token"] for one in (alice, again, admin)]
         assert len({own, other, theirs}) == 3
         before = snapshot(api)
-        for path, form in posts(api):
-            viewer, token, foreign = (admin, theirs, own) if form.who is Who.ADMIN else (alice, own, other)
-            fields = filled(form.fields, ALICE.place)
+        for path, form in post_routes(api):
+            viewer, token, foreign = (admin, theirs, own) if form.who is Role.ADMIN else (alice, own, other)
+            fields = fill_placeholders(form.fields, ALICE.place)
             for invalid in (
                 {},
                 {"form_token": ""},
@@ -172,7 +172,7 @@ BOMBS = (
 async def test_malformed_form_body_is_refused_without_server_error() -> None:
     async with open_planted() as api:
         admin, stranger = await administrator(api), Browser(api)
-        for path in [path for path, _form in posts(api)] + ["login"]:
+        for path in [path for path, _form in post_routes(api)] + ["login"]:
             for bomb in BOMBS:
                 for viewer in (admin, stranger):
                     assert 400 <= await _status(viewer, path, bomb, {}) < 500, (path, bomb[:40])
@@ -184,7 +184,7 @@ OF_ALL = {"form_token", "said"}
 SINGLE_THING = ("owner", "issuer", "domain", "name")
 
 
-class Asked:
+class ParameterRecorder:
     """Records the query parameters and form fields that any handler reads."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -211,13 +211,13 @@ async def test_no_query_parameter_causes_a_server_error(
 ) -> None:
     """Most parameters occur on many pages, so a default run tries two kinds of garbage per page and parameter."""
     async with open_planted() as api:
-        admin, recorder, turn = await administrator(api), Asked(monkeypatch), itertools.count()
+        admin, recorder, turn = await administrator(api), ParameterRecorder(monkeypatch), itertools.count()
         found: dict[str, list[str]] = {}
-        for path, route in gets(api):
+        for path, route in get_routes(api):
             if path == "events":
                 continue
             recorder.taken()
-            query = filled(route.query, ALICE.place)
+            query = fill_placeholders(route.query, ALICE.place)
             await admin.get(f"{path}?{urlencode(query)}")
             found[path] = recorder.taken()
             for name in sorted({*found[path], *(SINGLE_THING if route.about_one else ())}):
@@ -236,12 +236,12 @@ async def test_no_query_parameter_causes_a_server_error(
 
 async def test_no_form_field_causes_a_server_error(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_planted() as api:
-        admin, recorder = await administrator(api), Asked(monkeypatch)
+        admin, recorder = await administrator(api), ParameterRecorder(monkeypatch)
         token = (await admin.get()).form("logout").values["form_token"]
-        for path, form in posts(api):
+        for path, form in post_routes(api):
             if path == "logout":
                 continue
-            fields = filled(form.fields, ALICE.place) | {"form_token": token}
+            fields = fill_placeholders(form.fields, ALICE.place) | {"form_token": token}
             recorder.taken()
             await admin.post(path, fields | {"typed": "", "confirm": ""})
             for name in recorder.taken():

@@ -13,9 +13,9 @@ from acme_manager.domain.team import Team
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import token_wish
+from tests.unit.services.world import token_params
 from tests.unit.web.browser import Form, administrator
-from tests.unit.web.test_login_oidc import OIDC, Desk, open_desk
+from tests.unit.web.test_login_oidc import OIDC, SsoSite, open_sso_site
 
 GROUP = "web-team"  # configuration of the identity provider
 BARE = attrs.evolve(OIDC, owners=())
@@ -23,9 +23,9 @@ TEAM = Team(groups=(GROUP,))
 
 
 @asynccontextmanager
-async def member(team: Team = TEAM) -> AsyncIterator[Desk]:
+async def member(team: Team = TEAM) -> AsyncIterator[SsoSite]:
     """Log in a member of the team `shop`, which has no entry in the configuration."""
-    async with open_desk(BARE) as site:
+    async with open_sso_site(BARE) as site:
         await site.api.services.teams.save_team("shop", team)
         assert (await site.come_back(await site.begin())).goes_to == "./"
         yield site
@@ -54,7 +54,7 @@ async def test_team_members_are_self_sufficient_without_an_admin() -> None:
 
 async def test_members_cannot_access_tokens_of_other_teams() -> None:
     async with member() as site:
-        other, _ = await site.api.services.tokens.create_token(token_wish(username="blog"))
+        other, _ = await site.api.services.tokens.create_token(token_params(username="blog"))
         assert other.id not in (await site.browser.get("tokens")).body
         form = (await site.browser.get("token-create")).form("token-create")
         for page in ("token-replace", "token-revoke"):
@@ -132,7 +132,7 @@ async def test_members_set_their_teams_notification_contact() -> None:
 
 
 async def test_admin_creates_updates_and_deletes_a_team() -> None:
-    async with open_desk(BARE) as site:
+    async with open_sso_site(BARE) as site:
         admin = await administrator(site.api)
         form = (await admin.get("team")).form("team")
         error_page = await admin.submit(form, owner="shop", most_certificates="many", names="a_b c..d")
@@ -149,7 +149,7 @@ async def test_admin_creates_updates_and_deletes_a_team() -> None:
         assert "A team with this name exists" in (await admin.submit(form, owner="shop")).wrong()["owner"]
         assert list(site.api.services.teams.list_teams()) == ["shop"]
 
-        await site.api.services.tokens.create_token(token_wish(username="shop"))
+        await site.api.services.tokens.create_token(token_params(username="shop"))
         page = await admin.get("team-remove?owner=shop")
         assert "Members of Web Team, others lose access" in page.text
         assert "typed" in (await admin.submit(page.form("team-remove"), typed="shp")).wrong()
@@ -168,7 +168,7 @@ async def test_saving_the_form_keeps_issuer_patterns() -> None:
 
 
 async def test_form_does_not_overwrite_concurrent_changes() -> None:
-    async with open_desk(BARE) as site:
+    async with open_sso_site(BARE) as site:
         admin, teams = await administrator(site.api), site.api.services.teams
         await teams.save_team("shop", Team())
         form = (await admin.get("team?owner=shop")).form("team")

@@ -7,7 +7,7 @@ from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import token_wish
+from tests.unit.services.world import token_params
 from tests.unit.web.browser import Browser, administrator
 from tests.unit.web.test_teams import GROUP, member
 from tests.unit.web.test_tokens import secret_of, status_of
@@ -29,7 +29,7 @@ async def enroll(desk, host):
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
-        other, _ = await site.api.services.tokens.create_token(token_wish(username="shop"), by="oidc bob")
+        other, _ = await site.api.services.tokens.create_token(token_params(username="shop"), by="oidc bob")
         token = await enroll(site, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
         logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(site.api)}
@@ -44,11 +44,11 @@ async def test_an_enrolled_host_token_names_who_created_the_install_command():
 async def test_a_member_rotates_only_tokens_that_expire_and_becomes_their_creator():
     async with member() as site:
         tokens = site.api.services.tokens
-        eternal, bearer = await tokens.create_token(token_wish(username="shop"))
+        eternal, bearer = await tokens.create_token(token_params(username="shop"))
         assert (await submit(site.browser, "token-rotate", eternal)).status == 400
         assert await status_of(site.api, bearer) == 200
 
-        before, old = await tokens.create_token(token_wish(username="shop", duration="9d", purpose="CI, made by bob"))
+        before, old = await tokens.create_token(token_params(username="shop", duration="9d", purpose="CI, made by bob"))
         new = secret_of(await submit(site.browser, "token-rotate", before))
         assert [await status_of(site.api, secret) for secret in (old, new)] == [401, 200]
         after = tokens.get_token(before.id)
@@ -60,7 +60,7 @@ async def test_a_member_neither_sets_nor_removes_a_rate_limit():
         form = (await site.browser.get("token-create")).form("token-create")
         assert "rate_limit_max_requests" not in form.values
         assert (await site.browser.post("token-create", form.with_({"rate_limit_window": "1s"}))).status == 400
-        limited = token_wish(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
+        limited = token_params(username="shop", duration="9d", renewable_for="30d", rate_limit_max_requests=1)
         before, _ = await site.api.services.tokens.create_token(limited)
         assert (await submit(site.browser, "token-replace", before)).status == 200
         after = site.api.services.tokens.get_token(before.id)
@@ -87,8 +87,8 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
     async with member() as site:
         api, tokens = site.api, site.api.services.tokens
-        older, _ = await tokens.create_token(token_wish(username="shop", duration="1y"))
-        foreign, _ = await tokens.create_token(token_wish(username="blog"))
+        older, _ = await tokens.create_token(token_params(username="shop", duration="1y"))
+        foreign, _ = await tokens.create_token(token_params(username="blog"))
 
         async def as_administrator(method, path, **body):
             return (await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=ADMIN)).status_code

@@ -14,7 +14,7 @@ from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import NEVER_EXPIRES, Scope, Token, hash_secret, token_to_storage_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import NOW, MovableClock, token_wish
+from tests.unit.services.world import NOW, MovableClock, token_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.test_login import configure
 
@@ -229,7 +229,7 @@ async def test_legacy_token_gets_read_restriction_with_one_click() -> None:
 async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
-        made, _ = await api.services.tokens.create_token(token_wish(duration="300d"))
+        made, _ = await api.services.tokens.create_token(token_params(duration="300d"))
         admin = await administrator(api)
         done = await admin.submit((await admin.get("tokens")).form("token-renewal"))
         assert "holder can now renew it" in (await admin.follow(done)).said

@@ -31,7 +31,7 @@ BROKEN = ConfigInvalid("config.yml", [ValidationError("issuer", "is empty"), Val
 
 
 @attrs.define
-class Reluctant:
+class FailingComponent:
     """A component whose reconfiguration can be delayed or made to fail."""
 
     trouble: Exception | None = None
@@ -45,13 +45,13 @@ class Reluctant:
         yield lambda: None
 
 
-class Stage:
+class WatcherHarness:
     """A ConfigWatcher whose reads return the entries of `files` in order, repeating the last entry."""
 
     def __init__(self, *configs: Config | ConfigInvalid) -> None:
         self.files = list(configs)
         self.settings = Settings(FIRST)
-        self.part = Reluctant()
+        self.part = FailingComponent()
         self.registry = CollectorRegistry()
         self.asked = WakeupEvent()
         self.watcher = ConfigWatcher(self.settings, self._read, [self.part], self.registry, self.asked, audit_on())
@@ -83,7 +83,7 @@ class Stage:
 
 
 async def test_change_is_applied_and_logged_without_secrets(autojump_clock: trio.testing.MockClock) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     started = harness.shown("last_reload_timestamp_seconds") or 0
     assert started > 0
     assert await harness.look() == []
@@ -106,7 +106,7 @@ async def test_change_is_applied_and_logged_without_secrets(autojump_clock: trio
 async def test_invalid_config_is_not_applied_and_is_logged_once(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     expected = [
         "configuration not applied, keeping the old one until this error is fixed issuer is empty",
         "configuration not applied, keeping the old one until this error is fixed common is wrong",
@@ -124,7 +124,7 @@ async def test_invalid_config_is_not_applied_and_is_logged_once(
 async def test_reload_waits_until_every_component_is_ready(
     patience: float, autojump_clock: trio.testing.MockClock
 ) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     harness.part.trouble = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
     harness.part.patience = patience
     reason = (
@@ -143,7 +143,7 @@ async def test_reload_waits_until_every_component_is_ready(
 
 
 async def test_setting_that_needs_a_restart_blocks_the_whole_reload(autojump_clock: trio.testing.MockClock) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     moved = attrs.evolve(SECOND, vault=attrs.evolve(VAULT, url="https://other", secret_id="t"))
     (line,) = await harness.look(moved)
     assert line.endswith("to apply the changes storage.vault.url: https://vault -> https://other")
@@ -159,7 +159,7 @@ async def test_partially_written_file_is_skipped_until_the_next_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     half = attrs.evolve(SECOND, issuers={})
-    harness = Stage(half, SECOND)
+    harness = WatcherHarness(half, SECOND)
     assert await harness.look() == [
         "configuration is still being written, reading it again at the next check for changes"
     ]
@@ -174,7 +174,7 @@ async def test_partially_written_file_is_skipped_until_the_next_check(
 async def test_comment_change_updates_the_hash_without_a_reload(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    harness = Stage(attrs.evolve(FIRST, digest="00000000000c" + 52 * "f"))
+    harness = WatcherHarness(attrs.evolve(FIRST, digest="00000000000c" + 52 * "f"))
     assert await harness.look() == []
     assert (harness.figures(), harness.shown("hash")) == ((0, 0, 0), 0xC)
 
@@ -182,7 +182,7 @@ async def test_comment_change_updates_the_hash_without_a_reload(
 async def test_component_exception_sets_the_config_error_metric(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    harness = Stage(SECOND)
+    harness = WatcherHarness(SECOND)
     harness.part.trouble = RuntimeError("boom")
     with pytest.raises(RuntimeError):
         await harness.look()
@@ -190,7 +190,7 @@ async def test_component_exception_sets_the_config_error_metric(
 
 
 async def test_requested_reload_logs_a_result_even_without_changes() -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     harness.asked.notify()
     result, warning = await harness.look()
     assert result == "configuration in use matches the files"
@@ -201,7 +201,7 @@ async def test_requested_reload_logs_a_result_even_without_changes() -> None:
 async def test_reload_requested_during_a_write_is_answered_by_the_next_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    harness = Stage(attrs.evolve(SECOND, issuers={}), SECOND)
+    harness = WatcherHarness(attrs.evolve(SECOND, issuers={}), SECOND)
     harness.asked.notify()
     assert [await harness.watcher.check_and_apply_changes() for _ in range(3)] == [False, True, False]
 
@@ -209,7 +209,7 @@ async def test_reload_requested_during_a_write_is_answered_by_the_next_check(
 async def test_settings_expose_reload_errors_until_they_are_fixed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     settings = harness.settings
     await harness.look(BROKEN)
     assert (settings.reload_error, settings.pending_restart) == ("issuer: is empty; common: is wrong", "")
@@ -223,7 +223,7 @@ async def test_settings_expose_reload_errors_until_they_are_fixed(
 
 
 async def test_removing_the_last_api_key_warns_once(autojump_clock: None) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     with_key = attrs.evolve(FIRST, common=CommonConfig(api_key_hash="1" * 64))
     assert await harness.look(with_key) == ["configuration applied common.api_key_hash: changed"]
     assert harness.shown("locked_out") == 0
@@ -234,7 +234,7 @@ async def test_removing_the_last_api_key_warns_once(autojump_clock: None) -> Non
 
 
 async def test_config_hash_is_equal_for_a_replaced_api_key_and_its_replacement(autojump_clock: None) -> None:
-    harness = Stage(FIRST)
+    harness = WatcherHarness(FIRST)
     hashes = list[float | None]()
     harness.settings.replaced_keys = {"1" * 64: ApiKeyReplacement("2" * 64, 0)}
     for key in "123":

@@ -12,7 +12,7 @@ from acme_manager.ports.storage import VersionedValue
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.unit.services.cleaning import WEB, open_cleaning, put, secret
-from tests.unit.services.state.test_index_snapshot import with_picture
+from tests.unit.services.state.test_index_snapshot import storage_with_snapshot
 from tests.unit.services.world import open_world, worker_runs
 
 
@@ -47,7 +47,7 @@ async def test_deletions_are_retained_after_a_snapshot_start_until_reconciliatio
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr("acme_manager.services.state.index_snapshot._MIN_CHANGES_WHEN_IDLE", 1)
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     compared = list[int]()
     await storage.purge("certificates/alice/n1")
     get = storage.get

@@ -11,7 +11,7 @@ from tests.fakes.clock import elapsed
 from tests.unit.services.world import settings_with
 
 
-class Told(SystemdNotifier):
+class RecordingNotifier(SystemdNotifier):
     """Records each systemd notification with the second in which it was sent."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ async def test_node_without_storage_extends_the_start_timeout_and_reports_why(
     async def others() -> HealthResults:
         return {"storage": errors["storage"]}
 
-    systemd = Told()
+    systemd = RecordingNotifier()
     health = NodeHealthChecker({"state": state}, [others])
     settings = settings_with(CommonConfig())
     await health.refresh()
@@ -69,7 +69,7 @@ async def test_hanging_health_checks_do_not_block_notifications(autojump_clock: 
         await trio.sleep_forever()
         raise AssertionError
 
-    systemd = Told()
+    systemd = RecordingNotifier()
     with trio.move_on_after(60):
         await report_status_to_systemd(systemd, NodeHealthChecker({"ring": never}), settings_with(CommonConfig()))
     assert len(systemd.lines) == 5

@@ -75,7 +75,7 @@ def read(tmp_path: Path, text: str | dict[str, Any]) -> AgentConfig:
     return load_agent_config(path, {}).config
 
 
-def complaints(tmp_path: Path, content: dict[str, Any]) -> dict[str, str]:
+def validation_errors(tmp_path: Path, content: dict[str, Any]) -> dict[str, str]:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, content)
     return {error.where: error.message for error in caught.value.validation_errors}
@@ -186,7 +186,7 @@ def test_missing_final_newline_is_detected(tmp_path: Path, text: str, ended: boo
 
 
 def test_all_errors_are_reported_together(tmp_path: Path) -> None:
-    errors = complaints(
+    errors = validation_errors(
         tmp_path,
         {
             "common": {
@@ -232,11 +232,13 @@ def test_conflicting_values_are_rejected(
     tmp_path: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str
 ) -> None:
     listed = [{"domain": "a.example", "issuer": "ca", **certificate} for certificate in certificates]
-    assert set(complaints(tmp_path, {"common": common, "certificate": listed})) == {where}
+    assert set(validation_errors(tmp_path, {"common": common, "certificate": listed})) == {where}
 
 
 def test_certificate_dir_must_differ_from_the_config_dir(tmp_path: Path) -> None:
-    assert set(complaints(tmp_path, {"common": {"certificate_dir": f"{tmp_path}/"}})) == {"common.certificate_dir"}
+    assert set(validation_errors(tmp_path, {"common": {"certificate_dir": f"{tmp_path}/"}})) == {
+        "common.certificate_dir"
+    }
 
 
 def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:

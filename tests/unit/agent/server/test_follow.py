@@ -51,14 +51,14 @@ class Scene:
             await watch_server_for_changes(self.ask, self.sight, wake or self.wake)
 
 
-def told(certificates: list[Certificate], *, changed: bool = True) -> CertificateChangeEvent:
+def change_event(certificates: list[Certificate], *, changed: bool = True) -> CertificateChangeEvent:
     return CertificateChangeEvent(compute_certificates_digest(certificates), changed)
 
 
 async def test_change_wakes_the_agent_immediately_and_updates_the_digest(
     autojump_clock: MockClock,
 ) -> None:
-    scene = Scene([told(OLD, changed=False), told(NEW)], [NEW])
+    scene = Scene([change_event(OLD, changed=False), change_event(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(100)
     assert [digest for _, digest in scene.asked] == [
@@ -78,7 +78,7 @@ async def test_redeployment_request_wakes_the_agent(autojump_clock: MockClock) -
 
 
 async def test_lagging_node_is_polled_until_it_has_the_change(autojump_clock: MockClock) -> None:
-    scene = Scene([told(NEW), told(NEW), told(NEW)], [OLD, OLD, NEW])
+    scene = Scene([change_event(NEW), change_event(NEW), change_event(NEW)], [OLD, OLD, NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(60)
     assert len(scene.woken) == 3
@@ -126,7 +126,7 @@ async def test_persistent_digest_mismatch_backs_off(autojump_clock: MockClock) -
 
 
 async def test_agent_that_already_read_the_change_is_not_woken(autojump_clock: MockClock) -> None:
-    scene = Scene([told(NEW)], [NEW])
+    scene = Scene([change_event(NEW)], [NEW])
 
     async def read_list() -> None:
         scene.sight.record_list_read(NEW)
@@ -139,7 +139,7 @@ async def test_agent_that_already_read_the_change_is_not_woken(autojump_clock: M
 
 
 async def test_agent_is_not_woken_while_it_waits_for_the_ca(autojump_clock: MockClock) -> None:
-    scene = Scene([told(NEW)] * 5, [NEW])
+    scene = Scene([change_event(NEW)] * 5, [NEW])
     scene.sight.record_list_read(OLD)
     woken: list[float] = []
     await scene.play(299, lambda: woken.append(trio.current_time()))
@@ -159,7 +159,7 @@ async def test_unreachable_server_is_retried_with_backoff_until_it_recovers(
     autojump_clock: MockClock,
 ) -> None:
     errors = [ServerUnavailable("away"), ServerRejectedRequest("revoked", 401), OSError("no such file")] * 4
-    scene = Scene([*errors, told(NEW)], [NEW])
+    scene = Scene([*errors, change_event(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(1000)
     pauses = [later - earlier for (earlier, _), (later, _) in zip(scene.asked, scene.asked[1:], strict=False)]
@@ -183,7 +183,9 @@ async def test_agent_watches_its_own_certificates_or_all_on_an_older_server(
     autojump_clock: MockClock,
 ) -> None:
     other = Certificate(owner="alice", issuer="le", domain="b.example", fingerprint="x")
-    scene = Scene([told(OLD, changed=False), told([*OLD, other]), told(OLD, changed=False)], [OLD])
+    scene = Scene(
+        [change_event(OLD, changed=False), change_event([*OLD, other]), change_event(OLD, changed=False)], [OLD]
+    )
     scene.sight.record_list_read([*OLD, other], {"le/a.example"})
     assert scene.sight.followed == ("le/a.example",)
     await scene.play(70)
@@ -206,7 +208,7 @@ async def test_response_from_before_the_first_list_read_is_ignored(autojump_cloc
         sight.record_list_read(
             [*OLD, other], {"le/a.example"}
         )  # the agent's first run reads the list while this is on its way
-        return told([*OLD, other])
+        return change_event([*OLD, other])
 
     with trio.move_on_after(60):
         await watch_server_for_changes(ask, sight, lambda: woken.append(trio.current_time()))

@@ -56,7 +56,7 @@ def proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Proc:
     return made
 
 
-def found() -> dict[str, tuple[str, int]]:
+def listeners_by_service() -> dict[str, tuple[str, int]]:
     return {str(listener): (listener.address, listener.port) for listener in listeners.find_tcp_listeners()}
 
 
@@ -69,7 +69,7 @@ def test_units_containers_and_programs_are_distinguished(proc: Proc) -> None:
     for inode, port in ((1, 443), (2, 5432), (3, 8443), (5, 6380)):
         proc.listen(inode, "00000000", port)
     proc.listen(4, "0100007F", 443, network="inside")
-    assert found() == {
+    assert listeners_by_service() == {
         "nginx": ("127.0.0.1", 443),
         "postgresql": ("127.0.0.1", 5432),
         "python3": ("127.0.0.1", 8443),
@@ -96,7 +96,7 @@ def test_socket_activated_and_forwarded_ports_are_skipped(proc: Proc) -> None:
     proc.process(11, "docker-proxy", "/system.slice/docker.service", 3)
     for inode, port in ((1, 443), (2, 9443), (3, 8443)):
         proc.listen(inode, "00000000", port)
-    assert found() == {"cockpit": ("127.0.0.1", 9443)}
+    assert listeners_by_service() == {"cockpit": ("127.0.0.1", 9443)}
 
 
 async def test_unprivileged_agent_warns_once_that_it_cannot_inspect_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,21 +125,21 @@ def test_container_is_recognized_by_its_cgroup(proc: Proc, group: str) -> None:
 def test_port_forwarder_of_podman_is_no_service(proc: Proc, program: str) -> None:
     proc.process(10, program, f"/machine.slice/libpod-conmon-{ID}.scope", 1)
     proc.listen(1, "00000000", 443)
-    assert found() == {}
+    assert listeners_by_service() == {}
 
 
 def test_dual_stack_socket_is_probed_over_ipv4_if_ipv6_is_disabled(proc: Proc) -> None:
     proc.process(10, "haproxy", "/system.slice/haproxy.service", 1)
     proc.listen(1, "0" * 32, 443)
     (proc.root / "net-host/if_inet6").write_text("")
-    assert found() == {"haproxy": ("127.0.0.1", 443)}
+    assert listeners_by_service() == {"haproxy": ("127.0.0.1", 443)}
 
 
 def test_confined_agent_does_not_enter_the_networks_of_containers(proc: Proc) -> None:
     proc.process(1, "systemd", "/init.scope", network="machine")
     proc.process(13, "caddy", f"/system.slice/docker-{ID}.scope", 4, network="inside")
     proc.listen(4, "00000000", 443, network="inside")
-    assert found() == {}
+    assert listeners_by_service() == {}
 
 
 @pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create namespaces")

@@ -121,7 +121,7 @@ async def server(
         nursery.cancel_scope.cancel()
 
 
-async def look(at: ProbeTarget, protocol: str, expected: str, name: str = "example.test") -> TlsProbeResult:
+async def run_probe(at: ProbeTarget, protocol: str, expected: str, name: str = "example.test") -> TlsProbeResult:
     check = ProbeTarget(host=at.host, port=at.port, protocol=protocol)
     return await verify_served_certificate(check, expected, name=name, retry_timeout=0)
 
@@ -130,10 +130,10 @@ async def look(at: ProbeTarget, protocol: str, expected: str, name: str = "examp
 async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: str) -> None:
     server_leaf, other = leaf(), leaf()
     async with server(context(server_leaf), SCRIPTS[protocol]) as at:
-        served = await look(at, protocol, pem(server_leaf))
+        served = await run_probe(at, protocol, pem(server_leaf))
         assert served.ok, served.message
         assert served.not_after is not None
-        refused = await look(at, protocol, pem(other))
+        refused = await run_probe(at, protocol, pem(other))
         assert not refused.ok
         assert f"serial {served.serial}" in refused.message
         assert refused.serial == served.serial
@@ -166,7 +166,7 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
 async def test_probe_failure_gives_the_reason(protocol: str, script: Script, why: str) -> None:
     server_leaf = leaf()
     async with server(context(server_leaf), script) as at:
-        served = await look(at, protocol, pem(server_leaf))
+        served = await run_probe(at, protocol, pem(server_leaf))
     assert served.is_failure
     assert why in served.message
     assert served.not_after is None
@@ -190,7 +190,7 @@ async def test_probe_of_an_uncooperative_server_is_inconclusive(
     if b"never" in script[0]:
         monkeypatch.setattr("acme_manager.agent.verification.probe._GREETING_TIMEOUT_SECONDS", 0.2)
     async with server(context(), script) as at:
-        served = await look(at, protocol, pem(leaf()))
+        served = await run_probe(at, protocol, pem(leaf()))
     assert served.unverified
     assert not served.is_failure
     assert why in served.message
@@ -202,7 +202,7 @@ async def test_database_probe_does_not_count_as_an_aborted_connection() -> None:
     tls, requests, done = context(leaf()), list[str](), trio.Event()
     tls.sni_callback = lambda _connection, name, _context: requests.append(name)
     async with server(tls, SCRIPTS["mysql"], login, done) as at:
-        assert (await look(at, "mysql", pem(leaf(rsa=True)))).is_failure
+        assert (await run_probe(at, "mysql", pem(leaf(rsa=True)))).is_failure
         with trio.fail_after(60):
             await done.wait()
     assert len(requests) == 1, "a handshake for a key that it doesn't have would fail"
@@ -221,7 +221,7 @@ async def test_mysql_without_tls_gets_a_login_before_the_connection_ends() -> No
     async with trio.open_nursery() as nursery:
         [listener] = await nursery.start(partial(trio.serve_tcp, serve, 0, host=LOCALHOST))
         check = ProbeTarget(host=LOCALHOST, port=listener.socket.getsockname()[1])
-        assert "does not support TLS" in (await look(check, "mysql", pem(leaf()))).message
+        assert "does not support TLS" in (await run_probe(check, "mysql", pem(leaf()))).message
         nursery.cancel_scope.cancel()
     assert received.endswith(login[0])
     assert (received[3], received[5] & 0x08) == (1, 0), "it is the first answer, and doesn't request TLS"
@@ -243,7 +243,7 @@ async def test_wildcard_is_verified_under_a_name_that_has_no_certificate_of_its_
                     at, pem(wildcard), name="*.example.test", retry_timeout=0, neighbors=neighbors
                 )
             ).ok
-        assert (await look(at, "", pem(leaf("*.example.test")), "*.example.test")).status == "outdated"
+        assert (await run_probe(at, "", pem(leaf("*.example.test")), "*.example.test")).status == "outdated"
 
 
 async def test_host_in_check_must_get_the_certificate_if_it_is_covered() -> None:
@@ -251,24 +251,24 @@ async def test_host_in_check_must_get_the_certificate_if_it_is_covered() -> None
     trio.socket.set_custom_hostname_resolver(Names(LOCALHOST))
     async with server(sites(leaf("default.test"), {"shop.example.test": wildcard})) as at:
         for host, ok in (("shop.example.test", True), ("blog.example.test", False)):
-            assert (await look(ProbeTarget(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
+            assert (await run_probe(ProbeTarget(host=host, port=at.port), "", pem(wildcard), "*.example.test")).ok == ok
 
 
 async def test_other_names_may_be_served_elsewhere_but_not_with_an_outdated_certificate() -> None:
     predecessor = leaf("b.test")
     ours = authority().issue_cert("a.test", "b.test")
     async with server(sites(leaf("default.test"), {"a.test": ours})) as at:
-        assert (await look(at, "", pem(ours), "a.test")).ok
+        assert (await run_probe(at, "", pem(ours), "a.test")).ok
     async with server(sites(predecessor, {"a.test": ours})) as at:
-        assert "different certificate for b.test" in (await look(at, "", pem(ours), "a.test")).message
+        assert "different certificate for b.test" in (await run_probe(at, "", pem(ours), "a.test")).message
 
 
 async def test_refused_connection_and_timeout_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.agent.verification.probe._ATTEMPT_TIMEOUT_SECONDS", 0.2)
     expected = pem(leaf())
     async with server(context(), [(b"never", b"")]) as at:
-        assert "no answer within" in (await look(at, "", expected)).message
-    assert "no answer: Connection refused" in (await look(at, "", expected)).message
+        assert "no answer within" in (await run_probe(at, "", expected)).message
+    assert "no answer: Connection refused" in (await run_probe(at, "", expected)).message
 
 
 class Names(trio.abc.HostnameResolver):
@@ -296,7 +296,7 @@ async def test_wrong_certificate_on_any_address_is_a_mismatch() -> None:
             trio.socket.set_custom_hostname_resolver(
                 Names("127.0.0.4", LOCALHOST, *others, last)
             )  # nothing listens on .4
-            served = await look(name, "", pem(server_leaf))
+            served = await run_probe(name, "", pem(server_leaf))
             assert (served.ok, expected_error in served.message) == (not expected_error, True), served.message
             assert not expected_error or served.message.startswith(f"{name} at {last} serves a different certificate")
 
@@ -308,11 +308,11 @@ async def test_server_with_two_key_types_is_probed_for_the_expected_type(version
     both.minimum_version = one_only.minimum_version = version
     async with server(both) as at:
         for certificate in (ecdsa, rsa):
-            served = await look(at, "", pem(certificate))
+            served = await run_probe(at, "", pem(certificate))
             assert served.ok, served.message
-        assert (await look(at, "", pem(leaf(rsa=True)))).is_failure
+        assert (await run_probe(at, "", pem(leaf(rsa=True)))).is_failure
     async with server(one_only) as at:
-        served = await look(at, "", pem(rsa))
+        served = await run_probe(at, "", pem(rsa))
         assert served.is_failure
         assert "serves a different certificate" in served.message
 
@@ -325,7 +325,7 @@ async def test_result_is_unknown_if_openssl_cannot_select_the_key_type(
     both = context(ecdsa, rsa)
     both.minimum_version = ssl.TLSVersion.TLSv1_3
     async with server(both) as at:
-        assert (await look(at, "", pem(rsa))).unverified
+        assert (await run_probe(at, "", pem(rsa))).unverified
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -335,8 +335,8 @@ async def test_server_requiring_a_client_certificate_can_be_probed(version: ssl.
     tls.verify_mode, tls.minimum_version, tls.maximum_version = ssl.CERT_REQUIRED, version, version
     authority().configure_trust(tls)
     async with server(tls) as at:
-        assert (await look(at, "", pem(server_leaf))).ok
-        served = await look(at, "", pem(leaf()))
+        assert (await run_probe(at, "", pem(server_leaf))).ok
+        served = await run_probe(at, "", pem(leaf()))
         assert "serves a different certificate" in served.message
 
 
@@ -366,7 +366,7 @@ async def test_certificate_name_is_sent_as_sni(name: str, asked: list[str | None
     tls = context(served)
     tls.sni_callback = lambda _, name, __: seen.append(name)
     async with server(tls) as at:
-        assert (await look(at, "", pem(served), name)).ok
+        assert (await run_probe(at, "", pem(served), name)).ok
     assert seen == asked
 
 

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.verification import service_config
 from acme_manager.agent.verification.service_config import UnmanagedCertificateScanner
 from tests.parts.program import PATIENCE
-from tests.unit.domain.test_pem_files import made, pem
+from tests.unit.domain.test_pem_files import make_certificate, pem
 
 
 def test_only_unmanaged_certificates_are_found_in_service_configs(
@@ -22,8 +22,8 @@ def test_only_unmanaged_certificates_are_found_in_service_configs(
     for folder in (etc, ours):
         folder.mkdir()
     for path in (etc / "www.pem", etc / "old.crt", ours / "shop.pem"):
-        path.write_text(pem(made(path.stem, path.stem)))
-    (etc / "chain.pem").write_text(pem(made("E7", by="Root", ca=True)))
+        path.write_text(pem(make_certificate(path.stem, path.stem)))
+    (etc / "chain.pem").write_text(pem(make_certificate("E7", by="Root", ca=True)))
     (etc / "site.conf").write_text(
         f"# ssl_certificate {etc}/old.crt;\nssl_certificate {etc}/www.pem; ssl_trusted_certificate {etc}/none.pem;\n"
         f"ssl_trusted_certificate {etc}/chain.pem;\n"
@@ -67,9 +67,9 @@ def test_hanging_config_counts_as_a_reference_and_blocks_one_search(
     ids=["a curve that nobody else has", "two extensions of a kind"],
 )
 def test_an_odd_certificate_hides_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str) -> None:
-    octets = made("odd", "odd", signs=True).public_bytes(Encoding.DER)
+    octets = make_certificate("odd", "odd", signs=True).public_bytes(Encoding.DER)
     (tmp_path / "odd.cer").write_bytes(octets.replace(bytes.fromhex(old), bytes.fromhex(new)))
-    (tmp_path / "www.pem").write_text(pem(made("www", "www")))
+    (tmp_path / "www.pem").write_text(pem(make_certificate("www", "www")))
     (tmp_path / "site.conf").write_text(f"{tmp_path}/odd.cer {tmp_path}/www.pem")
     monkeypatch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", tmp_path)
     assert len(UnmanagedCertificateScanner().scan_config_files(None)) == 2

@@ -17,7 +17,7 @@ from acme_manager.agent.verification.listeners import LocalServiceId, TcpListene
 from acme_manager.agent.verification.probe import LeafCertificate
 from tests.unit.agent.verification.test_probe import context, server
 from tests.unit.agent.world import Host, host
-from tests.unit.domain.test_pem_files import made
+from tests.unit.domain.test_pem_files import make_certificate
 
 __all__ = ["host"]
 
@@ -93,7 +93,7 @@ async def test_agent_without_certificates_reports_discoveries_until_disabled(
     place = TcpListener(LocalServiceId(unit="nginx"), "nginx", "127.0.0.1", 443, frozenset())
 
     async def fetch_served(*_: object) -> LeafCertificate:
-        return LeafCertificate.from_certificate(made("blog", "blog"))
+        return LeafCertificate.from_certificate(make_certificate("blog", "blog"))
 
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [place])
     monkeypatch.setattr(services, "fetch_served_certificate", fetch_served)
@@ -122,7 +122,7 @@ async def test_verification_and_discovery_are_switched_separately(
 ) -> None:
     dovecot = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
     nginx = TcpListener(LocalServiceId(session=8), "nginx", "127.0.0.1", 443, frozenset())
-    unmanaged = LeafCertificate.from_certificate(made("blog", "blog"))
+    unmanaged = LeafCertificate.from_certificate(make_certificate("blog", "blog"))
     probed_ports = set()
 
     async def fetch_served(place, *_):

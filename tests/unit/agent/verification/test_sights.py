@@ -17,7 +17,7 @@ from acme_manager.agent.verification.probe import LeafCertificate, ProbeTarget
 from acme_manager.agent.verification.services import LocalServiceProber
 from acme_manager.agent.verification.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.domain.verification import ServedNameStatus
-from tests.unit.domain.test_pem_files import made
+from tests.unit.domain.test_pem_files import make_certificate
 
 NGINX, DOVECOT = LocalServiceId(unit="nginx"), LocalServiceId(unit="dovecot")
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -199,7 +199,9 @@ async def test_service_without_a_chain_is_probed_again_after_a_possible_change(h
 
 
 async def test_unmanaged_certificates_are_reported_with_port_program_and_file(host: Host) -> None:
-    theirs = {name: LeafCertificate.from_certificate(made(name, name)) for name in ("blog", "shop", "unused")}
+    theirs = {
+        name: LeafCertificate.from_certificate(make_certificate(name, name)) for name in ("blog", "shop", "unused")
+    }
     host.serve(NGINX, 443, **{"": theirs["blog"], "shop": theirs["shop"], "www": leaf("www")})
     files = {f"/etc/ssl/{name}.pem": certificate for name, certificate in theirs.items()}
     files["/etc/letsencrypt/live/www/cert.pem"] = leaf("www")  # it was imported from there

@@ -19,7 +19,7 @@ from acme_manager.services.access.approval_alerts import build_approval_alerts
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))
@@ -34,7 +34,7 @@ def member_of(team, **restrictions):
 async def ask(world, name=NAME, caller=ALICE, **params):
     """Request a certificate that needs approval, and return the ID of the approval request."""
     with pytest.raises(ApprovalPending) as pending:
-        await world.certificates.request(caller, wish(domain=name, **params))
+        await world.certificates.request(caller, certificate_params(domain=name, **params))
     return pending.value.ids[0]
 
 
@@ -56,7 +56,7 @@ async def test_approval_covers_only_the_requested_issuer():
         assert alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
         await world.services.approvals.approve(request_id, member_of("pay"))
         assert alert_titles(world, "alice") == [f"{NAME} for alice was approved: the certificate can now be issued"]
-        await world.certificates.request(ALICE, wish(domain=NAME))
+        await world.certificates.request(ALICE, certificate_params(domain=NAME))
         assert alert_titles(world, "alice") == alert_titles(world, "pay") == []
         await ask(world, issuer="other")
         assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED, (NAME, "other"): ApprovalStatus.PENDING}
@@ -73,7 +73,7 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
         await approvals.deny(request_id, member_of("security"))
         await approvals.approve(request_id, member_of("pay"))
         with pytest.raises(NameNotAllowed, match=r"denied by security-member. Ask the team 'security' \(sec@example\)"):
-            await world.certificates.request(ALICE, wish(domain=NAME))
+            await world.certificates.request(ALICE, certificate_params(domain=NAME))
         with pytest.raises(Conflict, match="its status is denied"):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.approve(request_id, member_of("security"))
@@ -81,14 +81,14 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
         await ask(world)
         assert approvals.get_request(request_id, ADMIN).outstanding_teams == ["late"]
         await approvals.approve(request_id, ADMIN)
-        await world.certificates.request(ALICE, wish(domain=NAME))
+        await world.certificates.request(ALICE, certificate_params(domain=NAME))
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
     async with open_world() as world:
         await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
         await world.services.teams.save_team("alice", Team(guards=("www.example",)))
-        await world.certificates.request(ALICE, wish(domain="www.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="www.example"))
         await ask(world, "*.example", dns_challenge="dns")
 
 
@@ -108,7 +108,7 @@ async def test_requests_and_approvals_can_be_withdrawn():
         with pytest.raises(Conflict, match="its status is withdrawn"):
             await approvals.approve(request_id, member_of("pay"))
         await approvals.approve(await ask(world), member_of("pay"))
-        stored = await world.certificates.request(ALICE, wish(domain=NAME))
+        stored = await world.certificates.request(ALICE, certificate_params(domain=NAME))
         await approvals.withdraw(request_id, member_of("pay"))
         await world.certificates.renew(stored.certificate.id, "due")
 
@@ -171,7 +171,7 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         await approvals.deny(await ask(world, "a.pay.example"), ADMIN)
         await ask(world, "b.pay.example")
         with pytest.raises(NameNotAllowed, match="may have at most 2 pending or denied requests"):
-            await world.certificates.request(ALICE, wish(domain="c.pay.example"))
+            await world.certificates.request(ALICE, certificate_params(domain="c.pay.example"))
         await ask(world, "b.pay.example")
         await ask(world, "c.pay.example", caller=attrs.evolve(ALICE, username="bob"))
         clock.at += timedelta(days=32)
@@ -201,9 +201,9 @@ async def test_records_of_format_16_keep_their_meaning():
         world.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
         ids = {request.name: request.id for request in approvals.list_requests()}
         for issuer in ("test", "other"):
-            await world.certificates.request(ALICE, wish(domain=NAME, issuer=issuer))
+            await world.certificates.request(ALICE, certificate_params(domain=NAME, issuer=issuer))
             with pytest.raises(NameNotAllowed, match="denied by sam"):
-                await world.certificates.request(ALICE, wish(domain="no.pay.example", issuer=issuer))
+                await world.certificates.request(ALICE, certificate_params(domain="no.pay.example", issuer=issuer))
         with pytest.raises(Conflict, match="your own request"):
             await approvals.approve(ids["open.pay.example"], member_of("pay"))
         with pytest.raises(NotFound):  # it would cover issuers that this approver may not use
@@ -226,7 +226,9 @@ async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch)
             await teams.save_team(team, PROTECTING)
         request_id = await ask(world)
         assert json.loads(world.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
-        assert await world.services.queued_requests.add(ALICE, None, wish(domain=NAME), [request_id]) is None
+        assert (
+            await world.services.queued_requests.add(ALICE, None, certificate_params(domain=NAME), [request_id]) is None
+        )
         await approvals.approve(request_id, member_of("pay"))
         await ask(world)
         await approvals.approve(request_id, member_of("security"))

@@ -18,9 +18,9 @@ from acme_manager.domain.token import append_creator_to_purpose
 from acme_manager.errors import IssuanceFailed, NameNotAllowed
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import open_house
+from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, MovableClock, open_world, wish
+from tests.unit.services.world import ALICE, MovableClock, certificate_params, open_world
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 
@@ -59,19 +59,19 @@ async def test_restricted_issuer_needs_a_grant_by_name(caller, team_issuers, all
         await world.services.teams.save_team("alice", Team(issuers=team_issuers))
         choices = await world.services.request_choices.list_choices(caller, any_owner=False)
         with suppress(NameNotAllowed):
-            await world.certificates.request(caller, wish(domain="a.example"))
+            await world.certificates.request(caller, certificate_params(domain="a.example"))
         assert bool(domains_of(world, caller.username)) is allowed
         assert ("test" in [issuer.name for issuer in choices.issuers]) is allowed
 
 
 async def test_certificate_from_before_the_restriction_renews_but_gains_no_name():
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(domain="a.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="a.example"))
         restrict(world)
         await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.example"))
-        await world.certificates.update(ALICE, wish(domain="a.example", key_type="ec384"))
+        await world.certificates.update(ALICE, certificate_params(domain="a.example", key_type="ec384"))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
-            await world.certificates.update(ALICE, wish(domain="a.example", san="admin.example"))
+            await world.certificates.update(ALICE, certificate_params(domain="a.example", san="admin.example"))
         choices = await world.services.request_choices.list_choices(ALICE, any_owner=False, current_issuer="test")
         assert "test" in [issuer.name for issuer in choices.issuers]
 
@@ -81,44 +81,50 @@ async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with
     async with open_world() as world:
         restrict(world)
         granted = attrs.evolve(ALICE, issuers=("test",))
-        await world.certificates.request(granted, wish(domain="a.example", csr=first_csr))
-        await world.certificates.update(ALICE, wish(domain="a.example", csr=first_csr, days=7))
+        await world.certificates.request(granted, certificate_params(domain="a.example", csr=first_csr))
+        await world.certificates.update(ALICE, certificate_params(domain="a.example", csr=first_csr, days=7))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
-            await world.certificates.update(ALICE, wish(domain="a.example", csr=csr_for("a.example")))
-        await world.certificates.update(granted, wish(domain="a.example", csr=csr_for("a.example")))
+            await world.certificates.update(ALICE, certificate_params(domain="a.example", csr=csr_for("a.example")))
+        await world.certificates.update(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
 
 
 async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_after_a_move_there():
     async with open_world(fallback={"private": MemoryCa()}) as world:
         restrict(world, "private")
-        await world.certificates.request(ALICE, wish(name="web", domain="a.example"))
+        await world.certificates.request(ALICE, certificate_params(name="web", domain="a.example"))
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(ALICE, wish(name="web", domain="a.example", issuer="private"))
+            await world.certificates.update(ALICE, certificate_params(name="web", domain="a.example", issuer="private"))
         await world.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
-        updated = await world.certificates.update(ALICE, wish(name="web", domain="a.example", key_type="ec384"))
+            await world.certificates.update(
+                ALICE, certificate_params(name="web", domain="a.example", san="admin.example")
+            )
+        updated = await world.certificates.update(
+            ALICE, certificate_params(name="web", domain="a.example", key_type="ec384")
+        )
         assert updated.certificate.moved_to == "private"
         with pytest.raises(NameNotAllowed, match="'private' is restricted"):
-            await world.certificates.update(ALICE, wish(name="web", domain="a.example", san="admin.example"))
+            await world.certificates.update(
+                ALICE, certificate_params(name="web", domain="a.example", san="admin.example")
+            )
 
 
 async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
     async with open_world(fallback={"private": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, wish(domain="a.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="a.example"))
         await world.services.teams.save_team("pay", Team(guards=("pay.example",)))
         await world.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
         with pytest.raises(NameNotAllowed):
-            await world.certificates.update(ALICE, wish(domain="a.example", san="pay.example"))
+            await world.certificates.update(ALICE, certificate_params(domain="a.example", san="pay.example"))
         assert [request.issuer for request in world.services.approvals.list_requests()] == ["private"]
 
 
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
-    async with open_house() as site:
+    async with open_acme_test_server() as site:
         restrict(site.world)
         assert "test" not in (await site.eab(await site.token()))["directories"]
         response, problem = await (await site.registered()).order("www.example.com")
@@ -129,12 +135,12 @@ async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
 
 async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     async with open_world(fallback={"other": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, wish(name="old", domain="old.example"))
+        await world.certificates.request(ALICE, certificate_params(name="old", domain="old.example"))
         await world.services.teams.save_team("alice", Team(names=("*.shop.example",)))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
-            await world.certificates.request(ALICE, wish(domain="old.example", issuer="other"))
+            await world.certificates.request(ALICE, certificate_params(domain="old.example", issuer="other"))
         with pytest.raises(NameNotAllowed, match=r"may not request old\.example"):
-            await world.certificates.update(ALICE, wish(name="old", domain="old.example", issuer="other"))
+            await world.certificates.update(ALICE, certificate_params(name="old", domain="old.example", issuer="other"))
 
 
 @pytest.mark.parametrize("expired", [False, True])
@@ -150,8 +156,8 @@ async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
 async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        deleted = (await world.certificates.request(ALICE, wish(domain="a.example"))).certificate.id
-        await world.certificates.request(ALICE, wish(domain="b.example"))
+        deleted = (await world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate.id
+        await world.certificates.request(ALICE, certificate_params(domain="b.example"))
         await world.removal.delete(deleted, revoke=False)
         if expired:  # no readable copy of the deleted certificate is left
             clock.at += timedelta(days=400)
@@ -175,7 +181,7 @@ async def test_quota_counts_orders_in_progress():
 
     async def request(domain):
         try:
-            await world.certificates.request(ALICE, wish(domain=domain))
+            await world.certificates.request(ALICE, certificate_params(domain=domain))
         except NameNotAllowed as error:
             refusals.append(str(error))
 
@@ -200,8 +206,8 @@ async def test_failed_order_frees_its_share_of_the_quota():
     async with open_world(before=refuse_once) as world:
         await world.services.teams.save_team("alice", Team(most_certificates=1))
         with pytest.raises(IssuanceFailed):
-            await world.certificates.request(ALICE, wish(domain="a.example"))
-        await world.certificates.request(ALICE, wish(domain="b.example"))
+            await world.certificates.request(ALICE, certificate_params(domain="a.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="b.example"))
 
 
 async def test_concurrent_transfers_and_restores_keep_to_the_quota():
@@ -211,7 +217,7 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
 
     async with open_world() as world:
         for number in range(6):
-            await world.certificates.request(BOB, wish(domain=f"n{number}.example"))
+            await world.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
         await world.services.teams.save_team("alice", Team(most_certificates=2))
         await world.services.quick_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None

@@ -18,7 +18,7 @@ from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.services.access.sessions import RevokedSessions
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, base_of, settings_with
+from tests.unit.services.world import NOW, MovableClock, make_partial_deps, settings_with
 
 SESSION = LoginSession(id="one", proof=LoginMethod.API_KEY, ground="x", name="root", ends=NOW + timedelta(hours=12))
 ANOTHER = replace(SESSION, id="another")
@@ -28,7 +28,9 @@ MARK = compute_truncated_sha256("one")
 def node(storage: MemoryStorage, cluster: SingleNode | None = None, root: Path | None = None) -> RevokedSessions:
     """Run a node. Without a `cluster`, all other nodes have been stopped."""
     cluster = cluster or SingleNode()
-    return RevokedSessions(base_of(storage, cluster, CLOCK, settings_with(CommonConfig(rootpath_certificate=root))))
+    return RevokedSessions(
+        make_partial_deps(storage, cluster, CLOCK, settings_with(CommonConfig(rootpath_certificate=root)))
+    )
 
 
 CLOCK = MovableClock()

@@ -26,7 +26,7 @@ from acme_manager.storage.keys import SESSION_KEY
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, NOW, MovableClock, base_of, settings_with
+from tests.unit.services.world import ALICE, NOW, MovableClock, make_partial_deps, settings_with
 
 KEY = SESSION_KEY.build_path("certificates")
 GROUND_OF_LAST_RELEASE = "e3d24ee5ae7ee2d16d8ae1331bbe534e"  # of logins by the provider in the test that uses it
@@ -55,13 +55,13 @@ class Node:
 def node(storage: MemoryStorage | None = None, cluster: SingleNode | None = None) -> Node:
     storage, cluster, clock = storage or MemoryStorage(MovableClock()), cluster or SingleNode(), MovableClock()
     settings, state = settings_with(CommonConfig(api_key_hash=hash_secret("admin"))), ClusterState(cluster)
-    base = base_of(storage, cluster, clock, settings, state)
+    base = make_partial_deps(storage, cluster, clock, settings, state)
     sessions = WebSessions(base, Tokens(base, OwnerDirectory(state, settings)))
     return Node(storage, cluster, state, settings, clock, sessions)
 
 
-def configure(one: Node, **ui: object) -> None:
-    one.settings.apply_config(attrs.evolve(one.settings.config, ui=UiConfig(**ui)))  # type: ignore[arg-type]
+def configure(instance: Node, **ui: object) -> None:
+    instance.settings.apply_config(attrs.evolve(instance.settings.config, ui=UiConfig(**ui)))  # type: ignore[arg-type]
 
 
 async def test_nodes_creating_the_key_concurrently_accept_each_others_cookies() -> None:

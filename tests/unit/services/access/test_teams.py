@@ -19,7 +19,7 @@ from acme_manager.domain.token import Scope
 from acme_manager.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world, token_params
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, orders_a_week=3)
@@ -43,8 +43,8 @@ async def test_team_limits_restrict_requests(params: dict[str, Any], message: st
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.teams.save_team("alice", SHOP)
         with pytest.raises(NameNotAllowed, match=message.replace("*", r"\*")):
-            await world.certificates.request(ALICE, wish(**params))
-        await world.certificates.request(BOB, wish(**params))
+            await world.certificates.request(ALICE, certificate_params(**params))
+        await world.certificates.request(BOB, certificate_params(**params))
 
 
 async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> None:
@@ -52,18 +52,18 @@ async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> Non
     async with open_world(clock=clock) as world:
         await world.services.teams.save_team("alice", SHOP)
         for name in ("a", "b"):
-            await world.certificates.request(ALICE, wish(domain=f"{name}.shop.example"))
+            await world.certificates.request(ALICE, certificate_params(domain=f"{name}.shop.example"))
         with pytest.raises(NameNotAllowed, match="has 2 certificates, and its certificate quota is"):
-            await world.certificates.request(ALICE, wish(domain="c.shop.example"))
-        await world.certificates.update(ALICE, wish(domain="a.shop.example", san="c.shop.example"))
+            await world.certificates.request(ALICE, certificate_params(domain="c.shop.example"))
+        await world.certificates.update(ALICE, certificate_params(domain="a.shop.example", san="c.shop.example"))
         assert world.rate_limits.count_orders_this_week("alice") == 3
         with pytest.raises(RateLimited):
-            await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
+            await world.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
         await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="a.shop.example"))
         (certificate, _) = world.state.certificates.records_of_owner("alice")
         await world.certificates.renew(certificate.id, "due")
         clock.at += timedelta(days=8)
-        await world.certificates.update(ALICE, wish(domain="b.shop.example", san="c.shop.example"))
+        await world.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
 
 
 async def test_team_change_during_leader_load_is_preserved(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,18 +86,20 @@ async def test_team_change_during_leader_load_is_preserved(monkeypatch: pytest.M
 
 async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(domain="old.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="old.example"))
         await world.services.teams.save_team("alice", SHOP)
-        await world.certificates.update(ALICE, wish(domain="old.example", san="new.shop.example"))
+        await world.certificates.update(ALICE, certificate_params(domain="old.example", san="new.shop.example"))
         with pytest.raises(NameNotAllowed):
-            await world.certificates.update(ALICE, wish(domain="old.example", san="new.shop.example,new.example"))
+            await world.certificates.update(
+                ALICE, certificate_params(domain="old.example", san="new.shop.example,new.example")
+            )
 
 
 async def test_bulk_operations_respect_team_limits() -> None:
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.teams.save_team("alice", SHOP)
-        await world.certificates.request(ALICE, wish(domain="a.shop.example"))
-        await world.certificates.request(BOB, wish(domain="b.example"))
+        await world.certificates.request(ALICE, certificate_params(domain="a.shop.example"))
+        await world.certificates.request(BOB, certificate_params(domain="b.example"))
         with pytest.raises(InvalidRequest, match="alice may not use 'other'"):
             await world.operations.preview_operation(BulkOperationKind.MOVE, OperationParams(all=True, to="other"))
         assert (
@@ -117,15 +119,17 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
     patterns = (*names, "*", "*.example", "?.shop.example")
     async with open_world(fallback={"other": MemoryCa()}) as world:
         await world.services.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
-        token, _ = await world.tokens.create_token(token_wish(username="alice", scope=tuple(Scope)))
+        token, _ = await world.tokens.create_token(token_params(username="alice", scope=tuple(Scope)))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
-            change = token_wish(id=token.id, username="alice", scope=tuple(Scope), domains=domains)
+            change = token_params(id=token.id, username="alice", scope=tuple(Scope), domains=domains)
             make = world.tokens.replace_token if chance.random() < 0.5 else world.tokens.create_token
             token, _ = await make(change)
             name, issuer = chance.choice(names), chance.choice(("test", "other"))
             with suppress(NameNotAllowed, CertificateExists):
-                await world.certificates.request(token, wish(domain=name, issuer=issuer, dns_challenge="dns"))
+                await world.certificates.request(
+                    token, certificate_params(domain=name, issuer=issuer, dns_challenge="dns")
+                )
         got = world.state.certificates.records_of_owner("alice")
         assert {certificate.issuer for certificate in got} == {"test"}
         assert {certificate.domain for certificate in got} == {"a.shop.example", "*.shop.example", "x.y.shop.example"}

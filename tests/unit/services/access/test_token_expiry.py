@@ -16,7 +16,7 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import NotAuthenticated, StorageDenied, StorageUnavailable, TokenNotFound
 from acme_manager.services.access.tokens import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, World, open_world, token_wish
+from tests.unit.services.world import MovableClock, World, open_world, token_params
 
 
 @attrs.frozen
@@ -42,9 +42,9 @@ async def _setting(**options: Any) -> AsyncIterator[_Setting]:
 
 async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_history() -> None:
     async with _setting() as at:
-        short, bearer = await at.world.tokens.create_token(token_wish(duration="1m"))
-        short, bearer = await at.world.tokens.replace_token(token_wish(id=short.id, duration="1m"))
-        ever, _ = await at.world.tokens.create_token(token_wish())
+        short, bearer = await at.world.tokens.create_token(token_params(duration="1m"))
+        short, bearer = await at.world.tokens.replace_token(token_params(id=short.id, duration="1m"))
+        ever, _ = await at.world.tokens.create_token(token_params())
         await at.worker.report_and_remove_expired()
         assert at.world.tokens.authenticate(bearer) == short
         at.clock.at += timedelta(minutes=1)
@@ -59,7 +59,7 @@ async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_histo
 
 async def test_a_follower_reports_and_removes_nothing() -> None:
     async with _setting() as at:
-        await at.world.tokens.create_token(token_wish(duration="1m"))
+        await at.world.tokens.create_token(token_params(duration="1m"))
         at.clock.at += timedelta(minutes=1)
         at.world.cluster.leading = False
         for _ in range(2):
@@ -79,7 +79,7 @@ async def test_a_follower_reports_and_removes_nothing() -> None:
 )
 async def test_expiry_uses_the_stored_token_and_skips_unreadable_records(stored: dict[str, Any]) -> None:
     async with _setting() as at:
-        token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
+        token, _ = await at.world.tokens.create_token(token_params(duration="1m"))
         key = f"tokens/bob/{token.id}"
         value = (await at.world.storage.get(key)).value
         assert value is not None
@@ -100,7 +100,7 @@ async def test_token_without_valid_expiry_is_rejected_but_not_removed() -> None:
 
 async def test_token_missing_from_storage_is_removed_from_the_map() -> None:
     async with _setting() as at:
-        token, _ = await at.world.tokens.create_token(token_wish(duration="1m"))
+        token, _ = await at.world.tokens.create_token(token_params(duration="1m"))
         await at.world.storage.delete(f"tokens/bob/{token.id}")
         at.clock.at += timedelta(minutes=1)
         await at.worker.report_and_remove_expired()
@@ -120,7 +120,7 @@ async def test_removal_failure_fails_the_run_but_other_tokens_are_removed() -> N
         registry = CollectorRegistry()
         worker = ExpiredTokenCleaner(world.tokens, world.cluster, registry, world.audit)
         for username in ("eve", "bob", "eve"):
-            await world.tokens.create_token(token_wish(username=username, duration="1m"))
+            await world.tokens.create_token(token_params(username=username, duration="1m"))
         clock.at += timedelta(minutes=1)
         with pytest.raises(StorageDenied):
             await worker.report_and_remove_expired()
@@ -139,7 +139,7 @@ async def test_replacing_a_token_during_its_removal_reports_an_error() -> None:
 
     clock = MovableClock()
     async with open_world(Slow(clock), clock=clock) as world, trio.open_nursery() as nursery:
-        token, _ = await world.tokens.create_token(token_wish(duration="1m"))
+        token, _ = await world.tokens.create_token(token_params(duration="1m"))
         clock.at += timedelta(minutes=1)
         nursery.start_soon(
             ExpiredTokenCleaner(world.tokens, world.cluster, CollectorRegistry(), world.audit).report_and_remove_expired
@@ -148,7 +148,7 @@ async def test_replacing_a_token_during_its_removal_reports_an_error() -> None:
 
         async def replace() -> None:
             with pytest.raises(TokenNotFound):
-                await world.tokens.replace_token(token_wish(id=token.id))
+                await world.tokens.replace_token(token_params(id=token.id))
 
         nursery.start_soon(replace)
         await trio.testing.wait_all_tasks_blocked()
@@ -157,7 +157,7 @@ async def test_replacing_a_token_during_its_removal_reports_an_error() -> None:
 
 async def test_no_token_is_dropped_during_a_storage_outage() -> None:
     async with _setting() as at:
-        await at.world.tokens.create_token(token_wish(duration="1m"))
+        await at.world.tokens.create_token(token_params(duration="1m"))
         at.clock.at += timedelta(minutes=1)
         at.world.storage.down = StorageUnavailable("sealed")
         with pytest.raises(StorageUnavailable):

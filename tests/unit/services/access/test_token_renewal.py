@@ -12,13 +12,13 @@ from acme_manager.domain.token import Token, encode_bearer_token, hash_secret, t
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.services.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import NOW, MovableClock, World, open_world, token_wish
+from tests.unit.services.world import NOW, MovableClock, World, open_world, token_params
 
 DAY = timedelta(days=1)
-RENEWABLE = token_wish(duration="90d", renewable_for="1y")
+RENEWABLE = token_params(duration="90d", renewable_for="1y")
 
 
-async def told(world: World) -> list[Alert]:
+async def token_alerts(world: World) -> list[Alert]:
     """Return the token alerts that administrators are notified of."""
     alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
     return [alert for alert in alerts.values() if alert.key.startswith("token ")]
@@ -98,7 +98,7 @@ async def test_renewal_does_not_restore_a_token_revoked_in_storage() -> None:
 async def test_administrator_enables_and_disables_renewal_and_replaces_an_expired_token() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, first = await world.tokens.create_token(token_wish(duration="90d"))
+        token, first = await world.tokens.create_token(token_params(duration="90d"))
         clock.at += 80 * DAY
         assert await world.tokens.renew_token(first) == (token, first)
         await world.tokens.set_renewal_period(token.id, "1y")
@@ -112,7 +112,7 @@ async def test_administrator_enables_and_disables_renewal_and_replaces_an_expire
             await world.tokens.set_renewal_period(token.id, "1y")
         _, third = await world.tokens.replace_token(attrs.evolve(RENEWABLE, id=token.id))
         world.tokens.authenticate(third)
-        forever, _ = await world.tokens.create_token(token_wish())
+        forever, _ = await world.tokens.create_token(token_params())
         with pytest.raises(InvalidRequest, match="never expires"):
             await world.tokens.set_renewal_period(forever.id, "1y")
 
@@ -121,7 +121,7 @@ async def test_administrator_enables_and_disables_renewal_and_replaces_an_expire
 async def test_an_unusable_time_is_refused(renewable_for: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match=text) as refused:
-            await world.tokens.create_token(token_wish(duration="90d", renewable_for=renewable_for))
+            await world.tokens.create_token(token_params(duration="90d", renewable_for=renewable_for))
         assert refused.value.where == "renewable_for"
 
 
@@ -130,7 +130,7 @@ async def test_mixed_version_cluster_disables_renewal_and_writes_old_records(
 ) -> None:
     async with open_world() as world:
         monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.RENEWED_TOKENS - 1)
-        token, _ = await world.tokens.create_token(token_wish(duration="90d"))
+        token, _ = await world.tokens.create_token(token_params(duration="90d"))
         assert "updated_at" not in ((await world.storage.get(f"tokens/bob/{token.id}")).value or {})
         for call in (world.tokens.create_token(RENEWABLE), world.tokens.set_renewal_period(token.id, "1y")):
             with pytest.raises(Conflict, match="upgrade all nodes first"):
@@ -140,7 +140,7 @@ async def test_mixed_version_cluster_disables_renewal_and_writes_old_records(
 async def test_short_lived_token_raises_no_alert_after_a_cluster_restart() -> None:
     clock = MovableClock()
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        made = [(await world.tokens.create_token(token_wish(duration=duration)))[0] for duration in ("1d", "40d")]
+        made = [(await world.tokens.create_token(token_params(duration=duration)))[0] for duration in ("1d", "40d")]
         for duration in ("2d", "41d"):  # as version 10 has written them
             old = Token(
                 id=duration,
@@ -156,11 +156,11 @@ async def test_short_lived_token_raises_no_alert_after_a_cluster_restart() -> No
     async with open_world(world.storage, clock=clock) as again:
         assert [again.tokens.get_token(token.id) for token in made] == made
         assert again.tokens.authenticate(encode_bearer_token("41d", "s")).updated_at == 0
-        assert await told(again) == []
+        assert await token_alerts(again) == []
         clock.at += 29 * DAY
-        assert await told(again) == []
+        assert await token_alerts(again) == []
         clock.at += 3 * DAY
-        assert sorted(alert.title for alert in await told(again)) == [
+        assert sorted(alert.title for alert in await token_alerts(again)) == [
             "A token of bob expires on 3 Jan 2027",
             "A token of eve expires on 4 Jan 2027",
         ]
@@ -177,6 +177,6 @@ async def test_host_that_stops_renewing_is_detected_among_hosts_that_renew() -> 
         (_, first), (late, _) = [await world.tokens.create_token(RENEWABLE) for _ in range(2)]
         clock.at += 80 * DAY
         await world.tokens.renew_token(first)
-        (problem,) = await told(world)
+        (problem,) = await token_alerts(world)
         assert late.id in problem.key
         assert "A running agent renews its token automatically" in problem.detail

@@ -15,7 +15,7 @@ from acme_manager.domain.token import Token, token_to_storage_record
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, OutcomeUnknown, StorageUnavailable
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.leader.token_reconciler import TokenReconciler
-from tests.unit.services.world import World, open_world, token_wish
+from tests.unit.services.world import World, open_world, token_params
 
 BUSY = StorageUnavailable("busy")
 
@@ -48,10 +48,10 @@ def works(world: World, bearer: str) -> bool:
 
 async def test_token_keeps_old_secret_if_new_secret_was_never_returned() -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
+        token, old = await world.tokens.create_token(token_params())
         async with lost_replies(world, then_down=False):
             with pytest.raises(StorageUnavailable):
-                await world.tokens.replace_token(token_wish(id=token.id, scope=("delete",)))
+                await world.tokens.replace_token(token_params(id=token.id, scope=("delete",)))
         await world.reconciler.resync()
         assert world.tokens.authenticate(old).scope == token.scope
 
@@ -59,8 +59,8 @@ async def test_token_keeps_old_secret_if_new_secret_was_never_returned() -> None
 @pytest.mark.parametrize("username", ["bob", "carol"])
 async def test_retry_resolves_an_unconfirmed_write(username: str) -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
-        params = token_wish(id=token.id, username=username)
+        token, old = await world.tokens.create_token(token_params())
+        params = token_params(id=token.id, username=username)
         async with lost_replies(world, then_down=True):
             with pytest.raises(
                 OutcomeUnknown, match=f"not known whether token '{token.id}' was replaced.*repeat the request"
@@ -76,10 +76,10 @@ async def test_retry_resolves_an_unconfirmed_write(username: str) -> None:
 @pytest.mark.parametrize("reconciled", [False, True])
 async def test_old_secret_is_restored_without_a_retry(username: str, reconciled: bool) -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
+        token, old = await world.tokens.create_token(token_params())
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown):
-                await world.tokens.replace_token(token_wish(id=token.id, username=username))
+                await world.tokens.replace_token(token_params(id=token.id, username=username))
         if reconciled:  # by a running reconciliation
             await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
             assert not works(world, old)
@@ -96,7 +96,7 @@ async def test_token_whose_secret_was_never_returned_is_removed(reconciled: bool
     async with open_world() as world:
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown, match=r"was created\. Its secret was never shown.*revoke it"):
-                await world.tokens.create_token(token_wish())
+                await world.tokens.create_token(token_params())
         if reconciled:
             await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
             assert len(world.tokens.list_tokens()) == 1
@@ -109,7 +109,7 @@ async def test_token_whose_secret_was_never_returned_is_removed(reconciled: bool
 
 async def test_client_disconnect_leaves_no_new_token_and_keeps_old_secret() -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
+        token, old = await world.tokens.create_token(token_params())
         put, answers = world.storage.put, trio.Event()
 
         async def slow(key: str, value: Mapping[str, Any], *, expected: int) -> int:
@@ -121,8 +121,8 @@ async def test_client_disconnect_leaves_no_new_token_and_keeps_old_secret() -> N
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.storage, "put", slow)
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(world.tokens.create_token, token_wish())
-                nursery.start_soon(world.tokens.replace_token, token_wish(id=token.id))
+                nursery.start_soon(world.tokens.create_token, token_params())
+                nursery.start_soon(world.tokens.replace_token, token_params(id=token.id))
                 await trio.testing.wait_all_tasks_blocked()
                 nursery.cancel_scope.cancel()
                 answers.set()
@@ -135,12 +135,12 @@ async def test_client_disconnect_leaves_no_new_token_and_keeps_old_secret() -> N
 
 async def test_one_of_two_concurrent_replacements_fails() -> None:
     async with open_world() as world:
-        token, _ = await world.tokens.create_token(token_wish())
+        token, _ = await world.tokens.create_token(token_params())
         won, lost = list[str](), list[str]()
 
         async def replace() -> None:
             try:
-                won.append((await world.tokens.replace_token(token_wish(id=token.id)))[1])
+                won.append((await world.tokens.replace_token(token_params(id=token.id)))[1])
             except Conflict as error:
                 lost.append(str(error))
 
@@ -154,7 +154,7 @@ async def test_one_of_two_concurrent_replacements_fails() -> None:
 
 async def test_token_that_cannot_be_published_is_not_stored() -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
+        token, old = await world.tokens.create_token(token_params())
 
         def refuse(_id: str, _token: Token) -> None:
             raise InvalidRequest("a value of 70000 bytes")
@@ -162,8 +162,8 @@ async def test_token_that_cannot_be_published_is_not_stored() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.state.tokens, "publish", refuse)
             for request in (
-                world.tokens.create_token(token_wish()),
-                world.tokens.replace_token(token_wish(id=token.id)),
+                world.tokens.create_token(token_params()),
+                world.tokens.replace_token(token_params(id=token.id)),
             ):
                 with pytest.raises(InvalidRequest):
                     await request
@@ -174,7 +174,7 @@ async def test_token_that_cannot_be_published_is_not_stored() -> None:
 
 async def test_leader_of_the_first_release_does_not_drop_token_restrictions() -> None:
     async with open_world() as world:
-        token, _ = await world.tokens.create_token(token_wish(domains=("a.*",)))
+        token, _ = await world.tokens.create_token(token_params(domains=("a.*",)))
         assert token.limits_reading
         key, as_before = f"tokens/bob/{token.id}", attrs.evolve(token, limits_reading=False)
         # The old leader publishes the token without the fields that it does not know.
@@ -196,10 +196,10 @@ async def test_tokens_keep_read_access_until_restricted() -> None:
         for token in (first, unlimited):
             await world.storage.put(f"tokens/bob/{token.id}", token_to_storage_record(token), expected=0)
         await world.reconciler.resync()
-        replaced, _ = await world.tokens.replace_token(token_wish(id="t1", domains=("b.*",)))
+        replaced, _ = await world.tokens.replace_token(token_params(id="t1", domains=("b.*",)))
         assert not replaced.limits_reading
-        newly_limited, _ = await world.tokens.replace_token(token_wish(id="t2", domains=("b.*",)))
+        newly_limited, _ = await world.tokens.replace_token(token_params(id="t2", domains=("b.*",)))
         assert newly_limited.limits_reading
         await world.tokens.restrict_read_access("t1")
-        replaced, _ = await world.tokens.replace_token(token_wish(id="t1", domains=("c.*",)))
+        replaced, _ = await world.tokens.replace_token(token_params(id="t1", domains=("c.*",)))
         assert replaced.limits_reading

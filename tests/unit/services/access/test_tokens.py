@@ -13,12 +13,12 @@ from acme_manager.domain.token import Scope, decode_bearer_token, hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from tests.fakes.clock import elapsed
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, World, open_world, token_wish
+from tests.unit.services.world import MovableClock, World, open_world, token_params
 
 
 async def test_new_token_grants_its_scopes_and_is_stored_without_its_secret() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create_token(token_wish(duration="1d", domains=(" *.example.com.",)))
+        token, bearer = await world.tokens.create_token(token_params(duration="1d", domains=(" *.example.com.",)))
         assert world.tokens.authenticate(bearer) == token
         assert token.domains == ("*.example.com",)
         assert token.scope == (Scope.READ,)
@@ -33,8 +33,8 @@ async def test_new_token_grants_its_scopes_and_is_stored_without_its_secret() ->
 
 async def test_a_replaced_token_has_a_new_secret_and_no_old_path() -> None:
     async with open_world() as world:
-        token, old = await world.tokens.create_token(token_wish())
-        replaced, new = await world.tokens.replace_token(token_wish(id=token.id, username="carol"))
+        token, old = await world.tokens.create_token(token_params())
+        replaced, new = await world.tokens.replace_token(token_params(id=token.id, username="carol"))
         assert replaced.id == token.id
         with pytest.raises(NotAuthenticated, match="invalid token"):
             world.tokens.authenticate(old)
@@ -44,11 +44,11 @@ async def test_a_replaced_token_has_a_new_secret_and_no_old_path() -> None:
 
 async def test_a_revoked_token_is_gone_with_its_history() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create_token(token_wish())
+        token, bearer = await world.tokens.create_token(token_params())
         await world.tokens.revoke_token(token.id)
         with pytest.raises(NotAuthenticated, match=f"token id '{token.id}' not found"):
             world.tokens.authenticate(bearer)
-        for call in (world.tokens.revoke_token(token.id), world.tokens.replace_token(token_wish(id=token.id))):
+        for call in (world.tokens.revoke_token(token.id), world.tokens.replace_token(token_params(id=token.id))):
             with pytest.raises(TokenNotFound):
                 await call
         assert await world.storage.list_versions(f"tokens/bob/{token.id}") == []
@@ -61,12 +61,12 @@ async def test_token_purpose_requires_all_nodes_to_be_upgraded(
         monkeypatch.setattr(
             world.cluster, "get_data_format", lambda: formats.PURPOSES - 1 if elapsed() < 60 else formats.PURPOSES
         )
-        token, _ = await world.tokens.create_token(token_wish())
+        token, _ = await world.tokens.create_token(token_params())
         with pytest.raises(Conflict, match="upgrade all nodes first"):
-            await world.tokens.replace_token(token_wish(id=token.id, purpose="Anna, laptop"))
+            await world.tokens.replace_token(token_params(id=token.id, purpose="Anna, laptop"))
         assert world.tokens.get_token(token.id) == token
         await trio.sleep(59 - elapsed())
-        token, _ = await world.tokens.create_token(token_wish(purpose="Anna, laptop"))
+        token, _ = await world.tokens.create_token(token_params(purpose="Anna, laptop"))
         assert token.purpose == "Anna, laptop", "as a new cluster takes a moment to find out"
 
 
@@ -78,11 +78,11 @@ async def unavailable(_key: str) -> None:
 async def moved_token(clock: MovableClock, **changes: Any) -> AsyncIterator[tuple[World, str, str]]:
     """A token with a new username whose old secret could not be removed; its ID, and its old bearer value."""
     async with open_world(MemoryStorage(clock), clock=clock) as world:
-        token, old = await world.tokens.create_token(token_wish(username="zoe"))
+        token, old = await world.tokens.create_token(token_params(username="zoe"))
         clock.at += timedelta(seconds=1)
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.storage, "purge", unavailable)
-            _, new = await world.tokens.replace_token(token_wish(id=token.id, username="carol", **changes))
+            _, new = await world.tokens.replace_token(token_params(id=token.id, username="carol", **changes))
         assert world.tokens.authenticate(new).username == "carol"
         assert await world.storage.list("tokens") == [f"tokens/carol/{token.id}", f"tokens/zoe/{token.id}"]
         yield world, token.id, old
@@ -145,13 +145,13 @@ async def test_an_expired_token_that_another_program_has_replaced_under_another_
 async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_replaced() -> None:
     for owner in (".acme-manager", "acme-server"):
         async with open_world() as world:
-            token, _ = await world.tokens.create_token(token_wish())
+            token, _ = await world.tokens.create_token(token_params())
             value = (await world.storage.get(f"tokens/{token.username}/{token.id}")).value
             assert value is not None
             await world.storage.put(f"tokens/{owner}/{token.id}", {**value, "username": owner}, expected=0)
             await world.storage.purge(f"tokens/{token.username}/{token.id}")
         async with open_world(world.storage) as world:
-            _, bearer = await world.tokens.replace_token(token_wish(id=token.id, username=owner))
+            _, bearer = await world.tokens.replace_token(token_params(id=token.id, username=owner))
             assert world.tokens.authenticate(bearer).username == owner
 
 
@@ -159,16 +159,16 @@ async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_repla
 async def test_reserved_server_name_and_lookalikes_are_refused(username: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as caught:
-            await world.tokens.create_token(token_wish(username=username))
+            await world.tokens.create_token(token_params(username=username))
         assert caught.value.where == "username"
-        token, _ = await world.tokens.create_token(token_wish())
+        token, _ = await world.tokens.create_token(token_params())
         with pytest.raises(InvalidRequest):
-            await world.tokens.replace_token(token_wish(id=token.id, username=username))
+            await world.tokens.replace_token(token_params(id=token.id, username=username))
 
 
 async def test_tokens_survive_a_restart() -> None:
     async with open_world() as world:
-        token, bearer = await world.tokens.create_token(token_wish(issuers=("test",)))
+        token, bearer = await world.tokens.create_token(token_params(issuers=("test",)))
     async with open_world(world.storage) as again:
         assert again.tokens.authenticate(bearer).issuers == ("test",)
         assert [token.id for token in again.tokens.list_tokens()] == [token.id]
@@ -176,7 +176,7 @@ async def test_tokens_survive_a_restart() -> None:
 
 async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> None:
     async with open_world() as world:
-        _, bearer = await world.tokens.create_token(token_wish())
+        _, bearer = await world.tokens.create_token(token_params())
     async with open_world(world.storage, load=False) as early:
         with pytest.raises(StorageUnavailable):
             early.tokens.authenticate(bearer)
@@ -199,7 +199,7 @@ async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> No
 async def test_validation_error_names_the_invalid_field(changes: dict[str, Any], where: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
-            await world.tokens.create_token(token_wish(**changes))
+            await world.tokens.create_token(token_params(**changes))
         assert refused.value.where == where
         assert text in str(refused.value)
 

@@ -14,7 +14,7 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.services.activity.host_reports import HostReportPersister, HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import MovableClock, base_of, settings_with
+from tests.unit.services.world import MovableClock, make_partial_deps, settings_with
 
 REPORT = AgentHostReport(
     host="web1", version="1", certificates=(InstalledCertificate(issuer="le", domain="a.example"),)
@@ -31,7 +31,7 @@ class Nodes:
     stack: ExitStack
 
     def start(self) -> HostReportPersister:
-        base = base_of(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
+        base = make_partial_deps(self.storage, SingleNode(), self.clock, settings_with(CommonConfig()))
         reports = HostReportRegistry(base.ring, self.clock)
         self.stack.enter_context(reports.subscribed())
         return HostReportPersister(deps=base, reports=reports, on_host_removed=lambda *_: None)

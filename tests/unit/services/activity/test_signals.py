@@ -39,8 +39,8 @@ class Bench:
     findings: IssuerHealthRegistry
     signals: UiChangeNotifier
 
-    async def told(self, known: int, owner: str | None) -> set[str]:
-        return (await self.signals.wait_for_changed_topics(known, owner, 0))[1]
+    async def told(self, since: int, owner: str | None) -> set[str]:
+        return (await self.signals.wait_for_changed_topics(since, owner, 0))[1]
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from acme_manager.domain.runbook import get_runbook_entry
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_reports import decode_host_report, encode_host_report
-from tests.unit.api.test_forecast import api, clock, forecast, monitored
+from tests.unit.api.test_forecast import api, clock, forecast, read_days_until_outage
 from tests.unit.services.world import NOW
 from tests.unit.web.browser import administrator
 
@@ -47,7 +47,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     predicted = await forecast(api)
     assert (predicted["until"], predicted["host"], predicted["crl_issuer"]) == (14, "gate", "test")
     assert "certificate" not in predicted
-    assert await monitored(api) == 14
+    assert await read_days_until_outage(api) == 14
     assert await crl_alerts(api) == []
 
     clock.at = NOW + 10 * DAY

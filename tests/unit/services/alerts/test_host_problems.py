@@ -20,19 +20,19 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.alerts.grouping import compute_host_alerts
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.renewal.plans import RenewalPlanner
-from tests.unit.services.cataloguing import DAY, Shelf, certificate, open_shelf
+from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue
 
 CERTIFICATES = [certificate(f"{name}.example") for name in "abc"]
 
 
 @pytest.fixture
-def shelf() -> Iterator[Shelf]:
-    with open_shelf() as shelf:
+def shelf() -> Iterator[CatalogueSetup]:
+    with open_catalogue() as shelf:
         shelf.keep(*CERTIFICATES)
         yield shelf
 
 
-def hosts(shelf: Shelf) -> HostCatalogue:
+def hosts(shelf: CatalogueSetup) -> HostCatalogue:
     plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
     return HostCatalogue(
         state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock
@@ -43,7 +43,7 @@ def has(name: str, fingerprint: str = "", served: ServedCertificateProbe | None 
     return InstalledCertificate(issuer="le", domain=name, fingerprint=fingerprint or f"of {name}", served=served)
 
 
-async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Shelf) -> None:
+async def test_outdated_certificates_are_grouped_into_one_alert(shelf: CatalogueSetup) -> None:
     old, other = ServedCertificateProbe(serial="1"), ServedCertificateProbe(why="connection refused")
     shelf.report("alice", "lb-1", *(has(f"{name}.example", served=old) for name in "abc"))
     for host in ("web-1", "web-2"):
@@ -72,7 +72,7 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Shelf) ->
     )
 
 
-async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Shelf) -> None:
+async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: CatalogueSetup) -> None:
     for undone in (("a.example: the configuration lists no certificates",), ()):
         shelf.reports.accept_report(
             "alice", AgentHostReport(host="web-1", certificates=(has("a.example"),), undone=undone)
@@ -82,7 +82,7 @@ async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Shelf
         assert all(alert.detail.startswith("a.example: the configuration lists no") for alert in alerts)
 
 
-async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: Shelf) -> None:
+async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: CatalogueSetup) -> None:
     for second in (1, 2, 1, 2, 1):
         since = f"2026-01-01T00:00:0{second}Z"
         shelf.report("alice", "web-4", attrs.evolve(has("a.example", "before"), installed_at=since))
@@ -94,7 +94,7 @@ async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: S
     }
 
 
-async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(shelf: Shelf) -> None:
+async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(shelf: CatalogueSetup) -> None:
     shelf.keep(certificate("a.example", age=0))
     shelf.report("alice", "web-1", has("a.example", "before"))
     (host,) = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
@@ -111,7 +111,7 @@ async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(
 
 
 async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_never_healthy(
-    shelf: Shelf,
+    shelf: CatalogueSetup,
 ) -> None:
     shelf.keep(certificate("a.example", age=0), certificate("b.example", age=0))
     refused = has("a.example", "before", ServedCertificateProbe(why="the import was refused"))
@@ -133,7 +133,7 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
 
 
-async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Shelf) -> None:
+async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: CatalogueSetup) -> None:
     never_delivered = attrs.evolve(
         has("a.example", served=ServedCertificateProbe(why="the import was refused")), fingerprint=""
     )
@@ -146,7 +146,7 @@ async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: She
     assert condition.sentence == "The certificate is not served by fw."
 
 
-async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expires(shelf: Shelf) -> None:
+async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expires(shelf: CatalogueSetup) -> None:
     shelf.keep(certificate("a.example", age=0))
     served = ServedCertificateProbe(ok=True, serial="1", not_after=(shelf.clock.now() + DAY / 96).isoformat())
     shelf.report("alice", "lb-1", has("a.example", "before", served))
@@ -160,7 +160,7 @@ async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expire
     assert "expired on" in condition.sentence
 
 
-async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> None:
+async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSetup) -> None:
     until = to_unix_milliseconds(shelf.clock.now() + DAY)
     shelf.keep(replace(certificate("a.example"), acme_account="certbot", others=f"a1:1:{until}"))
     shelf.report("alice", "web-1", has("a.example"))
@@ -191,7 +191,7 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: Shelf) -> N
     ],
 )
 async def test_the_page_of_a_certificate_gives_the_same_advice(
-    shelf: Shelf, installed: str, served: ServedCertificateProbe, advice: str
+    shelf: CatalogueSetup, installed: str, served: ServedCertificateProbe, advice: str
 ) -> None:
     shelf.report("alice", "lb-1", has("a.example", installed, served))
     (alert,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
@@ -204,7 +204,7 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     )
 
 
-async def test_all_offline_hosts_share_one_alert(shelf: Shelf) -> None:
+async def test_all_offline_hosts_share_one_alert(shelf: CatalogueSetup) -> None:
     for host in ("web-1", "web-2"):
         shelf.report("alice", host, has("a.example", "before"))
     shelf.report("alice", "retired", has("deleted.example"))
@@ -214,7 +214,7 @@ async def test_all_offline_hosts_share_one_alert(shelf: Shelf) -> None:
     assert silent.title == get_runbook_entry("silent").format_title("web-1, web-2")
 
 
-async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(shelf: Shelf) -> None:
+async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "web-1", has("d.example", served=ServedCertificateProbe(ok=True, serial="1")))
     (deleted,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
     assert deleted.title == get_runbook_entry("deleted").format_title("web-1", "d.example")
@@ -226,7 +226,7 @@ async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(
     assert not list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))
 
 
-async def test_viewers_see_the_hosts_of_their_visible_certificates(shelf: Shelf) -> None:
+async def test_viewers_see_the_hosts_of_their_visible_certificates(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "web-1", has("a.example"), has("b.example"))
     shelf.report("alice", "web-2", has("c.example"))
     shelf.report("bob", "mail", has("d.example"))

@@ -47,7 +47,7 @@ async def test_inbox_entry_is_logged_once(autojump_clock: MockClock) -> None:
 
 async def test_large_inbox_is_processed_in_batches_without_loss(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
-        node_under_test.storage.most_strings = 10_000  # a real one gets long lists as one text
+        node_under_test.storage.max_strings = 10_000  # a real one gets long lists as one text
         inbox = AuditInbox(node_under_test.storage, "certificates")
         for number in range(0, 3000, 200):
             await inbox.submit_batch([done(f"{number + index}", at=10**12 + number) for index in range(200)])
@@ -115,7 +115,7 @@ def test_command_entry_names_the_original_login_user(tmp_path: Path) -> None:
 
 async def test_inbox_waits_until_the_leader_has_capacity(autojump_clock: MockClock) -> None:
     async with leader() as node_under_test:
-        node_under_test.storage.most_strings = 100_000
+        node_under_test.storage.max_strings = 100_000
         inbox = AuditInbox(node_under_test.storage, "certificates")
         for number in range(3):
             await inbox.submit_batch([done(f"{number} {index}", at=10**12 + number) for index in range(200)])

@@ -34,7 +34,7 @@ class _Storage(MemoryStorage):
 
     reads = 0
     headless = False
-    most_strings = 1000
+    max_strings = 1000
     banned = "banned"
 
     async def get(self, key: str, version: int | None = None) -> Any:
@@ -44,7 +44,7 @@ class _Storage(MemoryStorage):
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
         if self.headless and key.endswith("/head"):
             raise StorageUnavailable("power is out")
-        if count_json_strings(value) > self.most_strings or self.banned in str(value):
+        if count_json_strings(value) > self.max_strings or self.banned in str(value):
             raise RecordTooLarge("it exceeds max_request_json_strings")
         return await super().put(key, value, expected=expected)
 
@@ -176,7 +176,7 @@ async def test_permanently_rejected_entry_does_not_block_later_entries(autojump_
         node_under_test.storage.down = StorageUnavailable("sealed")
         for number in range(100):
             node_under_test.does("banned" if number == 70 else f"{number}", source="192.0.2.1", request_id=f"{number}")
-        node_under_test.storage.down, node_under_test.storage.most_strings = None, 60
+        node_under_test.storage.down, node_under_test.storage.max_strings = None, 60
         with structlog.testing.capture_logs() as logged:
             await trio.sleep(60)
         assert await node_under_test.stored() == [f"{number}" for number in range(100) if number != 70]

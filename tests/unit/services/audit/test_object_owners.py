@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, CertificateSelector
 from acme_manager.services.audit.log import AuditObjectOwnerResolver
-from tests.unit.services.world import ALICE, World, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, World, certificate_params, open_world, token_params
 
 
 def _found(world: World) -> AuditObjectOwnerResolver:
@@ -16,8 +16,8 @@ def _found(world: World) -> AuditObjectOwnerResolver:
 
 async def test_existing_and_recently_removed_objects_resolve_to_their_owner() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish())
-        token, _ = await world.tokens.create_token(token_wish(username="bob"))
+        stored = await world.certificates.request(ALICE, certificate_params())
+        token, _ = await world.tokens.create_token(token_params(username="bob"))
         key, owner_of = stored.certificate.id.key, _found(world).owner_of
         expected = [
             ("certificate.revoke", key, "alice"),
@@ -48,7 +48,7 @@ async def test_existing_and_recently_removed_objects_resolve_to_their_owner() ->
 )
 async def test_global_objects_have_no_owner(action: str, object: str) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert _found(world).owner_of(action, object) == ""
 
 

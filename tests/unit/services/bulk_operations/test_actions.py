@@ -37,7 +37,7 @@ from tests.unit.services.backup.test_content import restore, saved
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.operating import open_operating
 from tests.unit.services.renewing import DAY, HOUR
-from tests.unit.services.world import ALICE, NOW, FixedClock, wish, with_limits
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, with_limits
 
 FROZEN = CommonConfig(renewal_freezes=("nov-dec",))
 
@@ -484,7 +484,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
     async with open_operating(storage=storage, ca=ca, run=False) as operating:
         await operating.make(1)
         certificates = operating.renewing.world.certificates
-        await certificates.request(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+        await certificates.request(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(60)
         away = True
         with pytest.raises(IssuerUnavailable):
@@ -496,7 +496,7 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         state, progress = await operating.look()
         assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
         certificates = operating.renewing.world.certificates
-        await certificates.update(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+        await certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]  # the other one, the host's, and that of the order
         assert (await operating.look())[0] == "done"
@@ -508,7 +508,7 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
     async with open_operating() as operating:
         world, csr = operating.renewing.world, csr_for("host.example")
         operating.renewing.ca.lifetime = timedelta(hours=12)
-        await world.certificates.request(ALICE, wish(domain="host.example", csr=csr))
+        await world.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
         await operating.make(2)
         params: dict[str, Any] = {"all": True, "revoke": True, "reason": "1"}
         preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**params))
@@ -527,8 +527,8 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
             await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="host.example"))
         assert caught.value.where == "csr"
         with pytest.raises(InvalidRequest, match="create a new key"):
-            await world.certificates.update(ALICE, wish(domain="host.example", csr=csr, days=10))
-        await world.certificates.update(ALICE, wish(domain="host.example", csr=csr_for("host.example")))
+            await world.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr, days=10))
+        await world.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]
         assert (await operating.look())[0] == "done"
@@ -542,7 +542,7 @@ async def test_host_key_is_reused_if_not_leaked_or_explicitly_allowed(
 ) -> None:
     async with open_operating() as operating:
         csr = csr_for("host.example")
-        await operating.renewing.world.certificates.request(ALICE, wish(domain="host.example", csr=csr))
+        await operating.renewing.world.certificates.request(ALICE, certificate_params(domain="host.example", csr=csr))
         await trio.sleep(1)
         await operating.start(names=("host.*",), **params)
         await trio.sleep(10)

@@ -39,11 +39,14 @@ def test_a_share_is_spread_over_hosts_and_then_over_owners() -> None:
     assert set(Counter(key.partition("/")[0] for key in sample_certificates_for_drill(alone, 10, "1")).values()) == {1}
 
 
-def tell(operating: Operating, one: Certificate, host: str) -> None:
+def send_report(operating: Operating, certificate: Certificate, host: str) -> None:
     """Send the report of an agent that has just verified its deployment."""
     at = format_rfc3339(operating.renewing.world.base.clock.now())
     seen = InstalledCertificate(
-        issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=ServedCertificateProbe(ok=True, at=at)
+        issuer="test",
+        domain=certificate.domain,
+        fingerprint=certificate.fingerprint,
+        served=ServedCertificateProbe(ok=True, at=at),
     )
     operating.renewing.world.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(seen,)))
 
@@ -59,7 +62,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
         with world.services.reports.subscribed():
             made = await operating.make(HOSTS)
             for certificate in made:
-                tell(operating, certificate, f"web-{certificate.domain[0]}")
+                send_report(operating, certificate, f"web-{certificate.domain[0]}")
 
             async def follow(domain: str) -> None:
                 for _ in range(9):
@@ -67,7 +70,7 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
                     present = next(
                         certificate for certificate in operating.certificates if certificate.domain == domain
                     )
-                    tell(operating, present, f"web-{domain[0]}")
+                    send_report(operating, present, f"web-{domain[0]}")
 
             for one in made[:-1]:
                 nursery.start_soon(follow, one.domain)

@@ -19,10 +19,10 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.operating import Operating, open_operating
 from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 OLD = "ec384"
-GENTLY = {"key_types": (OLD,), "new_key_type": "EC256", "days": 1}
+GRADUAL_PARAMS = {"key_types": (OLD,), "new_key_type": "EC256", "days": 1}
 PART = DAY / 10
 
 
@@ -39,7 +39,7 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
         host = replace(first, name="host", quoted_csr=encode_quoted_text(csr_for("0.example")))
         world.state.publish_certificate(host)
         world.state.publish_certificate(replace(host, name="client", acme_account="a", acme_client="Caddy/2"))
-        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**GENTLY))
+        preview = await world.operations.preview_operation(BulkOperationKind.REPLACE, OperationParams(**GRADUAL_PARAMS))
         assert (preview.total, preview.per_day, preview.seconds) == (50, 50, DAY)
         unable = {failure.key: failure.error.partition(" generates")[0] for failure in preview.unable}
         assert unable == {"alice/client": "Caddy/2", "alice/host": "the host"}
@@ -53,7 +53,7 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
             "certificates that their ACME clients will renew in an upcoming run: 1",
         )
 
-        await operating.start(**GENTLY)
+        await operating.start(**GRADUAL_PARAMS)
         await trio.sleep(10)
         assert left(operating) > 47
         there = [left(operating)]
@@ -61,7 +61,9 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
             await trio.sleep(PART)
             there.append(left(operating))
             if part == 3:  # an update or renewal of a remaining certificate also gets the new type
-                await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example", key_type=OLD))
+                await world.certificates.update(
+                    ALICE, certificate_params(domain="0.example", san="www.0.example", key_type=OLD)
+                )
                 await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
                 changed = [
                     certificate
@@ -83,7 +85,7 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
 ) -> None:
     async with open_operating() as operating:
         await operating.make(30, key_type=OLD)
-        running = await operating.start(**GENTLY)
+        running = await operating.start(**GRADUAL_PARAMS)
         await trio.sleep(5 * PART)
         there = left(operating)
         assert 7 < there < 23
@@ -108,14 +110,14 @@ async def test_gradual_replacement_respects_renewal_hours_by_default(autojump_cl
     async with open_operating(common=CommonConfig(renewal_freezes=("nov-dec",))) as operating:
         await operating.make(5, key_type=OLD)
         preview = await operating.renewing.world.operations.preview_operation(
-            BulkOperationKind.REPLACE, OperationParams(**GENTLY)
+            BulkOperationKind.REPLACE, OperationParams(**GRADUAL_PARAMS)
         )
         assert any("unless you set 'any_time'" in warning for warning in preview.warnings)
-        calm = await operating.start(**GENTLY)
+        calm = await operating.start(**GRADUAL_PARAMS)
         await trio.sleep(11 * PART)
         assert left(operating) == 5
         await operating.renewing.world.operations.change_state(calm.id, BulkOperationState.ABORTED)
-        await operating.start(**GENTLY, any_time=True)
+        await operating.start(**GRADUAL_PARAMS, any_time=True)
         await trio.sleep(11 * PART)
         assert left(operating) == 0
 

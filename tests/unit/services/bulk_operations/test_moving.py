@@ -24,7 +24,7 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.operating import open_operating
 from tests.unit.services.orders.test_fallback import failing, second_ca
 from tests.unit.services.renewing import DAY
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 FIRST = CertificateId("alice", "test", "0.example")
 
@@ -64,7 +64,7 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
             == 5
         )
 
-        await world.certificates.update(ALICE, wish(domain="0.example", san="www.0.example"))
+        await world.certificates.update(ALICE, certificate_params(domain="0.example", san="www.0.example"))
         await world.certificates.renew_for_caller(ALICE, RenewParams(issuer="test", domain="1.example"))
         assert (len(first.placed), len(second.placed)) == (5, 7)
         await trio.sleep(10)
@@ -205,7 +205,7 @@ async def test_preview_lists_changed_or_unsupported_validation_methods(
 
     moved, change = (
         orphaned[0].with_renewal_issuer("new"),
-        wish(domain="www.example", issuer="gone", san="more.example"),
+        certificate_params(domain="www.example", issuer="gone", san="more.example"),
     )
     assert check_certificate_params(ALICE, change, CommonConfig(), issuers, moved).san == "more.example"
     with pytest.raises(InvalidRequest, match="invalid issuer 'gone'"):

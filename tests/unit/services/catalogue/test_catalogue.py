@@ -20,7 +20,7 @@ from acme_manager.domain.host_report import InstalledCertificate, ServedCertific
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.catalogue.row import ROWS_PER_BATCH, SORT_KEYS
 from acme_manager.services.catalogue.views import CatalogueQuery
-from tests.unit.services.cataloguing import DAY, LE, Shelf, certificate, open_shelf
+from tests.unit.services.cataloguing import DAY, LE, CatalogueSetup, certificate, open_catalogue
 from tests.unit.services.world import NOW
 
 HOUR = timedelta(hours=1)
@@ -35,7 +35,7 @@ MANY = (
 )
 
 
-async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[str]:
+async def domains(shelf: CatalogueSetup, owner: str | None = None, **query: Any) -> list[str]:
     page = await shelf.catalogue.query_page(
         CertificateAccessFilter(owner), CatalogueQuery(**{"sort": "domain", **query})
     )
@@ -65,12 +65,12 @@ async def domains(shelf: Shelf, owner: str | None = None, **query: Any) -> list[
     ],
 )
 async def test_the_table_is_searched_filtered_sorted_and_paged(query: dict[str, Any], expected: list[str]) -> None:
-    with open_shelf(*MANY) as shelf:
+    with open_catalogue(*MANY) as shelf:
         assert await domains(shelf, **query) == expected
 
 
 async def test_page_reports_totals_and_filter_choices() -> None:
-    with open_shelf(*MANY) as shelf:
+    with open_catalogue(*MANY) as shelf:
         page = await shelf.catalogue.query_page(
             ALL_CERTIFICATES, CatalogueQuery(q="alice", conditions=frozenset({ConditionCode.UNSEEN}), limit=1)
         )
@@ -87,7 +87,7 @@ async def test_page_reports_totals_and_filter_choices() -> None:
 
 async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
     made = [certificate(f"h{number * 7919 % 1301}.example", age=number % 59) for number in range(ROWS_PER_BATCH + 50)]
-    with open_shelf(*made) as shelf:
+    with open_catalogue(*made) as shelf:
         for column, key in SORT_KEYS.items():
             whole = await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(sort=column, limit=2000))
             rows = {row.key: row for row in shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)}
@@ -101,7 +101,7 @@ async def test_every_column_sorts_both_ways_over_more_than_one_batch() -> None:
 
 
 async def test_certificate_detail_has_condition_plan_and_lifetime_position() -> None:
-    with open_shelf(*MANY) as shelf:
+    with open_catalogue(*MANY) as shelf:
         entry = await shelf.catalogue.get_entry(FINE.id)
         with pytest.raises(CertificateNotFound):
             await shelf.catalogue.get_entry(CertificateId("alice", "le", "other.example"))
@@ -115,7 +115,7 @@ async def test_owner_never_sees_certificates_of_other_owners() -> None:
     """Owner names with a common prefix must not be confused."""
     owners = ("al", "alice", "alice2", "alice-b", "bob")
     made = [certificate(f"{owner}{n}.example", owner, age=n, labels=f"of={owner}") for owner in owners for n in (1, 99)]
-    with open_shelf(*made) as shelf:
+    with open_catalogue(*made) as shelf:
         for owner in owners:
             shelf.attempt(f"{owner}/le/new.example", "failed", error="no")
             shelf.attempt(f"{owner}/le/{owner}1.example", "running")
@@ -147,7 +147,7 @@ async def test_owner_never_sees_certificates_of_other_owners() -> None:
 
 async def test_simultaneous_attempts_sort_identically_on_every_node() -> None:
     names = [f"alice/le/{letter}.example" for letter in "hgfedcba"]
-    with open_shelf() as shelf:
+    with open_catalogue() as shelf:
         for outcome in ("running", "failed"):
             for name in names:
                 shelf.attempt(f"{name}-{outcome}", outcome)
@@ -158,7 +158,7 @@ async def test_simultaneous_attempts_sort_identically_on_every_node() -> None:
 
 async def test_overview_lists_failures_upcoming_renewals_and_running_orders() -> None:
     late = certificate("late.example", age=75)
-    with open_shelf(FINE, GONE, late, certificate("next.example", age=50)) as shelf:
+    with open_catalogue(FINE, GONE, late, certificate("next.example", age=50)) as shelf:
         shelf.fail(FINE)
         shelf.attempt(late.id.key, "running", steps=[{"step": "ordered", "at": "2026-11-24T12:00:00Z"}])
         shelf.attempt("alice/le/new.example", "failed", error="the CA refuses it")
@@ -186,7 +186,7 @@ async def test_a_condition_changes_with_time_and_with_everything_that_it_depends
     async def code() -> ConditionCode:
         return (await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery())).rows[0].condition.code
 
-    with open_shelf(due) as shelf:
+    with open_catalogue(due) as shelf:
         planned = (await shelf.catalogue.get_entry(due.id)).plan
         assert planned is not None
         moments = (
@@ -243,7 +243,7 @@ async def test_a_condition_changes_with_time_and_with_everything_that_it_depends
 
 @pytest.mark.parametrize("seen", [True, False])
 async def test_a_certificate_that_is_removed_takes_its_failed_attempt_with_it(*, seen: bool) -> None:
-    with open_shelf(FINE) as shelf:
+    with open_catalogue(FINE) as shelf:
         shelf.attempt(FINE.id.key, "failed", error="an update that the CA refuses")
         if seen:
             failing = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).wrong
@@ -259,7 +259,7 @@ async def test_record_written_by_another_program_is_displayed() -> None:
         certificate("zero.example", expires="0001-01-01 00:00:00 +0000 UTC"),
         certificate("far.example", expires="8999-12-31 23:59:59 +0000 UTC", issued_at=1 << 60),
     )
-    with open_shelf(*foreign) as shelf:
+    with open_catalogue(*foreign) as shelf:
         page = await shelf.catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(sort="domain"))
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         inventory = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
@@ -273,7 +273,7 @@ async def test_certificate_that_cannot_be_evaluated_is_skipped_and_reported(monk
             raise RuntimeError("nobody foresaw this")
         return evaluate_condition(facts, now)
 
-    with open_shelf(*MANY) as shelf:
+    with open_catalogue(*MANY) as shelf:
         monkeypatch.setattr("acme_manager.services.catalogue.catalogue.evaluate_condition", fails)
         with capture_logs() as logs:
             assert "b" not in await domains(shelf)
@@ -289,7 +289,7 @@ async def test_inventory_counts_certificates_and_lists_weaknesses() -> None:
         certificate("new.example", csr="a request", renewal_count=2),
         certificate("short.example", expires="2026-11-20 12:00:00 +0000 UTC"),
     )
-    with open_shelf(*made) as shelf:
+    with open_catalogue(*made) as shelf:
         inventory = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
     assert inventory.total == 10
     assert inventory.issuers == {"le": 9, "other": 1}
@@ -308,7 +308,7 @@ async def test_inventory_counts_certificates_and_lists_weaknesses() -> None:
 
 
 async def test_an_entry_of_another_version_is_left_out() -> None:
-    with open_shelf(FINE) as shelf, capture_logs() as logs:
+    with open_catalogue(FINE) as shelf, capture_logs() as logs:
         for value in (b"{", b"[7]", b'{"a": 1}', b'[{"outcome": "failed", "began": 7}]'):
             shelf.shared.put(f"attempt/{FINE.id.key}", value)
         assert (await shelf.catalogue.get_entry(FINE.id)).condition.code is ConditionCode.UNSEEN
@@ -316,14 +316,14 @@ async def test_an_entry_of_another_version_is_left_out() -> None:
 
 
 async def test_queries_wait_until_state_is_loaded() -> None:
-    with open_shelf() as shelf:
+    with open_catalogue() as shelf:
         shelf.state.loaded = trio.Event()
         with pytest.raises(StorageUnavailable):
             await shelf.catalogue.build_overview(ALL_CERTIFICATES)
 
 
 async def test_catalogue_is_built_on_first_use_and_then_updated_in_the_background(autojump_clock: MockClock) -> None:
-    with open_shelf(FINE) as shelf:
+    with open_catalogue(FINE) as shelf:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(shelf.catalogue.run_refresh_loop)
             await trio.sleep(100)

@@ -12,7 +12,7 @@ from acme_manager.domain.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.errors import CertificateNotFound, StorageUnavailable
 from acme_manager.services.certificate_store.store import CertificateStore
-from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
@@ -26,7 +26,7 @@ async def renew(world: World, times: int) -> None:
 async def test_history_lists_newest_ten_and_all_valid_versions_with_details() -> None:
     clock = MovableClock()
     async with open_world(clock=clock) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         (only,) = await world.certificates.list_versions(EXAMPLE)
         assert (only.version, only.created, only.deleted, only.destroyed) == (1, NOW, False, False)
         assert (only.serial, only.fingerprint) == (first.certificate.serial, first.certificate.fingerprint)
@@ -44,7 +44,7 @@ async def test_history_lists_newest_ten_and_all_valid_versions_with_details() ->
 
 async def test_missing_or_unreadable_version_is_marked_without_hiding_others() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await renew(world, 1)
         for value in ({"cert": "no certificate"}, {"days": "many"}):
             version = (await world.storage.get(KEY)).version
@@ -74,7 +74,7 @@ def other_store(world: World) -> CertificateStore:
 
 async def test_undecodable_record_raises_a_clear_error() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await world.storage.put(KEY, {"days": "many"}, expected=1)
         newest, first = await world.certificates.list_versions(EXAMPLE)
         assert "can't be read" in newest.error
@@ -83,7 +83,7 @@ async def test_undecodable_record_raises_a_clear_error() -> None:
 
 async def test_node_with_stale_storage_reads_the_latest_write() -> None:
     async with open_world() as world:
-        for write in (world.certificates.request(ALICE, wish()), renew(world, 1)):
+        for write in (world.certificates.request(ALICE, certificate_params()), renew(world, 1)):
             await write
             world.storage.behind = {KEY}
             there = other_store(world)
@@ -107,7 +107,7 @@ async def test_unknown_certificate_is_not_found_and_storage_outage_is_reported()
 @pytest.mark.parametrize("bundle", [True, False])
 async def test_chain_is_returned_leaf_first(bundle: bool) -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish(bundle=bundle))
+        stored = await world.certificates.request(ALICE, certificate_params(bundle=bundle))
         leaf, root = await world.certificates.get_chain(EXAMPLE)
         assert (leaf.serial, leaf.names, root.subject) == (stored.certificate.serial, ("example.com",), "CN=Memory CA")
 
@@ -126,7 +126,7 @@ async def test_storing_retries_with_backoff_while_the_previous_record_is_unreada
     autojump_clock: MockClock,
 ) -> None:
     async with open_world() as world:
-        issued = await world.certificates.request(ALICE, wish())
+        issued = await world.certificates.request(ALICE, certificate_params())
         await world.storage.put(KEY, {"days": "many"}, expected=1)
         store, errors = other_store(world), []
 

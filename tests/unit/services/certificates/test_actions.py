@@ -48,7 +48,7 @@ from tests.fakes.clock import elapsed
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import make_request
-from tests.unit.services.world import ALICE, NOW, FixedClock, World, open_world, preflight, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world, preflight
 
 KEY = "certificates/alice/test/example.com"
 ORDERS = "certificates/.acme-manager/orders"
@@ -99,7 +99,7 @@ async def _after_a_change_of_leader(world: World) -> Sequence[Certificate]:
 
 async def test_request_without_a_csr_stores_the_generated_key() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
+        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert "PRIVATE KEY" in stored.private_key
         assert stored.certificate.expires == "2027-02-22 12:00:00 +0000 UTC"
         assert stored.certificate.encryption == "ECDSA-256"
@@ -111,7 +111,7 @@ async def test_request_without_a_csr_stores_the_generated_key() -> None:
 async def test_a_request_with_a_csr_keeps_no_key() -> None:
     async with open_world() as world:
         csr = csr_for("example.com")
-        stored = await world.certificates.request(ALICE, wish(csr=csr))
+        stored = await world.certificates.request(ALICE, certificate_params(csr=csr))
         assert stored.private_key == ""
         assert stored.certificate.csr == csr
         assert leaf_matches_csr_key(
@@ -121,8 +121,8 @@ async def test_a_request_with_a_csr_keeps_no_key() -> None:
 
 async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
     async with open_world() as world:
-        bundled = await world.certificates.request(ALICE, wish(bundle=True))
-        plain = await world.certificates.request(ALICE, wish(name="plain"))
+        bundled = await world.certificates.request(ALICE, certificate_params(bundle=True))
+        plain = await world.certificates.request(ALICE, certificate_params(name="plain"))
     assert bundled.cert.count("BEGIN CERTIFICATE") == 2
     assert plain.cert.count("BEGIN CERTIFICATE") == 1
     assert plain.ca_issuer.count("BEGIN CERTIFICATE") == bundled.ca_issuer.count("BEGIN CERTIFICATE") == 1
@@ -131,9 +131,9 @@ async def test_the_chain_is_in_the_certificate_only_when_bundled() -> None:
 async def test_certificate_truncated_to_ca_expiry_is_reported() -> None:
     async with open_world() as world:
         with capture_logs() as logs:
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
             world.ca.own_end = NOW + world.ca.lifetime
-            await world.certificates.request(ALICE, wish(name="short"))
+            await world.certificates.request(ALICE, certificate_params(name="short"))
     warnings = [
         (entry["key"], entry["issuer"], entry["alerted_as"]) for entry in logs if entry["log_level"] == "warning"
     ]
@@ -149,15 +149,15 @@ async def test_slow_key_generation_does_not_block_other_tasks(monkeypatch: pytes
 
     monkeypatch.setattr("acme_manager.services.orders.key_reuse.generate_private_key", make)
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(key_type="rsa4096"))
+        await world.certificates.request(ALICE, certificate_params(key_type="rsa4096"))
     assert makers != [threading.main_thread()]
 
 
 async def test_existing_certificate_is_not_ordered_again() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert len(world.ca.placed) == 1
 
 
@@ -166,7 +166,7 @@ async def test_identical_concurrent_requests_place_one_order() -> None:
     async with open_world() as world:
 
         async def ask() -> None:
-            results.append(await world.certificates.request(ALICE, wish()))
+            results.append(await world.certificates.request(ALICE, certificate_params()))
 
         async with trio.open_nursery() as nursery:
             for _ in range(3):
@@ -182,10 +182,10 @@ async def test_another_request_for_a_certificate_under_way_is_refused() -> None:
         await go.wait()
 
     async with open_world(before=before) as world, trio.open_nursery() as nursery:
-        nursery.start_soon(world.certificates.request, ALICE, wish())
+        nursery.start_soon(world.certificates.request, ALICE, certificate_params())
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(OperationInProgress):
-            await world.certificates.request(ALICE, wish(san="other.example.com"))
+            await world.certificates.request(ALICE, certificate_params(san="other.example.com"))
         go.set()
 
 
@@ -193,7 +193,7 @@ async def test_steps_are_reported_in_order() -> None:
     steps: list[IssuanceStep] = []
     async with open_world() as world:
         with world.issuing.progress.watch_steps(lambda _id, step: steps.append(step)):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     assert steps == [
         IssuanceStep.ORDERED,
         IssuanceStep.PRESENTED,
@@ -234,7 +234,7 @@ async def test_steps_are_reported_in_order() -> None:
 async def test_invalid_request_error_names_field_and_reason(changes: dict[str, object], where: str, text: str) -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
-            await world.certificates.request(ALICE, wish(**changes))
+            await world.certificates.request(ALICE, certificate_params(**changes))
         assert refused.value.where == where
         assert text in str(refused.value)
         assert world.ca.placed == []
@@ -243,41 +243,41 @@ async def test_invalid_request_error_names_field_and_reason(changes: dict[str, o
 async def test_all_validation_errors_are_reported_together() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest) as refused:
-            await world.certificates.request(ALICE, wish(domain="a..b", labels="1=2", renewal_days="x"))
+            await world.certificates.request(ALICE, certificate_params(domain="a..b", labels="1=2", renewal_days="x"))
     assert [error.where for error in refused.value.validation_errors] == ["domain", "renewal_days", "labels"]
 
 
 async def test_a_csr_for_other_names_is_refused() -> None:
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match="CSR Domains should match 'SAN' parameter"):
-            await world.certificates.request(ALICE, wish(csr=csr_for("example.com", "evil.example")))
+            await world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com", "evil.example")))
         with pytest.raises(InvalidRequest, match="CSR Common Name should match 'domain'"):
-            await world.certificates.request(ALICE, wish(csr=csr_for("evil.example")))
+            await world.certificates.request(ALICE, certificate_params(csr=csr_for("evil.example")))
 
 
 async def test_server_made_keys_can_be_forbidden() -> None:
     async with open_world(common=CommonConfig(server_managed_keys=False)) as world:
         with pytest.raises(InvalidRequest, match="missing 'csr' parameter"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
 
 
 async def test_the_allow_lists_of_a_token_hold_for_every_name() -> None:
     narrow = attrs.evolve(ALICE, domains=("*.example.com",), issuers=("te*",))
     async with open_world() as world:
-        await world.certificates.request(narrow, wish(domain="www.example.com", san="a.b.example.com"))
+        await world.certificates.request(narrow, certificate_params(domain="www.example.com", san="a.b.example.com"))
         with pytest.raises(NameNotAllowed, match=r"may not request: example\.com, other\.example"):
-            await world.certificates.request(narrow, wish(san="x.example.com,other.example"))
+            await world.certificates.request(narrow, certificate_params(san="x.example.com,other.example"))
         with pytest.raises(
             NameNotAllowed, match=r"may not request: www\.exmaple\.com; did you mean 'www\.example\.com'"
         ):
-            await world.certificates.request(narrow, wish(domain="www.exmaple.com"))
+            await world.certificates.request(narrow, certificate_params(domain="www.exmaple.com"))
         with pytest.raises(NameNotAllowed, match="may not use issuer 'test'"):
-            await world.certificates.request(attrs.evolve(ALICE, issuers=("prod",)), wish())
+            await world.certificates.request(attrs.evolve(ALICE, issuers=("prod",)), certificate_params())
 
 
 async def test_a_unicode_name_is_found_under_any_spelling() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish(domain="Bücher.example"))
+        stored = await world.certificates.request(ALICE, certificate_params(domain="Bücher.example"))
         assert stored.certificate.domain == "xn--bcher-kva.example"
         for spelling in ("Bücher.example", "XN--BCHER-KVA.example"):
             assert await world.certificates.get(replace(stored.certificate.id, domain=spelling)) == stored
@@ -285,14 +285,14 @@ async def test_a_unicode_name_is_found_under_any_spelling() -> None:
 
 async def test_short_lifetime_is_allowed_with_a_longer_renewal_window() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish(days=6))
+        stored = await world.certificates.request(ALICE, certificate_params(days=6))
         assert stored.certificate.days == 6
 
 
 async def test_metadata_change_places_no_order() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
-        second = await world.certificates.update(ALICE, wish(labels="env=prod", renewal_days="5-6"))
+        first = await world.certificates.request(ALICE, certificate_params())
+        second = await world.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
         assert len(world.ca.placed) == 1
         assert second.cert == first.cert
         assert second.private_key == first.private_key
@@ -304,9 +304,9 @@ async def test_metadata_change_places_no_order() -> None:
 @pytest.mark.parametrize("revoke", [False, True])
 async def test_a_change_of_names_issues_anew_and_revokes_afterwards_if_asked(revoke: bool) -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         with capture_logs() as logs:
-            second = await world.certificates.update(ALICE, wish(san="www.example.com", revoke=revoke))
+            second = await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=revoke))
         assert "warning" not in {entry["log_level"] for entry in logs}
         assert second.cert != first.cert
         assert second.private_key != first.private_key
@@ -317,15 +317,18 @@ async def test_a_change_of_names_issues_anew_and_revokes_afterwards_if_asked(rev
 async def test_update_previews_its_changes_and_revokes_with_the_given_reason() -> None:
     async with open_world() as world:
         csr = csr_for("example.com")
-        first = await world.certificates.request(ALICE, wish(csr=csr))
-        same, leaked = wish(csr=csr, labels="env=prod"), {"revoke": True, "reason": "keyCompromise"}
+        first = await world.certificates.request(ALICE, certificate_params(csr=csr))
+        same, leaked = certificate_params(csr=csr, labels="env=prod"), {"revoke": True, "reason": "keyCompromise"}
         assert world.certificates.find_changes_requiring_reissue(ALICE, same) == []
-        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(san="www.example.com")) == ["csr", "san"]
+        assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(san="www.example.com")) == [
+            "csr",
+            "san",
+        ]
         with pytest.raises(InvalidRequest, match="set 'revoke' to true"):
-            await world.certificates.update(ALICE, wish(reason="superseded"))
+            await world.certificates.update(ALICE, certificate_params(reason="superseded"))
         with pytest.raises(InvalidRequest, match="the compromised key"):
-            await world.certificates.update(ALICE, wish(csr=csr, days=30, **leaked))
-        await world.certificates.update(ALICE, wish(**leaked))
+            await world.certificates.update(ALICE, certificate_params(csr=csr, days=30, **leaked))
+        await world.certificates.update(ALICE, certificate_params(**leaked))
         assert world.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
@@ -333,12 +336,16 @@ async def test_compromised_key_is_refused_for_every_requester() -> None:
     async with open_world() as world:
         key = generate_private_key(KeyType.EC256)
         leaked = csr_for("example.com", key=key)
-        for params in (wish(csr=leaked), wish(csr=leaked, name="renewed"), wish(name="other")):
+        for params in (
+            certificate_params(csr=leaked),
+            certificate_params(csr=leaked, name="renewed"),
+            certificate_params(name="other"),
+        ):
             await world.certificates.request(ALICE, params)
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         for ask, one in (
-            (world.certificates.request, wish(csr=csr_for("example.com", key=key))),
-            (world.certificates.update, wish(csr=csr_for("example.com", key=key), name="other")),
+            (world.certificates.request, certificate_params(csr=csr_for("example.com", key=key))),
+            (world.certificates.update, certificate_params(csr=csr_for("example.com", key=key), name="other")),
         ):
             with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
                 await ask(ALICE, one)
@@ -349,22 +356,24 @@ async def test_compromised_key_is_refused_for_every_requester() -> None:
                 if result.check == "key" and result.ok is False and "keyCompromise" in result.detail
             ]
         await world.certificates.renew(CertificateId("alice", name="renewed"), "due")  # as the last release did
-        await world.certificates.update(ALICE, wish(csr=leaked, name="renewed", labels="env=prod"))
+        await world.certificates.update(ALICE, certificate_params(csr=leaked, name="renewed", labels="env=prod"))
 
 
 async def test_equivalent_key_type_spelling_does_not_reissue() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(key_type="ec256"))
+        await world.certificates.request(ALICE, certificate_params(key_type="ec256"))
         for same in ("EC256", ""):
-            assert world.certificates.find_changes_requiring_reissue(ALICE, wish(key_type=same)) == []
-        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(key_type="EC384")) == ["key_type"]
+            assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type=same)) == []
+        assert world.certificates.find_changes_requiring_reissue(ALICE, certificate_params(key_type="EC384")) == [
+            "key_type"
+        ]
 
 
 async def test_equivalent_name_spelling_does_not_reissue() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish(san="www.example.com; shop.example.com"))
+        first = await world.certificates.request(ALICE, certificate_params(san="www.example.com; shop.example.com"))
         assert first.certificate.san == "www.example.com,shop.example.com"
-        pasted = wish(domain=" https://Example.com/ ", san="“shop.example.com.”\nwww.example.com")
+        pasted = certificate_params(domain=" https://Example.com/ ", san="“shop.example.com.”\nwww.example.com")
         assert world.certificates.find_changes_requiring_reissue(ALICE, pasted) == []
         second = await world.certificates.update(ALICE, pasted)
         assert (second.cert, second.certificate.san) == (first.cert, first.certificate.san)
@@ -373,9 +382,14 @@ async def test_equivalent_name_spelling_does_not_reissue() -> None:
         world.state.publish_certificate(
             replace(first.certificate, name="shop", domain="Example.COM", san="www.Example.com")
         )
-        assert world.certificates.find_changes_requiring_reissue(ALICE, wish(name="shop", san="www.example.com")) == []
+        assert (
+            world.certificates.find_changes_requiring_reissue(
+                ALICE, certificate_params(name="shop", san="www.example.com")
+            )
+            == []
+        )
         assert world.certificates.find_changes_requiring_reissue(
-            ALICE, wish(name="shop", domain="www.example.com")
+            ALICE, certificate_params(name="shop", domain="www.example.com")
         ) == ["domain"]
 
 
@@ -385,9 +399,9 @@ async def test_a_failed_update_leaves_the_old_certificate_unrevoked() -> None:
             raise IssuanceFailed("no")
 
     async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuanceFailed):
-            await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+            await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         assert "request" not in world.services.attempts.latest_attempts(EXAMPLE)[0]  # the certificate shows it
         assert world.ca.revoked == []
         assert await world.certificates.get(first.certificate.id) == first
@@ -404,11 +418,11 @@ async def test_failed_revocation_is_retried_regardless_of_later_orders(
             raise IssuerUnavailable("away")
 
     async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+        first = await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         assert (world.ca.revoked, world.issuing.open_orders.pending_revocation_count) == ([], 1)
         down = False
-        await world.certificates.update(ALICE, wish(san="www2.example.com"))
+        await world.certificates.update(ALICE, certificate_params(san="www2.example.com"))
         await trio.sleep(600)
         await world.issuing.open_orders.revocations.unrevoked.run_once()
         assert world.ca.revoked == [(first.cert, 4)]
@@ -425,10 +439,10 @@ async def test_order_record_is_retained_while_the_issuer_is_unavailable(error: E
 
     async with open_world(before=before) as world:
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert len(await world.storage.list(ORDERS)) == 1
         failing = False
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert world.ca.resumed == world.ca.placed
         assert await world.storage.list(ORDERS) == []
 
@@ -436,20 +450,20 @@ async def test_order_record_is_retained_while_the_issuer_is_unavailable(error: E
 async def test_update_of_a_missing_certificate_is_not_found() -> None:
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
-            await world.certificates.update(ALICE, wish())
+            await world.certificates.update(ALICE, certificate_params())
 
 
 async def test_a_named_certificate_may_change_issuer_and_domain() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish(name="web"))
-        second = await world.certificates.update(ALICE, wish(name="web", domain="example.org"))
+        first = await world.certificates.request(ALICE, certificate_params(name="web"))
+        second = await world.certificates.update(ALICE, certificate_params(name="web", domain="example.org"))
         assert first.certificate.id.key == second.certificate.id.key == "alice/web"
         assert world.certificates.list(CertificateAccessFilter("alice")) == [second.certificate]
 
 
 async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(first.certificate.id, revoke=True)
         assert world.ca.revoked == [(first.cert, None)]
         with pytest.raises(CertificateNotFound):
@@ -457,7 +471,7 @@ async def test_a_deleted_certificate_is_gone_and_can_be_requested_again() -> Non
         with pytest.raises(CertificateNotFound):
             await world.removal.delete(first.certificate.id, revoke=False)
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert (await world.storage.get(KEY)).version == 2
 
 
@@ -466,10 +480,10 @@ async def test_a_deleted_certificate_does_not_come_back_with_the_next_leader(
     revoke: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_world(before=_away_from("finalize", 3)) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await world.certificates.renew(EXAMPLE, "a test")
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+            await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "purge", _sealed)
             with pytest.raises(StorageUnavailable):
@@ -483,7 +497,7 @@ async def test_a_deleted_certificate_does_not_come_back_with_the_next_leader(
 async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> None:
     async with open_world(before=_away_from("finalize", 1)) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         await _leave_challenge(world.storage, world.cluster)
         await world.removal.dismiss_failed_request(EXAMPLE)
         assert world.cluster.items("challenge/") == []
@@ -495,17 +509,17 @@ async def test_a_dismissed_request_does_not_come_back_with_the_next_leader() -> 
 async def test_deletion_removes_leftovers_of_an_order_for_other_names() -> None:
     async with open_world(before=_away_from("finalize", 1)) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         await _leave_challenge(world.storage, world.cluster)
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish(san="www.example.com"))
+            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert (len(world.ca.placed), world.cluster.items("challenge/")) == (2, [])
 
 
 async def test_a_request_can_be_dismissed_before_a_new_leader_has_read_the_record_of_its_order() -> None:
     async with open_world(before=_away_from("finalize", 1)) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     async with open_world(world.storage, cluster=world.cluster, load=False) as following:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(following.removal.dismiss_failed_request, EXAMPLE)
@@ -522,7 +536,7 @@ async def test_deletion_removes_a_leftover_order_record(
     async with open_world() as world:
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "purge", _sealed)
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=False)
     assert await _after_a_change_of_leader(world) == []
 
@@ -538,8 +552,8 @@ async def test_pending_revocation_from_an_update_survives_deletion(
             raise error
 
     async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+        first = await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         await world.removal.delete(EXAMPLE, revoke=False)
         failing = False
         await trio.sleep(3600)
@@ -559,7 +573,7 @@ async def test_nothing_is_deleted_when_the_ca_can_not_revoke(
             raise IssuerUnavailable("away")
 
     async with open_world(before=before) as world:
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuerUnavailable):
             await world.removal.delete(stored.certificate.id, revoke=True)
         assert await world.certificates.get(stored.certificate.id) == stored
@@ -567,7 +581,7 @@ async def test_nothing_is_deleted_when_the_ca_can_not_revoke(
 
 async def test_a_secret_that_storage_has_lost_can_still_be_deleted() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         await world.storage.purge(KEY)
         await world.removal.delete(stored.certificate.id, revoke=True)
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
@@ -575,7 +589,7 @@ async def test_a_secret_that_storage_has_lost_can_still_be_deleted() -> None:
 
 async def test_renewal_reports_a_manually_removed_secret() -> None:
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         await world.storage.purge(KEY)
         with capture_logs() as logs, pytest.raises(CertificateNotFound):
             await world.certificates.renew(stored.certificate.id, "due")
@@ -587,8 +601,8 @@ async def test_renewal_reports_a_manually_removed_secret() -> None:
 
 async def test_owner_sees_only_own_certificates() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.request(attrs.evolve(ALICE, username="alic"), wish())
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.request(attrs.evolve(ALICE, username="alic"), certificate_params())
         assert [certificate.owner for certificate in world.certificates.list(CertificateAccessFilter("alice"))] == [
             "alice"
         ]
@@ -596,8 +610,8 @@ async def test_owner_sees_only_own_certificates() -> None:
 
 async def test_public_data_is_cached_and_private_keys_are_always_read_from_storage() -> None:
     async with open_world() as world:
-        public = await world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
-        secret = await world.certificates.request(ALICE, wish(name="secret"))
+        public = await world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
+        secret = await world.certificates.request(ALICE, certificate_params(name="secret"))
         world.storage.down = StorageUnavailable("sealed")
         assert await world.certificates.get(public.certificate.id) == public
         with pytest.raises(StorageUnavailable):
@@ -608,7 +622,7 @@ async def test_without_storage_nothing_is_issued() -> None:
     async with open_world() as world:
         world.storage.down = StorageUnavailable("sealed")
         with pytest.raises(StorageUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert world.ca.issued == {}
 
 
@@ -622,7 +636,7 @@ async def test_a_certificate_that_storage_refuses_is_neither_lost_nor_ordered_ag
     async with open_world(before=before, spool=tmp_path) as world:
         for _ in range(2):
             with pytest.raises(StorageUnavailable, match="has been issued, and will be stored"):
-                await world.certificates.request(ALICE, wish())
+                await world.certificates.request(ALICE, certificate_params())
         copy = tmp_path / "alice/test/example.com.crt"
         assert copy.read_text().count("BEGIN CERTIFICATE") == 2
         world.storage.down = None
@@ -642,10 +656,10 @@ async def test_a_certificate_that_exceeds_a_limit_of_storage_is_kept_on_disk_and
 
     async with open_world(before=before, spool=tmp_path) as world:
         with pytest.raises(RecordTooLarge, match="max_entry_size"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert (tmp_path / "alice/test/example.com.crt").exists()
         world.storage.down = None
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert len(world.ca.placed) == 1
         assert await world.storage.list(ORDERS) == []
 
@@ -666,7 +680,7 @@ async def test_spooled_copy_is_used_only_for_its_own_order(
     async with open_world(storage, ca=ca, spool=tmp_path) as world:
         away = "download"
         with pytest.raises(StorageUnavailable):
-            await world.certificates.request(ALICE, wish(csr=csr))
+            await world.certificates.request(ALICE, certificate_params(csr=csr))
     away, storage.down = "", None
     if later:
         async with open_world(storage, ca=ca) as other:  # it stores the certificate, and can't remove that node's copy
@@ -692,7 +706,7 @@ async def test_an_issuance_ends_at_its_time_limit(autojump_clock: trio.testing.M
 
     async with open_world(before=before) as world:
         with pytest.raises(IssuanceFailed, match=r"not finished within 240 s \(common.cert_timeout\)"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert 240 <= elapsed() < 241
 
 
@@ -708,7 +722,7 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
     with pytest.raises(Killed):  # noqa: PT012 the block is the life of a process
         async with open_world(storage, before=die) as world:
             first = world
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     assert first is not None
     assert len(await storage.list(ORDERS)) == 1
 
@@ -718,7 +732,7 @@ async def test_an_order_outlives_the_process_at_any_step(step: str) -> None:
     first.ca._before = live
     async with open_world(storage, ca=first.ca) as world:
         with suppress(CertificateExists):  # the request joins the resumed order, or arrives after it has finished
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         await trio.testing.wait_all_tasks_blocked()
         assert len(world.ca.placed) == 1
         assert world.ca.resumed == world.ca.placed
@@ -736,8 +750,8 @@ async def test_revocation_in_progress_counts_as_pending() -> None:
 
     left: list[int] = []
     async with open_world(before=before) as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         assert [*left, world.issuing.open_orders.pending_revocation_count] == [1, 0]
 
 
@@ -748,10 +762,10 @@ async def test_next_leader_publishes_a_stored_certificate_without_reordering(
     async with open_world() as world:
         monkeypatch.setattr(world.storage, "purge", _sealed)
         if renewed:
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         monkeypatch.setattr(world.issuing.store, "publish", lambda _stored: None)
         order = world.certificates.update if renewed else world.certificates.request
-        last = await order(ALICE, wish(san="www.example.com", revoke=renewed))
+        last = await order(ALICE, certificate_params(san="www.example.com", revoke=renewed))
         monkeypatch.undo()
         assert (len(world.ca.revoked), world.issuing.open_orders.to_revoke) == (renewed, set())
     async with open_world(world.storage, ca=world.ca, cluster=world.cluster, load=False) as following:
@@ -782,12 +796,12 @@ async def test_an_order_goes_on_after_the_labels_have_changed_and_keeps_them(
         if away and step == "finalize" and len(world.ca.placed) > 1:
             raise IssuerUnavailable("away")
 
-    change = wish(san="www.example.com", revoke=True)
+    change = certificate_params(san="www.example.com", revoke=True)
     async with open_world(before=before) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuerUnavailable):
             await world.certificates.update(ALICE, change)
-        await world.certificates.update(ALICE, wish(labels="env=prod", renewal_days="5-6"))
+        await world.certificates.update(ALICE, certificate_params(labels="env=prod", renewal_days="5-6"))
         away = False
         if again is not None:
             await world.certificates.update(ALICE, attrs.evolve(change, **again))
@@ -804,7 +818,7 @@ async def test_an_order_goes_on_after_the_labels_have_changed_and_keeps_them(
 async def test_reads_fail_until_state_is_loaded() -> None:
     async with open_world(load=False) as world:
         for call in (
-            lambda: world.certificates.request(ALICE, wish()),
+            lambda: world.certificates.request(ALICE, certificate_params()),
             lambda: world.certificates.get(EXAMPLE),
             lambda: world.removal.delete(EXAMPLE, revoke=False),
         ):
@@ -814,8 +828,8 @@ async def test_reads_fail_until_state_is_loaded() -> None:
 
 async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its_own_key() -> None:
     async with open_world() as world:
-        with_key = await world.certificates.request(ALICE, wish())
-        await world.certificates.request(ALICE, wish(name="own", csr=csr_for("example.com")))
+        with_key = await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.request(ALICE, certificate_params(name="own", csr=csr_for("example.com")))
         signed: list[str] = []
 
         async def revoke(_certificate: str, _reason: int | None = None, *, private_key: str = "", **_: object) -> None:
@@ -832,10 +846,10 @@ async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its
 
 async def test_order_names_replaced_certificate_if_ca_and_a_name_match() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish(name="n"))
-        await world.certificates.update(ALICE, wish(name="n", san="www.example.com"))
-        await world.certificates.update(ALICE, wish(name="n", domain="other.example"))
+        first = await world.certificates.request(ALICE, certificate_params(name="n"))
+        await world.certificates.update(ALICE, certificate_params(name="n", san="www.example.com"))
+        await world.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
         await world.certificates.update(
-            ALICE, wish(name="n", domain="other.example", issuer="bare", http_challenge="kvring")
+            ALICE, certificate_params(name="n", domain="other.example", issuer="bare", http_challenge="kvring")
         )
         assert [request.replaces for request in world.ca.requests] == ["", split_chain(first.cert)[0], "", ""]

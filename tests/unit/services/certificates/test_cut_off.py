@@ -29,7 +29,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, NOW, FixedClock, World, open_world, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ORDERS, DELETIONS = "certificates/.acme-manager/orders", "certificates/.acme-manager/deletions"
@@ -46,7 +46,7 @@ async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world, trio.open_nursery() as nursery:
-        await world.certificates.request(ALICE, wish(labels="env=test"))
+        await world.certificates.request(ALICE, certificate_params(labels="env=test"))
         get, going_on, calls = world.storage.get, trio.Event(), itertools.count()
 
         async def slow(*args: object) -> object:
@@ -57,7 +57,7 @@ async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
         monkeypatch.setattr(world.storage, "get", slow)
         nursery.start_soon(world.certificates.renew, EXAMPLE, "a test")
         await trio.testing.wait_all_tasks_blocked()
-        await world.certificates.update(ALICE, wish(labels="env=prod"))
+        await world.certificates.update(ALICE, certificate_params(labels="env=prod"))
         going_on.set()
         await world.certificates.wait_for_order(EXAMPLE)
         metadata = world.certificates.get_metadata(EXAMPLE)
@@ -67,20 +67,22 @@ async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
 @pytest.mark.parametrize(("requested", "expected"), [("v=3", "v=3"), ("v=1", "v=2")])
 async def test_update_on_a_stale_leader_changes_only_the_given_labels(requested: str, expected: str) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(labels="v=1"))
+        await world.certificates.request(ALICE, certificate_params(labels="v=1"))
         key = f"certificates/{EXAMPLE.key}"
         there = await world.storage.get(key)
         await world.storage.put(key, {**(there.value or {}), "labels": "v=2"}, expected=there.version)  # by the former
-        await world.certificates.update(ALICE, wish(labels=requested, san="www.example.com"))
+        await world.certificates.update(ALICE, certificate_params(labels=requested, san="www.example.com"))
         stored = (await world.storage.get(key)).value or {}
         assert (stored["labels"], stored["san"]) == (expected, "www.example.com")
 
 
 @asynccontextmanager
-async def taken_over(before: World, told: dict[str, bytes], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def taken_over(
+    before: World, published: dict[str, bytes], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[World]:
     """Run the next leader, which has only the last leader's published state and has not reconciled with storage yet."""
     cluster = SingleNode("other")
-    cluster._entries = told
+    cluster._entries = published
     async with open_world(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
         following.state.loaded.set()
         monkeypatch.setattr(following.reconciler.tokens, "roll_back_unconfirmed_writes", trio.sleep_forever)
@@ -94,14 +96,14 @@ async def test_stored_but_unpublished_certificate_is_not_ordered_again(
 ) -> None:
     first, second = (csr_for("example.com") for _ in range(2))
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(csr=first))
+        await world.certificates.request(ALICE, certificate_params(csr=first))
         published = dict(world.cluster._entries) if has_state else {}
-        await world.certificates.update(ALICE, wish(csr=second))
+        await world.certificates.update(ALICE, certificate_params(csr=second))
     async with taken_over(world, published, monkeypatch) as following:
         orders = len(world.ca.placed)
         with pytest.raises(CertificateExists):
-            await following.certificates.request(ALICE, wish(csr=second))
-        updated = await following.certificates.update(ALICE, wish(csr=second, labels="env=prod"))
+            await following.certificates.request(ALICE, certificate_params(csr=second))
+        updated = await following.certificates.update(ALICE, certificate_params(csr=second, labels="env=prod"))
         assert (updated.certificate.labels, len(world.ca.placed)) == ("env=prod", orders)
 
 
@@ -109,7 +111,7 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         published = dict(world.cluster._entries)
         second = await world.certificates.renew(EXAMPLE, "a test")
     async with taken_over(world, published, monkeypatch) as following:
@@ -121,7 +123,7 @@ async def test_a_new_leader_that_revokes_a_certificate_does_not_delete_its_succe
 
 async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         published = dict(world.cluster._entries)
         await world.removal.delete(EXAMPLE, revoke=False)
     async with taken_over(world, published, monkeypatch) as following:
@@ -133,7 +135,7 @@ async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monk
 async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytest.MonkeyPatch, stored: bool) -> None:
     async with open_world() as world:
         before = dict(world.cluster._entries)
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         published = before if stored else dict(world.cluster._entries)
         if not stored:
             await world.removal.delete(EXAMPLE, revoke=True)
@@ -151,7 +153,7 @@ async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_delet
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         delete, published = world.storage.delete, dict[str, bytes]()
 
         async def delete_and_capture_state(key: str) -> None:
@@ -160,7 +162,7 @@ async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_delet
 
         monkeypatch.setattr(world.storage, "delete", delete_and_capture_state)
         await world.removal.delete(EXAMPLE, revoke=True)
-        second = await world.certificates.request(ALICE, wish())
+        second = await world.certificates.request(ALICE, certificate_params())
     async with taken_over(world, published, monkeypatch) as following:
         await trio.testing.wait_all_tasks_blocked()
         stored, _ = await following.issuing.store.read_version(EXAMPLE)
@@ -181,13 +183,13 @@ async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_c
 
     following = beside(former)
     async with open_world(storage, ca=MemoryCa(sleeps), cluster=former) as old:
-        await old.certificates.begin_request(ALICE, wish())
+        await old.certificates.begin_request(ALICE, certificate_params())
         await held.wait()  # it has confirmed that it leads
         former.leading = False
         ca = MemoryCa(hangs)
         ca._numbers = itertools.count(7)
         async with open_world(storage, ca=ca, cluster=following) as new:
-            await new.certificates.begin_request(ALICE, wish())
+            await new.certificates.begin_request(ALICE, certificate_params())
             await trio.testing.wait_all_tasks_blocked()
             (challenge,) = following.items("challenge/")
             going_on.set()
@@ -208,7 +210,7 @@ async def test_queued_order_is_not_placed_after_leadership_is_lost() -> None:
     ca.slots = trio.CapacityLimiter(1)
     async with open_world(ca=ca) as world:
         async with ca.slots:
-            await world.certificates.begin_request(ALICE, wish())
+            await world.certificates.begin_request(ALICE, certificate_params())
             await trio.testing.wait_all_tasks_blocked()
             world.cluster.leading = False
         await trio.testing.wait_all_tasks_blocked()
@@ -231,7 +233,7 @@ async def test_an_order_that_the_ca_has_refused_is_not_left_to_the_next_leader(
     async with open_world(before=refuse) as world:
         purge = world.storage.purge
         monkeypatch.setattr(world.storage, "purge", slowly)
-        await world.certificates.begin_request(ALICE, wish())
+        await world.certificates.begin_request(ALICE, certificate_params())
         await begun.wait()
     assert await world.storage.list(ORDERS) == []
 
@@ -244,7 +246,7 @@ async def test_order_the_leader_cannot_continue_is_left_to_the_next_leader(error
 
     async with open_world(before=lose) as world:
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert len(await world.storage.list(ORDERS)) == 1
 
 
@@ -257,7 +259,7 @@ async def test_started_deletion_is_finished_by_any_next_leader(
         await trio.sleep_forever()
 
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         with monkeypatch.context() as patch:
             patch.setattr(
                 *((world.storage, "destroy_versions") if ca_responded else (world.ca, "revoke_certificate")), hang
@@ -279,7 +281,7 @@ async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -
             raise IssuanceFailed("unknown certificate")
 
     async with open_world(before=refuse) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(IssuanceFailed):
             await world.removal.delete(EXAMPLE, revoke=True)
     async with open_world(world.storage) as following:
@@ -295,7 +297,7 @@ async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_cl
             raise IssuerUnavailable("away")
 
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         key = f"{DELETIONS}/{EXAMPLE.key}"
         note = {
             "certificate": EXAMPLE.key,
@@ -326,7 +328,7 @@ async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader
             world.storage.down = StorageUnavailable("away")
 
     async with open_world(before=fail) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(StorageUnavailable):
             await world.removal.delete(EXAMPLE, revoke=True)
         world.storage.down = None
@@ -338,7 +340,7 @@ async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader
 
 async def test_revocation_does_not_delete_a_concurrently_issued_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         versions = world.storage.list_versions
 
@@ -362,7 +364,7 @@ async def test_certificate_revoked_while_its_order_finishes_is_deleted(
     async with open_world() as world:
         purge = world.storage.purge
         monkeypatch.setattr(world.storage, "purge", slowly)
-        await world.certificates.begin_request(ALICE, wish())
+        await world.certificates.begin_request(ALICE, certificate_params())
         await trio.sleep(0.5)
         (match,) = await world.removal.revocations.find_by_serial(
             world.certificates.get_metadata(EXAMPLE).serial, [EXAMPLE]
@@ -378,7 +380,7 @@ async def test_revoked_certificate_is_not_served_after_storage_recovers(key_know
             world.storage.down = StorageUnavailable("away")
 
     async with open_world(before=fail) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         with pytest.raises(StorageUnavailable):
             await world.removal.revoke_version(match, None, key_compromised=key_known)
@@ -400,7 +402,7 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
     away = True
     async with open_world(before=before) as world:
         made, notes = (
-            (await world.certificates.request(ALICE, wish())).certificate,
+            (await world.certificates.request(ALICE, certificate_params())).certificate,
             world.removal.pending_serial_revocations,
         )
         note = {

@@ -14,7 +14,7 @@ from acme_manager.domain.issued import list_current_and_previous_serials
 from acme_manager.ports.storage import VersionedValue
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
@@ -38,7 +38,7 @@ async def valid(world: World) -> set[str]:
     return {version.serial for version in await world.certificates.list_versions(EXAMPLE) if version.valid}
 
 
-def known(world: World) -> Sequence[str]:
+def known_serials(world: World) -> Sequence[str]:
     """Return the other certificates as every node sees them."""
     certificate = world.state.certificates.get(EXAMPLE.key)
     return () if certificate is None else list_current_and_previous_serials(certificate)
@@ -51,18 +51,21 @@ async def secret(world: World) -> dict[str, Any]:
 async def test_old_record_gains_its_version_list_once_all_nodes_are_upgraded() -> None:
     cluster = Mixed()
     async with open_world(cluster=cluster) as world:
-        made = [(await world.certificates.request(ALICE, wish())).certificate.serial, *await make(world, 4)]
+        made = [
+            (await world.certificates.request(ALICE, certificate_params())).certificate.serial,
+            *await make(world, 4),
+        ]
         assert {"others", "issued"}.isdisjoint(await secret(world))
-        assert (known(world), await valid(world)) == (made[-1:], set(made))
+        assert (known_serials(world), await valid(world)) == (made[-1:], set(made))
         cluster.reads = formats.NEWEST
-        await world.certificates.update(ALICE, wish(labels="team=web"))
-        assert sorted(known(world)) == sorted(made)
+        await world.certificates.update(ALICE, certificate_params(labels="team=web"))
+        assert sorted(known_serials(world)) == sorted(made)
         made += await make(world, 12)
-        assert sorted(known(world)) == sorted(made)
+        assert sorted(known_serials(world)) == sorted(made)
         assert await valid(world) == set(made)
         assert await world.storage.list("certificates/.acme-manager/unrevoked") == []
     async with open_world(world.storage, ca=world.ca) as following:
-        assert sorted(known(following)) == sorted(made)
+        assert sorted(known_serials(following)) == sorted(made)
         await following.removal.delete(EXAMPLE, revoke=True)
         assert len({cert for cert, _ in world.ca.revoked}) == len(made) == 17
 
@@ -70,27 +73,27 @@ async def test_old_record_gains_its_version_list_once_all_nodes_are_upgraded() -
 async def test_expired_and_revoked_versions_are_dropped_at_the_next_write() -> None:
     async with open_world(clock=(clock := MovableClock())) as world:
         world.ca.now = clock.now
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         clock.at += timedelta(days=60)
         (second,) = await make(world, 1)
         clock.at += timedelta(days=31)
         (third,) = await make(world, 1)
-        assert known(world) == [third, second]
+        assert known_serials(world) == [third, second]
         await world.removal.revoke_replaced_versions(EXAMPLE)
         assert await valid(world) == {third}
-        await world.certificates.update(ALICE, wish(labels="team=web"))
-        assert known(world) == [third]
+        await world.certificates.update(ALICE, certificate_params(labels="team=web"))
+        assert known_serials(world) == [third]
 
 
 async def test_revoked_version_does_not_return_after_a_cluster_restart() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         (*_, last) = await make(world, 3)
         await world.removal.revoke_replaced_versions(EXAMPLE)
     async with open_world(world.storage, ca=world.ca) as following:
         assert await valid(following) == {last}
         (new,) = await make(following, 1)
-        assert (await valid(following), known(following)) == ({last, new}, [new, last])
+        assert (await valid(following), known_serials(following)) == ({last, new}, [new, last])
 
 
 class Counting(MemoryStorage):
@@ -105,7 +108,7 @@ class Counting(MemoryStorage):
 
 async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
     async with open_world(storage := Counting(FixedClock())) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await make(world, 1)
         storage.reads = 0
         await make(world, 10)
@@ -118,12 +121,12 @@ async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
 @pytest.mark.parametrize("text", ["no JSON", '[{"serial": 1}]', "{}"])
 async def test_manually_edited_version_entry_does_not_hide_other_entries(text: str) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         made = await make(world, 2)
         await world.storage.put(KEY, await secret(world) | {"issued": text, "others": text}, expected=3)
         assert len(await valid(world)) == 3
         await world.reconciler.resync()
         made += await make(world, 1)
-        assert made[-1] in known(world)
+        assert made[-1] in known_serials(world)
         await world.removal.delete(EXAMPLE, revoke=True)
         assert len({cert for cert, _ in world.ca.revoked}) == 4

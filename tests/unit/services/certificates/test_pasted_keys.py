@@ -21,7 +21,7 @@ from acme_manager.services.runtime.jobs import Job
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import ALICE, FixedClock, World, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
 
 FIRST_RELEASE = json.loads((Path(__file__).parents[3] / "data" / "pasted-keys.json").read_text())
 WEB, OLD, MADE = (CertificateId("alice", "test", f"{name}.example.com") for name in ("web", "old", "made"))
@@ -119,7 +119,7 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         assert [version.destroyed for version in history] == [True, True, False]
         renewed = await world.certificates.renew(WEB, "test")
         assert world.state.is_key_disclosed(renewed.certificate)
-        await world.certificates.update(ALICE, wish(domain=WEB.domain, csr=csr_for(WEB.domain)))
+        await world.certificates.update(ALICE, certificate_params(domain=WEB.domain, csr=csr_for(WEB.domain)))
         await world.services.pasted_keys.run_once()
         assert not world.state.is_key_disclosed(world.certificates.get_metadata(WEB))
         assert await world.storage.list("certificates/.acme-manager/disclosed/alice/test/web.example.com") == []

@@ -11,10 +11,10 @@ from acme_manager.errors import CertificateExists, CertificateNotFound, InputRej
 from acme_manager.services.certificates.deletion import PendingDeletion
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.revocation.test_revocation import EXAMPLE, KEY, LEFT, make, unrevoked, valid
-from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
-LOOKS = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))
+WILDCARD_TOKEN = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))
 
 
 async def test_restore_returns_the_same_certificate_with_its_other_versions() -> None:
@@ -23,10 +23,10 @@ async def test_restore_returns_the_same_certificate_with_its_other_versions() ->
         before = await world.certificates.get(EXAMPLE)
         for _ in range(2):
             await world.removal.delete(EXAMPLE, revoke=False, caller=ALICE)
-            await world.services.removal.restore(EXAMPLE, LOOKS)
+            await world.services.removal.restore(EXAMPLE, WILDCARD_TOKEN)
             assert await world.certificates.get(EXAMPLE) == before
             # New labels make another version, of which the next deletion has to know.
-            before = await world.certificates.update(ALICE, wish(san="www.example.com", labels=f"n={_}"))
+            before = await world.certificates.update(ALICE, certificate_params(san="www.example.com", labels=f"n={_}"))
         assert len(world.ca.placed) == 3
         await world.removal.delete(EXAMPLE, revoke=True)
         assert {cert for cert, _ in world.ca.revoked} == {stored.cert for stored in made}
@@ -37,7 +37,7 @@ async def test_restore_is_refused_over_a_later_certificate_or_without_permission
     async with open_world() as world:
         with pytest.raises(CertificateNotFound):
             await world.services.removal.restore(EXAMPLE, ALICE)
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
             await world.services.removal.restore(EXAMPLE, ALICE)
         await world.removal.delete(EXAMPLE, revoke=False)
@@ -45,7 +45,7 @@ async def test_restore_is_refused_over_a_later_certificate_or_without_permission
             await world.services.removal.restore(EXAMPLE, SHOP_ONLY)
         with pytest.raises(CertificateNotFound):
             await world.services.removal.restore(EXAMPLE, attrs.evolve(SHOP_ONLY, limits_reading=True))
-        second = await world.certificates.request(ALICE, wish())
+        second = await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(CertificateExists):
             await world.services.removal.restore(EXAMPLE, ALICE)
         assert (await world.certificates.get(EXAMPLE)).cert == second.cert
@@ -57,7 +57,7 @@ async def test_revoked_certificate_cannot_be_restored_even_if_still_in_vault() -
             raise StorageDenied(f"Vault denies update on secret/destroy/{key}")
 
     async with open_world(Strict(FixedClock())) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
         with pytest.raises(InputRejected, match="revoked"):
             await world.services.removal.restore(EXAMPLE, ALICE)
@@ -67,7 +67,7 @@ async def test_revoked_certificate_cannot_be_restored_even_if_still_in_vault() -
 
 async def test_old_deletion_marker_does_not_revoke_a_restored_certificate() -> None:
     async with open_world() as world:
-        made = await world.certificates.request(ALICE, wish())
+        made = await world.certificates.request(ALICE, certificate_params())
         noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))
         await world.removal.pending_deletions.put(noted, noted.id)
         await world.removal.delete(EXAMPLE, revoke=False)

@@ -8,7 +8,7 @@ from acme_manager.domain.team import Team
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed
 from acme_manager.services.certificates.server_certificate import ManagedServerCertificate
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.world import open_world, wish
+from tests.unit.services.world import certificate_params, open_world
 
 HOUR = 3600.0
 
@@ -31,7 +31,7 @@ async def test_refused_server_certificate_is_retried_within_ca_rate_limits(
             state=world.state,
             settings=world.services.settings,
             certificates=Refusing(),
-            desired_params=lambda: wish(domain="acme.example.com", issuer="test", name="API"),
+            desired_params=lambda: certificate_params(domain="acme.example.com", issuer="test", name="API"),
             install=trio.lowlevel.checkpoint,
         )
         with trio.move_on_after(3 * HOUR):
@@ -57,7 +57,7 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
             state=world.state,
             settings=settings,
             certificates=world.certificates,
-            desired_params=lambda: wish(domain="acme.example.com", issuer="", name="API"),
+            desired_params=lambda: certificate_params(domain="acme.example.com", issuer="", name="API"),
             install=trio.lowlevel.checkpoint,
         )
         for names in (("test", "second"), ("second", "test")):

@@ -7,7 +7,7 @@ import pytest
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.preflight.validation import check_spiffe_ids
-from tests.unit.services.world import ALICE, open_world, wish
+from tests.unit.services.world import ALICE, certificate_params, open_world
 
 FIRST = "spiffe://example.com/a"
 SECOND = "spiffe://example.com/b"
@@ -17,7 +17,7 @@ SECOND = "spiffe://example.com/b"
 async def test_request_with_two_ids_is_refused(names):
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match="2 SPIFFE IDs"):
-            await world.certificates.request(ALICE, wish(**names))
+            await world.certificates.request(ALICE, certificate_params(**names))
 
 
 def test_stored_certificate_keeps_its_two_ids_but_gets_no_third():

@@ -20,7 +20,7 @@ from acme_manager.services.runtime.jobs import Job
 from tests.fakes.secrets import DAY
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.cleaning import WEB, open_cleaning, pem, put, secret
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params
 
 TOKEN_ID = "6ae1c1c4-92b9-4c3c-b0a5-6d3d1a7d0f11"
 TOKEN = f"tokens/alice/{TOKEN_ID}"
@@ -355,10 +355,10 @@ async def test_storage_that_cannot_be_listed_fails_the_round() -> None:
 
 async def test_generated_key_is_destroyed_with_its_version_and_current_version_works() -> None:
     async with open_cleaning() as cleaning:
-        first = await cleaning.world.certificates.request(ALICE, wish())
+        first = await cleaning.world.certificates.request(ALICE, certificate_params())
         key = "certificates/" + first.certificate.id.key
-        await cleaning.world.certificates.update(ALICE, wish(labels="a=b"))
-        await cleaning.world.certificates.update(ALICE, wish(key_type="EC384"))
+        await cleaning.world.certificates.update(ALICE, certificate_params(labels="a=b"))
+        await cleaning.world.certificates.update(ALICE, certificate_params(key_type="EC384"))
         cleaning.clock.at += 89 * DAY
         await cleaning.cleanup.run_once()
         assert len(cleaning.revoked) == 1  # two versions have the first certificate

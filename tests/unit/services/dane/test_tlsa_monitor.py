@@ -22,7 +22,7 @@ from acme_manager.domain.tlsa import (
 )
 from tests.fakes.dns import MemoryLookup
 from tests.unit.api.world import open_api
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.util.test_pki_files import INTERMEDIATE, LEAF, ROOT
 from tests.unit.web.browser import administrator, owner
 
@@ -79,7 +79,7 @@ class MailServer:
         self.dns.records_of[f"{NAME} TLSA"] = [str(record) for record in records]
 
     async def update(self, **settings):
-        await self.api.world.certificates.update(ALICE, wish(domain=DOMAIN, **settings))
+        await self.api.world.certificates.update(ALICE, certificate_params(domain=DOMAIN, **settings))
 
     async def alerts(self):
         """Run the check, and return the details of the alerts that administrators are notified of, by title."""
@@ -97,7 +97,7 @@ async def mail_server(**world):
     """A certificate whose agent checks port 25."""
     dns = MemoryLookup({})
     async with open_api(lookup=dns, **world) as api:
-        certificate = (await api.world.certificates.request(ALICE, wish(domain=DOMAIN))).certificate
+        certificate = (await api.world.certificates.request(ALICE, certificate_params(domain=DOMAIN))).certificate
         installed = InstalledCertificate(
             issuer="test", domain=DOMAIN, fingerprint=certificate.fingerprint, check="localhost:25/smtp"
         )

@@ -26,15 +26,15 @@ from acme_manager.errors import Conflict, InvalidRequest, RateLimited, StillStar
 from acme_manager.services.discovery import inventory as room
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from tests.fakes.storage import MemoryStorage
-from tests.unit.domain.test_pem_files import END, LEAF, made, pem
+from tests.unit.domain.test_pem_files import END, LEAF, make_certificate, pem
 from tests.unit.services.cataloguing import certificate
-from tests.unit.services.world import ALICE, MovableClock, World, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, MovableClock, World, certificate_params, open_world, token_params
 
 PLACE = "10.0.0.{}:443"
 LATER = END + timedelta(days=90)
 
 
-def told(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> DiscoveryReport:
+def build_report(by: str, *seen: tuple[x509.Certificate, str], complete: bool = False) -> DiscoveryReport:
     return DiscoveryReport(
         by=by, complete=complete, found=tuple(DiscoveryReportItem(certificate=pem(leaf), place=at) for leaf, at in seen)
     )
@@ -61,20 +61,22 @@ async def states(
 
 async def test_certificate_from_four_sources_is_merged_with_four_locations() -> None:
     async with seeing() as (_, seen, _):
-        poisoned = made("www.example.com", "www.example.com", by="E7", poisoned=True)  # CT logs get this first
+        poisoned = make_certificate(
+            "www.example.com", "www.example.com", by="E7", poisoned=True
+        )  # CT logs get this first
         for by, certificate, at in (
             ("agent on web1", LEAF, "web1:443"),
             ("nmap", LEAF, PLACE.format(1)),
             ("certspotter", poisoned, "https://log.example/2026#7"),
             ("files", LEAF, ""),
         ):
-            await seen.record_submission("alice", told(by, (certificate, at)))
+            await seen.record_submission("alice", build_report(by, (certificate, at)))
         assert await states(seen) == {"www.example.com": ("unknown", 4)}
 
 
 async def test_load_balancer_address_serving_the_old_certificate_is_identified() -> None:
     async with seeing() as (world, seen, clock):
-        new = made("www.example.com", "www.example.com", by="E7", serial=78)
+        new = make_certificate("www.example.com", "www.example.com", by="E7", serial=78)
         ours = certificate("www.example.com", serial="4e", issued_at=int(clock.at.timestamp() * 1000))
         begins, ends = (
             int(moment.timestamp() * 1000) for moment in (LEAF.not_valid_before_utc, LEAF.not_valid_after_utc)
@@ -82,12 +84,12 @@ async def test_load_balancer_address_serving_the_old_certificate_is_identified()
         world.state.publish_certificate(replace(ours, others=f"4d:{begins}:{ends}"))
         clock.at += timedelta(days=2)
         await seen.record_submission(
-            "", told("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
+            "", build_report("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
         )
         old, current = await seen.list_visible_certificates(ALL_CERTIFICATES)
         assert (old.verdict, old.served, old.ours) == (DiscoveryStatus.REPLACED, ["10.0.0.3:443"], ours.key)
         assert (current.verdict, len(current.seen)) == (DiscoveryStatus.MANAGED, 3)
-        await seen.record_submission("", told("nmap", (new, PLACE.format(3))))
+        await seen.record_submission("", build_report("nmap", (new, PLACE.format(3))))
         assert await states(seen) == {"www.example.com": ("ours", 4)}, "it was mended"
 
 
@@ -96,7 +98,7 @@ async def test_team_members_see_certificates_for_their_names_or_hosts() -> None:
         await world.services.teams.save_team("shop", Team(names=("*.shop.example",)))
         world.state.publish_certificate(certificate("pay.example", "bank"))
         for owner, name in (("ops", "a.shop.example"), ("ops", "pay.example"), ("bank", "printer"), ("ops", "switch")):
-            await seen.record_submission(owner, told("nmap", (made(name, name), f"{name}:443")))
+            await seen.record_submission(owner, build_report("nmap", (make_certificate(name, name), f"{name}:443")))
         everybody = {
             owner: [*await states(seen, CertificateAccessFilter(owner))] for owner in ("shop", "bank", "ops", "eve")
         }
@@ -107,7 +109,9 @@ async def test_team_members_see_certificates_for_their_names_or_hosts() -> None:
             "eve": [],
         }
         assert [*await states(seen, CertificateAccessFilter("bank", ("pay.*",)))] == ["pay.example"]
-        await seen.record_submission("eve", told("nmap", (made("x", "b.shop.example", "pay.example"), "b:443")))
+        await seen.record_submission(
+            "eve", build_report("nmap", (make_certificate("x", "b.shop.example", "pay.example"), "b:443"))
+        )
         for owner, there in (("ops", ["pay.example"]), ("shop", ["b.shop.example", "pay.example"])):
             (theirs,) = [
                 discovered
@@ -123,23 +127,25 @@ async def test_a_flood_from_one_sender_leaves_room_for_others(monkeypatch: pytes
     async with seeing() as (_, seen, _):
         many = [(LEAF, PLACE.format(at)) for at in range(4)]
         with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
-            await seen.record_submission("eve", told("nmap", *many))
-        await seen.record_submission("eve", told("nmap", *many[:3]))
+            await seen.record_submission("eve", build_report("nmap", *many))
+        await seen.record_submission("eve", build_report("nmap", *many[:3]))
         with pytest.raises(InvalidRequest, match="limit for discovered certificates"):
-            await seen.record_submission("eve", told("other", *many[3:]))
-        await seen.record_submission("alice", told("nmap", *many[:3]))
-        await seen.record_submission("eve", told("nmap", *many[:1], complete=True))
-        await seen.record_submission("eve", told("other", *many[3:]))
+            await seen.record_submission("eve", build_report("other", *many[3:]))
+        await seen.record_submission("alice", build_report("nmap", *many[:3]))
+        await seen.record_submission("eve", build_report("nmap", *many[:1], complete=True))
+        await seen.record_submission("eve", build_report("other", *many[3:]))
         monkeypatch.setattr(room, "_MAX_CHANGES_PER_DAY", 7)
         with pytest.raises(RateLimited):
-            await seen.record_submission("eve", told("other", *many[:1], complete=True))
-        await seen.record_submission("alice", told("nmap", *many[:1], complete=True))
+            await seen.record_submission("eve", build_report("other", *many[:1], complete=True))
+        await seen.record_submission("alice", build_report("nmap", *many[:1], complete=True))
 
 
 async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_out() -> None:
     storage = MemoryStorage(MovableClock())
     async with seeing(storage) as (world, seen, clock):
-        await seen.record_submission("alice", told("nmap", (LEAF, PLACE.format(1)), (made("other"), PLACE.format(2))))
+        await seen.record_submission(
+            "alice", build_report("nmap", (LEAF, PLACE.format(1)), (make_certificate("other"), PLACE.format(2)))
+        )
         (discovered, *_) = [
             candidate
             for candidate in await seen.list_visible_certificates(ALL_CERTIFICATES)
@@ -165,8 +171,8 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
 
 async def test_dismissing_a_host_removes_its_discoveries() -> None:
     async with seeing() as (world, seen, _):
-        for host, certificate in (("web1", made("a", "a")), ("web2", made("b", "b"))):
-            await seen.record_submission("alice", told(f"agent on {host}", (certificate, f"{host}:443")))
+        for host, certificate in (("web1", make_certificate("a", "a")), ("web2", make_certificate("b", "b"))):
+            await seen.record_submission("alice", build_report(f"agent on {host}", (certificate, f"{host}:443")))
         with world.services.reports.subscribed():
             world.services.reports.accept_report("alice", AgentHostReport(host="web1"))
             await world.services.host_records.remove_hosts(world.services.reports.reports_of_host("alice", "web1"))
@@ -177,23 +183,25 @@ async def test_discovery_requires_all_nodes_to_be_upgraded(monkeypatch: pytest.M
     async with seeing() as (world, seen, _):
         monkeypatch.setattr(world.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
         with pytest.raises(Conflict):
-            await seen.record_submission("alice", told("nmap", (LEAF, "")))
+            await seen.record_submission("alice", build_report("nmap", (LEAF, "")))
         with pytest.raises(Conflict):
-            await world.tokens.create_token(token_wish(scope=("report",)))
+            await world.tokens.create_token(token_params(scope=("report",)))
         await seen.save_dirty_shards()
         assert not await world.storage.list("certificates/.acme-manager/sightings")
 
 
 async def test_certificates_are_not_marked_unmanaged_before_state_is_loaded() -> None:
     async with seeing(load=False) as (_, seen, _):
-        await seen.record_submission("alice", told("nmap", (LEAF, "")))
+        await seen.record_submission("alice", build_report("nmap", (LEAF, "")))
         with pytest.raises(StillStarting):
             await seen.list_visible_certificates(ALL_CERTIFICATES)
 
 
 async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     async with seeing() as (_, seen, _):
-        await seen.record_submission("", told("nmap", *((made(f"host{at}"), PLACE.format(at)) for at in range(200))))
+        await seen.record_submission(
+            "", build_report("nmap", *((make_certificate(f"host{at}"), PLACE.format(at)) for at in range(200)))
+        )
         assert len(await seen.list_visible_certificates(ALL_CERTIFICATES)) == 200
         judged = list[object]()
         monkeypatch.setattr(
@@ -201,7 +209,7 @@ async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.Monk
             "classify_discovered_certificate",
             lambda *of: judged.append(of) or classify_discovered_certificate(*of),
         )
-        await seen.record_submission("", told("nmap", (LEAF, PLACE.format(7))))
+        await seen.record_submission("", build_report("nmap", (LEAF, PLACE.format(7))))
         assert len(await seen.list_visible_certificates(ALL_CERTIFICATES)) == 200
         assert len(judged) == 1
 
@@ -209,9 +217,9 @@ async def test_page_evaluates_only_changed_certificates(monkeypatch: pytest.Monk
 async def test_certificate_reported_again_after_restart_or_renewal_is_not_new() -> None:
     async with seeing() as (world, seen, clock):
         world.state.publish_certificate(certificate("blog.example.com"))
-        old, renewed = (made("a.example.com", "a.example.com", serial=serial) for serial in (5, 6))
+        old, renewed = (make_certificate("a.example.com", "a.example.com", serial=serial) for serial in (5, 6))
         for items in (((old, "web1:443"),), (), ((old, ""),), ((renewed, ""),)):
-            await seen.record_submission("alice", told("agent on web1", *items, complete=True))
+            await seen.record_submission("alice", build_report("agent on web1", *items, complete=True))
             clock.at += timedelta(days=2)
         clock.at -= timedelta(days=1)
         await seen.refresh_notifications()
@@ -223,7 +231,10 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
         world.state.publish_certificate(certificate("blog.example.com"))
         names = [f"{label}.example.com" for label in ("a", "b", "c")]
         await seen.record_submission(
-            "", told("nmap", *((made(name, name), f"{name}:443") for name in (*names, "printer.local")))
+            "",
+            build_report(
+                "nmap", *((make_certificate(name, name), f"{name}:443") for name in (*names, "printer.local"))
+            ),
         )
         await seen.refresh_notifications()
         assert not seen.get_notifications(None).new, "the day is not over"
@@ -243,20 +254,22 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             clock.at += timedelta(days=1)
             assert await titles() == []
             clock.at += timedelta(days=55)
-            await seen.record_submission("", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
-            assert await titles() == ["3 discovered certificates will expire soon"]
-            more = made("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
             await seen.record_submission(
-                "", told("nmap", (more, "a.example.com:443"))
+                "", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))
+            )
+            assert await titles() == ["3 discovered certificates will expire soon"]
+            more = make_certificate("a.example.com", "a.example.com", "www.a.example.com", ends=LATER)
+            await seen.record_submission(
+                "", build_report("nmap", (more, "a.example.com:443"))
             )  # it was replaced by one with more names
             assert await titles() == ["2 discovered certificates will expire soon"]
             alone, successor = (
-                made("d.example.com", "d.example.com"),
-                made("d.example.com", "d.example.com", ends=LATER),
+                make_certificate("d.example.com", "d.example.com"),
+                make_certificate("d.example.com", "d.example.com", ends=LATER),
             )
-            await seen.record_submission("", told("files", (alone, "")))
+            await seen.record_submission("", build_report("files", (alone, "")))
             assert await titles() == ["3 discovered certificates will expire soon"]
-            await seen.record_submission("", told("files", (successor, "")))
+            await seen.record_submission("", build_report("files", (successor, "")))
             assert await titles() == ["2 discovered certificates will expire soon"]
             scanned = clock.at
             clock.at += timedelta(days=1)  # they may have been renewed since
@@ -273,11 +286,13 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
 async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -> None:
     async with seeing() as (world, seen, clock):
         world.state.publish_certificate(certificate("blog.example.com"))
-        managed = (await world.certificates.request(ALICE, wish(domain="preview.example.com"))).certificate
+        managed = (
+            await world.certificates.request(ALICE, certificate_params(domain="preview.example.com"))
+        ).certificate
         name, serials = managed.domain, (int(managed.serial, 16), 5)
-        logged = [made(name, name, by="E7", serial=serial, poisoned=True) for serial in serials]
+        logged = [make_certificate(name, name, by="E7", serial=serial, poisoned=True) for serial in serials]
         places = (f"https://log.example/2026#{number}" for number in range(2))
-        await seen.record_submission("", told("certspotter", *zip(logged, places, strict=True)))
+        await seen.record_submission("", build_report("certspotter", *zip(logged, places, strict=True)))
         await seen.refresh_notifications()
         await world.services.removal.delete(managed.id, revoke=False)
         clock.at += timedelta(days=1)
@@ -291,23 +306,25 @@ async def test_deleted_managed_certificate_in_ct_logs_causes_no_notification() -
 
 async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
     async with seeing() as (world, seen, _):
-        first, second = [(await world.tokens.create_token(token_wish(username="alice")))[0].id for _ in range(2)]
-        web1 = told("agent on web-1", (made("a", "a.example"), "web-1:443"))
+        first, second = [(await world.tokens.create_token(token_params(username="alice")))[0].id for _ in range(2)]
+        web1 = build_report("agent on web-1", (make_certificate("a", "a.example"), "web-1:443"))
         await seen.record_submission("alice", web1)  # as stored by a release without reporters
         await seen.record_submission("alice", web1, reporter=first)
-        await seen.record_submission("alice", told("files", (made("b", "b.example"), "")), reporter=WEB_UI_REPORTER)
+        await seen.record_submission(
+            "alice", build_report("files", (make_certificate("b", "b.example"), "")), reporter=WEB_UI_REPORTER
+        )
         expected = {"a.example": ("unknown", 1), "b.example": ("unknown", 1)}
         assert await states(seen) == expected
 
         await seen.record_submission(
-            "alice", told("agent on web-1", (made("c", "c.example"), "web-1:443")), reporter=second
+            "alice", build_report("agent on web-1", (make_certificate("c", "c.example"), "web-1:443")), reporter=second
         )
         for source in ("agent on web-1", "files"):
-            await seen.record_submission("alice", told(source, complete=True), reporter=second)
+            await seen.record_submission("alice", build_report(source, complete=True), reporter=second)
         assert await states(seen) == expected
 
         await world.tokens.revoke_token(first)  # the host is enrolled again
-        await seen.record_submission("alice", told("agent on web-1", complete=True), reporter=second)
+        await seen.record_submission("alice", build_report("agent on web-1", complete=True), reporter=second)
         assert await states(seen) == {"b.example": ("unknown", 1)}
 
 
@@ -316,7 +333,9 @@ async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_
         await world.services.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
         world.state.publish_certificate(certificate("*.example.com", "shop"))
         names = ("www.example.com", "vault.example.com", "db.pay.example.com")
-        await seen.record_submission("ops", told("nmap", *((made(name, name), f"{name}:443") for name in names)))
+        await seen.record_submission(
+            "ops", build_report("nmap", *((make_certificate(name, name), f"{name}:443") for name in names))
+        )
         for access in (CertificateAccessFilter("shop"), CertificateAccessFilter("shop", ("*",))):
             assert set(await states(seen, access)) == {"www.example.com", "vault.example.com"}
         assert await states(seen, CertificateAccessFilter("eve", ("*",))) == {}, (

@@ -14,7 +14,7 @@ from acme_manager.errors import AcmeDirectoryUnavailable, AcmeManagerError, Issu
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.issuers.health import IssuerHealth, IssuerHealthRegistry
 from acme_manager.util.concurrency import WakeupEvent
-from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 
 async def test_issuers_are_checked_independently_and_concurrently(
@@ -153,7 +153,7 @@ async def test_alert_is_raised_when_ca_expiry_limits_all_certificates() -> None:
         health = IssuerHealthChecker(world.base.issuers, findings, world.issuing.store, WakeupEvent())
         for own_end, warning in ((NOW + timedelta(days=91), ""), (NOW + timedelta(days=90), "expires on 22 Feb 2027")):
             world.ca.own_end = own_end
-            await world.certificates.request(ALICE, wish(domain=f"{own_end.day}.example"))
+            await world.certificates.request(ALICE, certificate_params(domain=f"{own_end.day}.example"))
             await health.check_all_issuers()
             assert warning in findings.all()[name].warning
             assert bool(warning) is bool(findings.all()[name].warning)

@@ -33,7 +33,7 @@ from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.fakes.single_node import SingleNode
 from tests.integration.issuance.helpers import SystemClock
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import ALICE, FixedClock, open_world, preflight, settings_with, wish
+from tests.unit.services.world import ALICE, FixedClock, certificate_params, open_world, preflight, settings_with
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "the-secret"}
 
@@ -328,18 +328,18 @@ def test_dns_01_and_unknown_providers_are_unaffected() -> None:
 
 
 @asynccontextmanager
-async def look(**changes: Any) -> AsyncIterator[list[PreflightResult]]:
+async def run_preflight(**changes: Any) -> AsyncIterator[list[PreflightResult]]:
     ca, ways = MemoryCa(), methods(experimental=True)
     ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
     async with open_world(ca=ca) as world:
         of_world = world.base.issuers
         issuers = IssuerRegistry(of_world._issuers, http_solver=of_world._http_solver, dns_solver=ways.create_solver)
-        yield await preflight(world, ways.dns, issuers=issuers).check_request(ALICE, wish(**changes))
+        yield await preflight(world, ways.dns, issuers=issuers).check_request(ALICE, certificate_params(**changes))
 
 
 async def test_preflight_shows_the_record_to_create() -> None:
     names = {"domain": "example.com", "san": "*.example.com,www.example.com"}
-    async with look(**names, dns_challenge="dns-persist-01") as results:
+    async with run_preflight(**names, dns_challenge="dns-persist-01") as results:
         assert [
             (result.ok, result.detail, result.remedy) for result in results if result.check == "dns-persist-01"
         ] == [
@@ -361,7 +361,7 @@ async def test_preflight_shows_the_record_to_create() -> None:
 
 
 async def test_preflight_follows_the_account_specific_name() -> None:
-    async with look(domain="example.com", dns_challenge="dns-account-01/plain") as results:
+    async with run_preflight(domain="example.com", dns_challenge="dns-account-01/plain") as results:
         (challenge,) = [result for result in results if result.check == "challenge"]
         assert (challenge.ok, challenge.detail) == (True, "dns-account-01 with 'plain'")
         assert [result for result in results if result.check == "dns-01"]

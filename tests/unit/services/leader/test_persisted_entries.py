@@ -19,7 +19,7 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import (
     FixedClock,
-    base_of,
+    make_partial_deps,
     settings_with,
 )
 
@@ -32,7 +32,7 @@ def node(storage: MemoryStorage, **entries: str) -> SharedMapPersister:
     for key, value in entries.items():
         cluster.put(f"limit/{key}", value.encode())
     return SharedMapPersister(
-        deps=base_of(storage, cluster, FixedClock(), settings_with(CommonConfig())), prefixes=("limit/",)
+        deps=make_partial_deps(storage, cluster, FixedClock(), settings_with(CommonConfig())), prefixes=("limit/",)
     )
 
 

@@ -16,9 +16,9 @@ from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import (
     ALICE,
     World,
+    certificate_params,
     open_world,
-    token_wish,
-    wish,
+    token_params,
 )
 
 
@@ -28,9 +28,9 @@ def preload(world: World) -> StatePreloader:
 
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.request(ALICE, wish(name="gone"))
-        _, bearer = await world.tokens.create_token(token_wish())
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.request(ALICE, certificate_params(name="gone"))
+        _, bearer = await world.tokens.create_token(token_params())
     storage, cluster = world.storage, SingleNode()
     cluster.leading = False
     storage.fail_next = [StorageUnavailable("not yet")] * 2
@@ -55,8 +55,8 @@ async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock:
 
 async def test_preloaded_entries_missing_from_the_leader_are_dropped() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.tokens.create_token(token_wish())
+        await world.certificates.request(ALICE, certificate_params())
+        await world.tokens.create_token(token_params())
     cluster = SingleNode()
     async with open_world(world.storage, load=False, lead=False, cluster=cluster) as late:
         await preload(late).load_from_storage()

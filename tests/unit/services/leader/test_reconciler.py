@@ -26,9 +26,9 @@ from tests.unit.services.world import (
     ALICE,
     FixedClock,
     MovableClock,
+    certificate_params,
     open_world,
-    token_wish,
-    wish,
+    token_params,
 )
 
 GO_SECRET = {
@@ -83,7 +83,7 @@ async def test_foreign_secrets_are_ignored() -> None:
 
 async def test_a_node_that_starts_before_storage_waits_for_it(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
     world.storage.down = StorageUnavailable("sealed")
     async with open_world(world.storage, load=False) as late, trio.open_nursery() as nursery:
 
@@ -110,7 +110,7 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
 
     async with open_world(before=before) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     orders = "certificates/.acme-manager/orders/alice"
     (whole,) = await world.storage.list(orders)
     record = (await world.storage.get(whole)).value or {}
@@ -135,14 +135,14 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
 
 async def test_map_is_corrected_from_storage() -> None:
     async with open_world() as world:
-        remaining = await world.certificates.request(ALICE, wish())
-        gone = await world.certificates.request(ALICE, wish(name="gone"))
-        deleted = await world.certificates.request(ALICE, wish(name="deleted"))
+        remaining = await world.certificates.request(ALICE, certificate_params())
+        gone = await world.certificates.request(ALICE, certificate_params(name="gone"))
+        deleted = await world.certificates.request(ALICE, certificate_params(name="deleted"))
         await world.storage.purge("certificates/alice/gone")
         await world.storage.delete("certificates/alice/deleted")
         newer = {**GO_SECRET, "domain": "example.com", "name": "", "serial": "77"}
         await world.storage.put("certificates/alice/test/example.com", newer, expected=1)
-        token, _ = await world.tokens.create_token(token_wish())
+        token, _ = await world.tokens.create_token(token_params())
         await world.storage.purge(f"tokens/bob/{token.id}")
 
         await world.reconciler.resync()
@@ -159,7 +159,7 @@ async def test_map_is_corrected_from_storage() -> None:
 
 async def test_certificate_with_a_running_job_is_skipped() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         go = trio.Event()
 
         async def work(_job: Job[None]) -> None:
@@ -176,14 +176,14 @@ async def test_follower_accepts_no_jobs(autojump_clock: trio.testing.MockClock) 
     async with open_world() as world:
         pass
     with pytest.raises(NotLeader):
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
 
 
 async def test_resync_reports_differences_and_a_second_resync_finds_none() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.request(ALICE, wish(name="gone"))
-        token, _ = await world.tokens.create_token(token_wish())
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.request(ALICE, certificate_params(name="gone"))
+        token, _ = await world.tokens.create_token(token_params())
         await world.storage.delete("certificates/alice/gone")
         await world.storage.delete(f"tokens/bob/{token.id}")
         await world.storage.put("certificates/alice/web", GO_SECRET, expected=0)
@@ -207,7 +207,7 @@ async def test_request_during_a_throttled_resync_waits_for_one_shared_fast_resyn
 ) -> None:
     async with open_world() as world:
         for number in range(30):
-            await world.certificates.request(ALICE, wish(name=f"n{number:02}"))
+            await world.certificates.request(ALICE, certificate_params(name=f"n{number:02}"))
         get, read, results = world.storage.get, list[str](), list[StorageResyncResult]()
 
         async def slowly(key: str, version: int | None = None) -> VersionedValue:
@@ -242,8 +242,8 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
     async with open_world(clock=clock) as world:
         went_back, agreed = [True], []
         for name in ("older", "lost"):
-            await world.certificates.request(ALICE, wish(name=name))
-        token, _ = await world.tokens.create_token(token_wish())
+            await world.certificates.request(ALICE, certificate_params(name=name))
+        token, _ = await world.tokens.create_token(token_params())
         await world.services.teams.save_team("alice", Team(guards=("pay.example",)))
         guard = world.cluster.storage
 

@@ -25,8 +25,8 @@ from acme_manager.services.limits.rate_limits import OrderRateLimiter
 from tests.unit.services.world import ALICE, MovableClock, World, open_world
 
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
-WANTED = Certificate(owner="alice", issuer="test", domain="example.com")
-SAID_NO = AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier", "no")
+CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com")
+REJECTION = AcmeProblemDocument("urn:ietf:params:acme:error:rejectedIdentifier", "no")
 
 
 @attrs.frozen
@@ -38,7 +38,7 @@ class _Setting:
     def limits(self) -> OrderRateLimiter:
         return self.world.rate_limits
 
-    def order(self, wanted: Certificate = WANTED, fails: Exception | None = None, *, placed: bool = True) -> None:
+    def order(self, wanted: Certificate = CERTIFICATE, fails: Exception | None = None, *, placed: bool = True) -> None:
         with self.limits.counting_order(ALICE, wanted):
             if placed:
                 self.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
@@ -80,16 +80,16 @@ async def test_nothing_is_counted_while_limits_are_off() -> None:
 async def test_other_certificates_and_other_owners_have_counts_of_their_own() -> None:
     async with _setting() as at:
         for certificate in (
-            WANTED,
-            replace(WANTED, name="n"),
-            replace(WANTED, domain="b.example"),
-            replace(WANTED, owner="bob"),
+            CERTIFICATE,
+            replace(CERTIFICATE, name="n"),
+            replace(CERTIFICATE, domain="b.example"),
+            replace(CERTIFICATE, owner="bob"),
         ):
             at.order(certificate)
         assert at.counts() == [1, 1, 1, 1]
         assert len(at.limits.list(CertificateAccessFilter("alice"))) == 3
         with pytest.raises(RateLimited):
-            at.order(replace(WANTED, name="n", domain="c.example"))
+            at.order(replace(CERTIFICATE, name="n", domain="c.example"))
 
 
 @pytest.mark.parametrize(
@@ -108,8 +108,8 @@ async def test_failure_before_contacting_the_ca_is_not_counted(error: Exception)
     [
         (IssuerUnavailable("no certificate yet"), True),
         (IssuanceFailed("invalid"), True),
-        (IssuanceFailed("refused", SAID_NO), False),
-        (IssuerRateLimited("too many", SAID_NO, 60), False),
+        (IssuanceFailed("refused", REJECTION), False),
+        (IssuerRateLimited("too many", REJECTION, 60), False),
     ],
 )
 async def test_order_sent_to_the_ca_is_counted_regardless_of_outcome(error: Exception, placed: bool) -> None:
@@ -130,7 +130,7 @@ async def test_concurrent_requests_cannot_both_take_the_last_slot() -> None:
 
 @asynccontextmanager
 async def _never_placed(at: _Setting) -> AsyncIterator[None]:
-    with at.limits.counting_order(ALICE, WANTED):
+    with at.limits.counting_order(ALICE, CERTIFICATE):
         yield
 
 
@@ -150,12 +150,12 @@ async def test_a_token_may_have_limits_of_its_own() -> None:
     async with _setting() as at:
         caller = attrs.evolve(ALICE, rate_limit_window="24h", rate_limit_max_requests=2)
         for _ in range(2):
-            with at.limits.counting_order(caller, WANTED):
-                at.world.progress.publish_step(WANTED.id, IssuanceStep.PRESENTED)
+            with at.limits.counting_order(caller, CERTIFICATE):
+                at.world.progress.publish_step(CERTIFICATE.id, IssuanceStep.PRESENTED)
             at.clock.at += timedelta(hours=2)
         with (
             pytest.raises(RateLimited, match="retry after 72000s"),
-            at.limits.counting_order(caller, WANTED),
+            at.limits.counting_order(caller, CERTIFICATE),
         ):
             pass
 
@@ -172,7 +172,7 @@ async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
         at.world.state.tokens.publish("slow", attrs.evolve(ALICE, id="slow", rate_limit_window="24h"))
         at.world.state.tokens.publish("odd", attrs.evolve(ALICE, id="odd", rate_limit_window="a while"))
         at.order()
-        at.order(replace(WANTED, owner="bob"))
+        at.order(replace(CERTIFICATE, owner="bob"))
         at.world.cluster.put("ratelimit/carol/x", b"{}")
         for hours, left in ((0.5, ["alice", "bob"]), (1, ["alice"]), (23, [])):
             at.clock.at += timedelta(hours=hours)

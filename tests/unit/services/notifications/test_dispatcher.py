@@ -28,12 +28,12 @@ from acme_manager.services.notifications.dispatcher import NotificationDispatche
 from acme_manager.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
 from tests.parts.mailbox import SECRET, Mailbox, mailbox
-from tests.unit.services.world import ALICE, NOW, MovableClock, World, open_world, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, World, certificate_params, open_world
 
 KEY = "certificates/.acme-manager/notifications"
 
 
-def teller(world: World, log: Callable[[Notification], None] = lambda _: None) -> NotificationDispatcher:
+def make_dispatcher(world: World, log: Callable[[Notification], None] = lambda _: None) -> NotificationDispatcher:
     """Create the dispatcher of a node that has just started or become leader."""
     services = world.services
     return NotificationDispatcher(
@@ -99,7 +99,7 @@ class Ring(SingleNode):
 
 async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash() -> None:
     async with scene() as now:
-        first = teller(now.world)
+        first = make_dispatcher(now.world)
         assert await now.after(first) == []
         failed = [
             family_sample for family in now.world.services.notifier.failed.collect() for family_sample in family.samples
@@ -111,12 +111,12 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
         assert await now.after(first, minutes=15) == ["Issuer test is unavailable"]
         now.box.unheard = "-"
         now.world.services.notifier.last.clear()
-        second = teller(now.world)  # the first leader was killed before the delivery was confirmed
+        second = make_dispatcher(now.world)  # the first leader was killed before the delivery was confirmed
         assert await now.after(second, minutes=1) == ["Issuer test is unavailable"]
         assert len(set(now.box.posts)) == 1
         assert await now.after(second, days=1) == []
         now.world.findings.record_check("test", None)
-        third = teller(now.world)
+        third = make_dispatcher(now.world)
         assert await now.after(third, minutes=1) == []
         assert await now.after(third, minutes=15) == ["Resolved: Issuer test is unavailable"]
         assert await now.after(third, days=3) == []
@@ -126,7 +126,7 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
     clock, noted = MovableClock(), list[Notification]()
     async with open_world(clock=clock) as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
-            issued = (await world.certificates.request(ALICE, wish())).certificate
+            issued = (await world.certificates.request(ALICE, certificate_params())).certificate
             for fingerprint, titles in (
                 ("before", ["web-1 serves an old certificate"]),
                 (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
@@ -135,7 +135,7 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
                 for _ in range(6):
                     clock.at += timedelta(hours=1)
                     world.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
-                    await teller(world, noted.append).send_due_notifications()  # each time another one
+                    await make_dispatcher(world, noted.append).send_due_notifications()  # each time another one
                 assert [notification.title for notification in noted] == titles
                 noted.clear()
 
@@ -143,7 +143,7 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
 async def test_one_node_notifies_without_a_leader_and_next_leader_sends_the_resolution() -> None:
     async with scene() as now:
         now.world.cluster.leading = False
-        first, other = teller(now.world), teller(now.world)
+        first, other = make_dispatcher(now.world), make_dispatcher(now.world)
         assert await now.after(first) == await now.after(other) == []
         assert await now.after(first, minutes=15) == ["Quorum lost: a majority of the nodes is unreachable"]
         assert await now.after(other, minutes=1) == []
@@ -163,20 +163,20 @@ async def test_node_failure_stays_one_alert_across_leaders_and_nodes() -> None:
 
     async with scene() as now:
         await now.world.services.dependencies.run_probe(lacking)
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         assert await now.after(node) == []
         assert await now.after(node, minutes=15) == ["DNS provider route53 can't be used (alone)"]
         own = now.world.cluster.get("member/alone/troubles")
         now.world.cluster.others = ["b"]
         now.world.cluster.put("member/b/troubles", own)
-        assert await now.after(teller(now.world), hours=1) == []
+        assert await now.after(make_dispatcher(now.world), hours=1) == []
 
 
 async def test_node_cut_off_from_the_leader_leaves_notifying_to_the_leader() -> None:
     async with scene() as now:
         ring = now.world.cluster
         ring.leading, ring.elsewhere = False, "b"
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         assert await now.after(node) == await now.after(node, hours=1) == []
         ring.leading, ring.elsewhere, ring.others = True, None, ["c"]
         ring.put("member/c/troubles", ring.get("member/alone/troubles"))
@@ -186,7 +186,7 @@ async def test_node_cut_off_from_the_leader_leaves_notifying_to_the_leader() -> 
 
 async def test_node_alert_is_not_resolved_when_the_node_dies() -> None:
     async with scene() as now:
-        ring, node = now.world.cluster, teller(now.world)
+        ring, node = now.world.cluster, make_dispatcher(now.world)
         ring.others = ["b"]
         ring.put("member/b/troubles", msgspec.json.encode([build_runbook_alert("restart", "restart")]))
         assert await now.after(node) == []
@@ -204,7 +204,7 @@ async def test_quiet_hours_defer_notifications_and_drop_resolved_alerts() -> Non
     async with scene(quiet_hours=("12:00-14:00",)) as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
         now.world.findings.record_check("bare", NoQuorum("connection refused"))
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         assert await now.after(node) == await now.after(node, hours=1) == []
         now.world.findings.record_check("bare", None)
         assert await now.after(node, minutes=10) == []
@@ -213,8 +213,8 @@ async def test_quiet_hours_defer_notifications_and_drop_resolved_alerts() -> Non
 
 async def test_dismissed_host_is_not_reported_as_resolved() -> None:
     async with scene() as now:
-        services, node = now.world.services, teller(now.world)
-        certificate = (await now.world.certificates.request(ALICE, wish())).certificate
+        services, node = now.world.services, make_dispatcher(now.world)
+        certificate = (await now.world.certificates.request(ALICE, certificate_params())).certificate
         has = InstalledCertificate(
             issuer=certificate.issuer, domain=certificate.domain, fingerprint=certificate.fingerprint
         )
@@ -234,7 +234,7 @@ async def test_owners_are_notified_in_time_of_their_own_alerts_only() -> None:
         for name, owner in (("a", "alice"), ("b", "bob")):
             token = Token(id=name, token_hash="-", username=owner, expires=ends)
             now.world.state.tokens.put(name, token)
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["A token of bob expires on 4 Dec 2026"]
 
@@ -251,7 +251,7 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
     monkeypatch.setattr(notifier, "send_via_apprise", send)
     async with scene(to="mailto://x.example", signing_secret="") as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        first = teller(now.world)
+        first = make_dispatcher(now.world)
         await now.after(first)
         with monkeypatch.context() as older:
             older.setattr(now.world.cluster, "get_data_format", lambda: formats.DELIVERIES - 1)
@@ -263,8 +263,8 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
         failed.clear()
         await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
         assert got == ["all"]
-        await now.after(teller(now.world), minutes=1)
-        await now.after(teller(now.world), hours=2)
+        await now.after(make_dispatcher(now.world), minutes=1)
+        await now.after(make_dispatcher(now.world), hours=2)
         assert got == ["all", "joe"]
 
 
@@ -273,7 +273,10 @@ async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeed
     async with scene() as now:
         now.world.cluster.leading = leads
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node, now.box.unheard = teller(now.world), ""  # every notification arrives, but no delivery is confirmed
+        node, now.box.unheard = (
+            make_dispatcher(now.world),
+            "",
+        )  # every notification arrives, but no delivery is confirmed
         await now.after(node)
         got = [len(await now.after(node, minutes=minutes)) for minutes in (15, *[1] * 9)]
         assert got == [1, 1, 0, 1, 0, 0, 0, 0, 0, 0]
@@ -291,7 +294,7 @@ async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_pa
         await now.world.services.notifier.send_test_message("hook", "Somebody")
         file.write_text("")  # the file is being replaced, or the disk is full
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
 
@@ -301,7 +304,7 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
     async with mailbox() as new, scene(to=SecretSource(str(file))) as now:
         file.write_text(now.box.hook)
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         file.write_text(new.hook)
@@ -313,7 +316,7 @@ async def test_new_address_is_notified_of_active_alerts(tmp_path: Path) -> None:
 async def test_renamed_receiver_keeps_its_delivery_state() -> None:
     async with scene() as now:
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node, settings = teller(now.world), now.world.base.context.settings
+        node, settings = make_dispatcher(now.world), now.world.base.context.settings
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         [other] = (attrs.evolve(receiver, name="on-call") for receiver in settings.common.notifications)
@@ -344,7 +347,7 @@ async def test_alert_no_longer_routed_to_a_receiver_is_not_reported_as_resolved(
     async with scene(owners=("bob",)) as now:
         ends = (NOW + timedelta(days=10)).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
         now.world.state.tokens.put("b", Token(id="b", token_hash="-", username="bob", expires=ends))
-        node, settings = teller(now.world), now.world.base.context.settings
+        node, settings = make_dispatcher(now.world), now.world.base.context.settings
         await now.after(node)
         assert len(await now.after(node, minutes=15)) == 1
         [other] = (attrs.evolve(receiver, owners=("alice",)) for receiver in settings.common.notifications)
@@ -358,7 +361,7 @@ async def test_rejected_notification_does_not_block_later_notifications() -> Non
     async with scene() as now:
         for name in ("test", "bare"):
             now.world.findings.record_check(name, NoQuorum("connection refused"))
-        node, now.box.refused = teller(now.world), "Issuer bare"
+        node, now.box.refused = make_dispatcher(now.world), "Issuer bare"
         await now.after(node)
         assert await now.after(node, minutes=15) == ["Issuer test is unavailable"]
         now.box.refused = "-"
@@ -376,7 +379,7 @@ async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
         ledgers = {"hook": {"problems": {"issuer test": old_notification}, "digest": "2026-10"}}
         await now.world.storage.put(KEY, {"owner": "acme-server", "ledgers": json.dumps(ledgers)}, expected=0)
         now.world.findings.record_check("test", NoQuorum("connection refused"))
-        node = teller(now.world)
+        node = make_dispatcher(now.world)
         assert await now.after(node, hours=1) == []
         now.world.findings.record_check("test", None)
         assert await now.after(node, minutes=1) == []
@@ -386,17 +389,17 @@ async def test_alerts_notified_by_the_last_release_are_not_repeated() -> None:
 
 async def test_monthly_summary_is_sent_once() -> None:
     async with scene(digest=True, timezone="Europe/Berlin") as now:
-        await now.world.certificates.request(ALICE, wish())
-        node = teller(now.world)
+        await now.world.certificates.request(ALICE, certificate_params())
+        node = make_dispatcher(now.world)
         assert await now.after(node) == []
         assert await now.after(node, days=7) == ["Certificate summary for 2026-11"]
-        assert await now.after(node, days=1) == await now.after(teller(now.world), days=20) == []
+        assert await now.after(node, days=1) == await now.after(make_dispatcher(now.world), days=20) == []
 
 
 async def test_dates_use_the_receivers_time_zone() -> None:
     kiritimati = ZoneInfo("Pacific/Kiritimati")  # 14 hours ahead of UTC
     async with open_world() as world:
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         plans = world.services.plans
         plan = plans.plan_renewal(stored.certificate, NOW)
         assert plan is not None

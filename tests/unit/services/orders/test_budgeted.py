@@ -21,7 +21,7 @@ from acme_manager.errors import (
 )
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.world import ALICE, NOW, World, open_world, wish, with_limits
+from tests.unit.services.world import ALICE, NOW, World, certificate_params, open_world, with_limits
 
 
 def left(world: World) -> dict[str, int]:
@@ -39,9 +39,9 @@ async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
         for number in range(4):
-            await world.certificates.request(ALICE, wish(name=f"n{number}"))
+            await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
         with pytest.raises(BudgetSpent, match="5 certificates per 7d for this exact set of names") as caught:
-            await world.certificates.request(ALICE, wish(name="n4"))
+            await world.certificates.request(ALICE, certificate_params(name="n4"))
         assert caught.value.retry_after == 300.0
         assert len(world.ca.placed) == 4
         assert left(world) == {"new_orders": 296, "certificates_per_domain": 46, "certificates_per_set": 1}
@@ -50,7 +50,7 @@ async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
 async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         before = left(world)
         await world.certificates.renew(next(iter(world.state.certificates.items()))[1].id, "due")
         assert left(world) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
@@ -60,9 +60,9 @@ async def test_only_exempt_renewals_may_exceed_ca_limits() -> None:
     """Let's Encrypt exempts renewals in the window that it suggests, and others if the names are the same."""
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         before = left(world)
-        await world.certificates.update(ALICE, wish(san="www.example.com"))
+        await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
         assert left(world)["certificates_per_domain"] == before["certificates_per_domain"] - 1
 
         ((key, certificate),) = world.state.certificates.items()
@@ -79,11 +79,11 @@ async def test_only_exempt_renewals_may_exceed_ca_limits() -> None:
 async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
     async with open_world() as world:
         with_limits(world.base.context.settings, "letsencrypt")
-        stored = await world.certificates.request(ALICE, wish(name="n"))
+        stored = await world.certificates.request(ALICE, certificate_params(name="n"))
         window = AriRenewalWindow(start=NOW - timedelta(hours=1), end=NOW + timedelta(hours=1))
         state = RenewalState(leaf=stored.certificate.fingerprint, ari=window)
         world.state.publish_renewal_state(stored.certificate.key, state)
-        await world.certificates.update(ALICE, wish(name="n", domain="other.example"))
+        await world.certificates.update(ALICE, certificate_params(name="n", domain="other.example"))
         assert left(world)["new_orders"] == 298
 
 
@@ -115,7 +115,7 @@ async def test_failed_order_uses_no_certificate_budget(error: Exception, costs: 
     async with open_world(before=fail) as world:
         with_limits(world.base.context.settings, "letsencrypt")
         with pytest.raises(type(error)):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert left(world) == costs
 
 
@@ -129,9 +129,9 @@ async def test_resumed_order_is_not_counted_again() -> None:
     async with open_world(before=away) as world:
         with_limits(world.base.context.settings, "letsencrypt")
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         before, down[0] = left(world), False
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert (len(world.ca.resumed), left(world)) == (1, before)
 
 
@@ -142,9 +142,9 @@ async def test_ca_retry_after_is_respected() -> None:
 
     async with open_world(before=refuse) as world:
         with pytest.raises(IssuerRateLimited, match="slow down"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         with pytest.raises(BudgetSpent, match="the CA asked this server to wait before ordering again") as caught:
-            await world.certificates.request(ALICE, wish(domain="other.example"))
+            await world.certificates.request(ALICE, certificate_params(domain="other.example"))
         assert caught.value.retry_after == 60.0
 
 
@@ -158,7 +158,7 @@ async def test_waiting_for_a_free_slot_takes_neither_time_nor_budget(autojump_cl
         world.ca.slots.total_tokens = 1
         async with trio.open_nursery() as nursery:
             for number in range(4):
-                params = wish(domain=f"{number}.example.com")
+                params = certificate_params(domain=f"{number}.example.com")
                 nursery.start_soon(world.certificates.request, ALICE, params)
             await trio.sleep(60)
             spent = [key for key, _ in world.cluster.items("budget/") if "certificates_per_set" in key]
@@ -183,7 +183,7 @@ async def test_an_order_that_waited_for_a_slot_uses_the_issuer_that_is_configure
 
         async def request(domain: str) -> None:
             try:
-                await world.certificates.request(ALICE, wish(domain=domain))
+                await world.certificates.request(ALICE, certificate_params(domain=domain))
             except InvalidRequest as error:
                 errors.append(str(error))
 

@@ -25,7 +25,7 @@ from tests.fakes.unusual_csr import (
     san,
 )
 from tests.unit.services.orders.test_fallback import failing
-from tests.unit.services.world import ALICE, FixedClock, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, certificate_params, open_world
 
 ID = CertificateId("alice", "test", "example.com")
 OWN = rdn((CN, "example.com"))
@@ -59,7 +59,9 @@ HIDDEN = {
 async def test_csr_with_hidden_name_is_refused(subject, attributes, message):
     async with open_world() as world:
         with pytest.raises(InvalidRequest, match=message):
-            await world.certificates.request(ALICE, wish(csr=as_parameter(build_csr(subject, attributes))))
+            await world.certificates.request(
+                ALICE, certificate_params(csr=as_parameter(build_csr(subject, attributes)))
+            )
         assert world.ca.requests == []
 
 
@@ -68,7 +70,7 @@ async def test_csr_may_repeat_requested_names():
     attributes = [extension_request(names), extension_request(names, kind=MICROSOFT_EXTENSIONS)]
     csr = build_csr([OWN, rdn((CN, "WWW.example.com")), rdn((CN, ""))], attributes)
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish(san="www.example.com", csr=as_parameter(csr)))
+        await world.certificates.request(ALICE, certificate_params(san="www.example.com", csr=as_parameter(csr)))
         assert len(world.ca.issued) == 1
 
 
@@ -83,7 +85,7 @@ async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch)
     with monkeypatch.context() as patch:
         accept_hidden_names(patch)
         async with open_world(storage) as world:
-            stored = await world.certificates.request(ALICE, wish(csr=SECOND_COMMON_NAME))
+            stored = await world.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
 
     async with open_world(storage) as world:
         with pytest.raises(InvalidRequest, match="common name 'admin'") as refusal:
@@ -92,7 +94,7 @@ async def test_stored_csr_with_hidden_name_loads_but_is_not_renewed(monkeypatch)
         assert world.ca.requests == []
         assert (await world.certificates.get(ID)).cert == stored.cert
 
-        replaced = await world.certificates.update(ALICE, wish(csr=as_parameter(build_csr([OWN]))))
+        replaced = await world.certificates.update(ALICE, certificate_params(csr=as_parameter(build_csr([OWN]))))
         assert replaced.cert != stored.cert
 
 
@@ -102,7 +104,7 @@ async def test_interrupted_order_with_hidden_name_is_dropped_by_next_leader(monk
         accept_hidden_names(patch)
         async with open_world(storage, before=failing(IssuerUnavailable("down"), at="finalize")) as world:
             with pytest.raises(IssuerUnavailable):
-                await world.certificates.request(ALICE, wish(csr=SECOND_COMMON_NAME))
+                await world.certificates.request(ALICE, certificate_params(csr=SECOND_COMMON_NAME))
 
     async with open_world(storage) as world:
         with suppress(InvalidRequest):  # unless the resumed order has already ended
@@ -116,13 +118,13 @@ async def test_spooled_certificate_without_a_requested_name_is_not_stored(tmp_pa
     storage, ca = MemoryStorage(FixedClock()), MemoryCa(failing(IssuerUnavailable("down"), at="finalize"))
     async with open_world(storage, ca=ca, spool=tmp_path) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish(san="www.example.com"))
+            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         record = world.issuing.open_orders.get_record(ID)
         incomplete = ca._sign(attrs.evolve(record.request, identifiers=record.request.identifiers[:1]))
         world.issuing.spool.save(ID, record.order.url, incomplete)  # as an earlier release may have left it
 
         with pytest.raises(CertificateRejected, match=r"does not cover www\.example\.com"):
-            await world.certificates.request(ALICE, wish(san="www.example.com"))
+            await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert len(world.state.certificates) == 0
-        stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
+        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert stored.cert not in incomplete

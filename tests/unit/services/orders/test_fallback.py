@@ -32,7 +32,7 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.storage import MemoryStorage
 from tests.unit.issuance.bench import MemorySolver
-from tests.unit.services.world import ALICE, FixedClock, World, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
 
 SECOND = IssuerMetadata(caa_identities=("second.test",), profiles={"shared": ""}, account="https://second.test/acct/7")
 ID = CertificateId("alice", "test", "example.com")
@@ -41,7 +41,7 @@ ID = CertificateId("alice", "test", "example.com")
 async def settled(world: World) -> None:
     """Wait for the resumed order: an identical request joins it, or fails because the certificate exists."""
     with suppress(CertificateExists):
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
     await world.certificates.wait_for_order(ID)
 
 
@@ -86,7 +86,7 @@ NOT_CURABLE: Mapping[str, AcmeManagerError] = {
 async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerError) -> None:
     second = second_ca()
     async with open_world(before=failing(error), fallback={"second": second}) as world:
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         assert len(second.placed) == 1
         certificate = stored.certificate
         assert (certificate.issuer, certificate.issued_by, certificate.id) == ("test", "second", ID)
@@ -103,7 +103,7 @@ async def test_error_that_a_fallback_cannot_fix_is_raised(error: AcmeManagerErro
     second = second_ca()
     async with open_world(before=failing(error), fallback={"second": second}) as world:
         with pytest.raises(type(error), match=str(error)):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert second.placed == []
         assert world.services.attempts.latest_attempts(ID)[0]["request"]["domain"] == "example.com"
 
@@ -123,7 +123,7 @@ async def test_dns_records_of_the_first_order_are_removed_before_the_fallback_or
     solver, seen, away = Sticky(), list[tuple[str, int]](), failing(IssuerUnavailable("away"), at="finalize")
     async with open_world(before=away, fallback={"second": second_ca(before_step)}) as world:
         monkeypatch.setattr(world.base.issuers, "_dns_solver", lambda _name, _owner: solver)
-        await world.certificates.request(ALICE, wish(dns_challenge="any"))
+        await world.certificates.request(ALICE, certificate_params(dns_challenge="any"))
     assert ("order", 0) in seen
 
 
@@ -131,7 +131,7 @@ async def test_csr_rejection_is_returned_to_the_requester() -> None:
     second, csr = second_ca(), build_base64_csr(key_to_pem(generate_private_key(KeyType.EC256)), "example.com", "")
     async with open_world(before=failing(BAD_CSR), fallback={"second": second}) as world:
         with pytest.raises(IssuanceFailed, match="no country"):
-            await world.certificates.request(ALICE, wish(csr=csr))
+            await world.certificates.request(ALICE, certificate_params(csr=csr))
         assert second.placed == []
 
 
@@ -151,10 +151,10 @@ async def test_caa_records_must_allow_the_fallback_ca(caa: tuple[str, ...], stan
     away = failing(IssuerUnavailable("away"))
     async with open_world(before=away, fallback={"second": second}, lookup=lookup) as world:
         if stands_in:
-            assert (await world.certificates.request(ALICE, wish())).certificate.issued_by == "second"
+            assert (await world.certificates.request(ALICE, certificate_params())).certificate.issued_by == "second"
         else:
             with pytest.raises(IssuerUnavailable, match="away"):
-                await world.certificates.request(ALICE, wish())
+                await world.certificates.request(ALICE, certificate_params())
         assert len(second.placed) == stands_in
 
 
@@ -166,7 +166,7 @@ async def test_failed_caa_lookup_prevents_fallback(
     away = failing(IssuerUnavailable("away"))
     async with open_world(before=away, fallback={"second": second}, lookup=lookup) as world:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert second.placed == []
 
 
@@ -178,7 +178,7 @@ async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all
         before=failing(IssuerUnavailable("away")), fallback={"mute": mute, "slow": slow, "good": good}
     ) as world:
         with capture_logs() as logs:
-            assert (await world.certificates.request(ALICE, wish())).certificate.issued_by == "good"
+            assert (await world.certificates.request(ALICE, certificate_params())).certificate.issued_by == "good"
         assert mute.placed == []
         assert [
             (entry["issuer"], entry.get("reason") or entry["error"])
@@ -192,15 +192,15 @@ async def test_fallbacks_are_tried_in_order_and_the_first_error_is_raised_if_all
     slow = second_ca(failing(IssuanceFailed("CAA", AcmeProblemDocument("urn:ietf:params:acme:error:caa"))))
     async with open_world(before=failing(IssuerUnavailable("away")), fallback={"slow": slow}) as world:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
 
 
 async def test_next_renewal_returns_to_the_primary_issuer() -> None:
     second = second_ca()
     async with open_world(before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         assert first.certificate.issued_by == "second"
-        changed = await world.certificates.update(ALICE, wish(san="www.example.com", revoke=True))
+        changed = await world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True))
         assert changed.certificate.issued_by == ""
         assert len(world.ca.placed) == 1
         assert len(second.revoked) == 1  # the old one, by the CA that issued it
@@ -218,14 +218,14 @@ async def test_ca_specific_options_are_not_sent_to_the_fallback() -> None:
     second.said = IssuerMetadata(caa_identities=("letsencrypt.org",), profiles={"shared": ""}, account="a")
     away = [IssuerUnavailable("away")] * 3
     async with open_world(before=failing(*away), fallback={"second": second}) as world:
-        stored = await world.certificates.request(ALICE, wish(profile="own", days=60))
+        stored = await world.certificates.request(ALICE, certificate_params(profile="own", days=60))
         assert (stored.certificate.profile, stored.certificate.days) == (
             "own",
             60,
         )  # the requested settings are unchanged
-        await world.certificates.request(ALICE, wish(profile="shared", name="other"))
+        await world.certificates.request(ALICE, certificate_params(profile="shared", name="other"))
         second.said = SECOND
-        await world.certificates.request(ALICE, wish(days=60, name="third"))
+        await world.certificates.request(ALICE, certificate_params(days=60, name="third"))
     assert seen == [("", 0, ""), ("shared", 0, ""), ("", 60, "")]
 
 
@@ -240,7 +240,7 @@ async def test_next_leader_resumes_a_fallback_order_at_the_fallback_ca() -> None
 
     second = second_ca(hang)
     async with open_world(storage, fallback={"second": second}) as world, trio.open_nursery() as nursery:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         world.ca._before = failing(IssuerUnavailable("away"))
         nursery.start_soon(world.certificates.renew, ID, "a test")
         await reached.wait()
@@ -262,7 +262,7 @@ async def test_failed_fallback_order_returns_to_the_primary_issuer() -> None:
     second = second_ca(failing(*[IssuerUnavailable("gone, too")] * 2, at="finalize"))
     async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, wish(profile="own"))
+            await world.certificates.request(ALICE, certificate_params(profile="own"))
     async with open_world(storage, fallback={"second": second}) as world:
         await world.certificates.wait_for_order(ID)
         assert [request.profile for request in world.ca.requests] == ["own"]
@@ -276,13 +276,13 @@ async def test_order_at_a_removed_fallback_is_abandoned() -> None:
     second = second_ca(failing(IssuerUnavailable("gone, too"), at="finalize"))
     async with open_world(storage, before=failing(IssuerUnavailable("away")), fallback={"second": second}) as world:
         with pytest.raises(IssuerUnavailable, match="away"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     async with open_world(storage, load=False) as world:
         (record,) = await world.issuing.open_orders.load()
         assert record.ordered.issuer == "second"
         world.jobs.start_admitting()
         world.state.announce_load_complete(world.cluster.get_latest_stamp())
-        stored = await world.certificates.request(ALICE, wish(san="www.example.com"))
+        stored = await world.certificates.request(ALICE, certificate_params(san="www.example.com"))
         assert stored.certificate.issued_by == ""
         assert await world.issuing.open_orders.order_records.read_all() == []
 
@@ -303,7 +303,7 @@ async def test_primary_issuer_timeout_leaves_time_for_the_fallback(
     second = second_ca()
     async with open_world(before=hang, common=CommonConfig(cert_timeout=30), fallback={"second": second}) as world:
         began = trio.current_time()
-        stored = await world.certificates.request(ALICE, wish())
+        stored = await world.certificates.request(ALICE, certificate_params())
         assert stored.certificate.issued_by == "second"
         assert trio.current_time() - began == pytest.approx(30, abs=1)
 
@@ -329,7 +329,7 @@ async def refused(record: str, *, silent: bool = False) -> str:
     ca.said = IssuerMetadata(caa_identities=("ca.test",), account=ACCOUNT)
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
     assert caught.value.problem == forbidden
     return str(caught.value)
 
@@ -364,7 +364,7 @@ async def test_error_suggests_a_firewall_that_blocks_some_ca_validators(challeng
     ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:connection", message)))
     async with open_world(ca=ca) as world:
         with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, wish(**{challenge: "kvring"}))
+            await world.certificates.request(ALICE, certificate_params(**{challenge: "kvring"}))
     assert message in str(caught.value)
     assert ("no firewall or geo-blocking" in str(caught.value)) is about_firewalls
 
@@ -377,7 +377,7 @@ async def test_error_suggests_stale_dns_records(left: int, asked: bool, expected
     lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=asked)  # type: ignore[method-assign]
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
-            await world.certificates.request(ALICE, wish(dns_challenge="kvring"))
+            await world.certificates.request(ALICE, certificate_params(dns_challenge="kvring"))
     assert str(caught.value).endswith(message) is not expected
     counts = re.findall(r"_acme-challenge.example.com has (\d+) other TXT records", str(caught.value))
     assert counts == (["8"] if expected else [])
@@ -391,7 +391,7 @@ async def test_resumed_renewal_still_names_the_replaced_certificate() -> None:
 
     ca, away = MemoryCa(before), False
     async with open_world(ca=ca) as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         away = True
         with pytest.raises(IssuerUnavailable):
             await world.certificates.renew(ID, "due")
@@ -407,5 +407,5 @@ async def test_dns_error_of_http_challenge_advises_a_missing_address_record(has_
     lookup = MemoryLookup({"example.com A": ["192.0.2.1"]} if has_address else {})
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed, match="NXDOMAIN") as caught:
-            await world.certificates.request(ALICE, wish(http_challenge="kvring"))
+            await world.certificates.request(ALICE, certificate_params(http_challenge="kvring"))
     assert ("add an A or AAAA record for example.com" in str(caught.value)) is not has_address

@@ -25,8 +25,8 @@ from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.storage import MemoryStorage
 from tests.fakes.zones import ServedLookup
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.dns.test_solver import OFFLINE, traces
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, open_world, wish
+from tests.unit.dns.test_solver import OFFLINE, challenge_records
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, certificate_params, open_world
 
 LEFT = "certificates/.acme-manager/left-records"
 
@@ -57,7 +57,7 @@ def site() -> Site:
 async def leave(leader: OrphanedTxtRecords, provider: MemoryProvider, *values: str) -> None:
     """Run an order whose records the provider does not remove."""
     provider.failing |= {("remove", value) for value in values}
-    async with leader.solvers.create_solver("memory").present(traces(*values)):
+    async with leader.solvers.create_solver("memory").present(challenge_records(*values)):
         pass
 
 
@@ -136,7 +136,7 @@ async def test_record_needed_by_another_order_is_removed_with_that_order(site: S
     leader = site.leader()
     await leave(leader, site.provider, "a")
     site.provider.failing.clear()
-    async with leader.solvers.create_solver("memory").present(traces("a")):
+    async with leader.solvers.create_solver("memory").present(challenge_records("a")):
         await leader.run_once()
         assert site.provider.records == {("_acme-challenge.a.test", "a")}
     assert site.provider.records == set()
@@ -146,7 +146,7 @@ async def test_unremovable_records_of_an_earlier_process_are_tracked(site: Site)
     leader = site.leader()
     site.provider.failing.add(("remove", "a"))
     with pytest.raises(DnsFailed):
-        await leader.solvers.create_solver("memory").remove_records(traces("a"))
+        await leader.solvers.create_solver("memory").remove_records(challenge_records("a"))
     assert await leader.run_once() == {"removed": 0, "left": 1}
 
 
@@ -154,10 +154,10 @@ async def test_leftover_records_are_stored_before_the_order_record_is_removed() 
     async with open_world() as world:
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
         left = orders.orphaned_txt_records.solvers.record_state.leftover_records
-        left.update(dict.fromkeys(map(parse_txt_challenge_record, traces("a", "b"))))
-        stored = await world.certificates.request(ALICE, wish())
+        left.update(dict.fromkeys(map(parse_txt_challenge_record, challenge_records("a", "b"))))
+        stored = await world.certificates.request(ALICE, certificate_params())
         assert len(await world.storage.list(LEFT)) == 2
-        left.update(dict.fromkeys(map(parse_txt_challenge_record, traces("c"))))
+        left.update(dict.fromkeys(map(parse_txt_challenge_record, challenge_records("c"))))
         await orders.write(OrderRecord(certificate=stored.certificate, csr=b"csr", expected=1, order=order))
         await orders.withdraw(stored.certificate.id)
         assert len(await world.storage.list(LEFT)) == 3

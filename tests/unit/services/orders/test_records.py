@@ -13,7 +13,7 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.certificate_store.versions import CertificateVersion, LoadedVersion
 from acme_manager.services.orders.records import OrderRecord, OrderRecordStore
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, NOW, FixedClock, open_world, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params, open_world
 
 KEY = "certificates/.acme-manager/orders/alice/test/example.com"
 
@@ -54,7 +54,7 @@ async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_rep
         certificate = Certificate(owner="alice", issuer="test", domain="example.com")
         dead = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
         await dead.write(OrderRecord(certificate=certificate, csr=b"csr", expected=0, order=order))
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert noted == ["https://ca.test/order/1"]
         assert await storage.list("certificates/.acme-manager/orders") == []
         assert list(world.cluster.items("challenge/")) == []
@@ -64,13 +64,13 @@ async def test_unreadable_late_record_is_replaced_too() -> None:
     storage = MemoryStorage(FixedClock())
     async with open_world(storage) as world:
         await storage.put(KEY, {"order_expected": "many"}, expected=0)
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         assert await storage.list("certificates/.acme-manager/orders") == []
 
 
 async def test_pending_revocation_of_an_order_runs_before_deletion() -> None:
     async with open_world() as world:
-        old = await world.certificates.request(ALICE, wish())
+        old = await world.certificates.request(ALICE, certificate_params())
         await world.certificates.renew(old.certificate.id, "a test")
         orders, order = world.issuing.open_orders, PlacedOrder("https://ca/1")
         record = OrderRecord(

@@ -8,8 +8,8 @@ from acme_manager.ports.issuance import PlacedOrder
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
 
-WANTED = Certificate(owner="alice", issuer="test", domain="example.com", labels="env=test")
-LEFT = OrderRecord(certificate=WANTED, csr=b"csr", expected=3, order=PlacedOrder("https://ca.test/order/1"))
+CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com", labels="env=test")
+LEFT = OrderRecord(certificate=CERTIFICATE, csr=b"csr", expected=3, order=PlacedOrder("https://ca.test/order/1"))
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ LEFT = OrderRecord(certificate=WANTED, csr=b"csr", expected=3, order=PlacedOrder
 def test_leftover_order_is_resumed_only_for_its_original_request(
     changes: dict[str, str], version: int, deleted: bool, expected: RecoveryAction
 ) -> None:
-    assert choose_recovery_action(LEFT, replace(WANTED, **changes), version, is_deleted=deleted) is expected
+    assert choose_recovery_action(LEFT, replace(CERTIFICATE, **changes), version, is_deleted=deleted) is expected
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_replaces_is_sent_for_a_certificate_of_the_same_ca_with_a_shared_name(
     changes: dict[str, str], replaces: bool
 ) -> None:
     leaf, issuer = ("-----BEGIN CERTIFICATE-----\nMA==\n-----END CERTIFICATE-----\n" for _ in range(2))
-    current = StoredCertificate(certificate=WANTED, cert=leaf + issuer)
-    assert find_replaced_leaf(replace(WANTED, **changes), current) == (leaf if replaces else "")
-    assert find_replaced_leaf(replace(WANTED, **changes), None) == ""
-    assert find_replaced_leaf(WANTED, StoredCertificate(certificate=WANTED, cert="of another program")) == ""
+    current = StoredCertificate(certificate=CERTIFICATE, cert=leaf + issuer)
+    assert find_replaced_leaf(replace(CERTIFICATE, **changes), current) == (leaf if replaces else "")
+    assert find_replaced_leaf(replace(CERTIFICATE, **changes), None) == ""
+    assert find_replaced_leaf(CERTIFICATE, StoredCertificate(certificate=CERTIFICATE, cert="of another program")) == ""

@@ -33,7 +33,7 @@ from tests.fakes.csr import for_clients
 from tests.fakes.dns import MemoryLookup, memory_dns
 from tests.unit.api.served import Follower
 from tests.unit.dns.fakes import MemoryProvider
-from tests.unit.services.world import ALICE, NOW, World, open_world, preflight, wish, with_limits
+from tests.unit.services.world import ALICE, NOW, World, certificate_params, open_world, preflight, with_limits
 
 LETS_ENCRYPT = IssuerMetadata(
     caa_identities=("letsencrypt.org",),
@@ -75,7 +75,7 @@ FACTORIES: Mapping[str, ProviderFactory] = {
 
 
 @attrs.frozen(kw_only=True)
-class Look:
+class PreflightSetup:
     world: World
     ca: MemoryCa
     lookup: MemoryLookup
@@ -83,7 +83,7 @@ class Look:
     ready: PreflightChecker
 
     async def found(self, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
-        return await self.ready.check_request(caller, wish(**changes))
+        return await self.ready.check_request(caller, certificate_params(**changes))
 
     async def about(self, check: str, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
         return [result for result in await self.found(caller=caller, **changes) if result.check == check]
@@ -94,7 +94,7 @@ class Look:
 
 
 @asynccontextmanager
-async def open_look(**changes: Any) -> AsyncIterator[Look]:
+async def open_preflight(**changes: Any) -> AsyncIterator[PreflightSetup]:
     ca = MemoryCa()
     ca.said = LETS_ENCRYPT
     lookup = MemoryLookup(RECORDS, zones=("example.com", "auth.test"))
@@ -105,16 +105,16 @@ async def open_look(**changes: Any) -> AsyncIterator[Look]:
             issuers._issuers, http_solver=lambda _name, _store: world.challenges, dns_solver=dns.create_solver
         )
         ready = preflight(world, dns, issuers=real, **changes)
-        yield Look(world=world, ca=ca, lookup=lookup, dns=dns, ready=ready)
+        yield PreflightSetup(world=world, ca=ca, lookup=lookup, dns=dns, ready=ready)
 
 
 @pytest.fixture
-async def look() -> AsyncIterator[Look]:
-    async with open_look() as opened:
+async def look() -> AsyncIterator[PreflightSetup]:
+    async with open_preflight() as opened:
         yield opened
 
 
-async def test_valid_request_passes_every_check(look: Look) -> None:
+async def test_valid_request_passes_every_check(look: PreflightSetup) -> None:
     results = await look.found(domain="www.open.test", dns_challenge="zoned")
     verdicts = {result.check: result.ok for result in results}
     assert verdicts.pop("dns-01") is False  # www.open.test is in no zone of the provider
@@ -125,7 +125,7 @@ async def test_valid_request_passes_every_check(look: Look) -> None:
     assert set(verdicts.values()) == {True}
 
 
-async def test_dnssec_failure_is_reported_once_with_advice(look: Look) -> None:
+async def test_dnssec_failure_is_reported_once_with_advice(look: PreflightSetup) -> None:
     assert await look.about("dnssec") == []
     look.lookup.bogus = {"example.com", "www.example.com"}
     result = await look.only("dnssec", san="www.example.com, *.example.com, example.org")
@@ -136,7 +136,7 @@ async def test_dnssec_failure_is_reported_once_with_advice(look: Look) -> None:
     assert "correct the DS record" in result.remedy
 
 
-async def test_one_invalid_name_does_not_hide_results_of_others(look: Look) -> None:
+async def test_one_invalid_name_does_not_hide_results_of_others(look: PreflightSetup) -> None:
     results = await look.found(
         domain="example.com", san="no..name, also_bad-, www.example.com", labels="1x=1", name="../x"
     )
@@ -148,10 +148,10 @@ async def test_one_invalid_name_does_not_hide_results_of_others(look: Look) -> N
     assert [result.ok for result in results if result.check == "caa"] == [False]
 
 
-async def test_likely_typo_of_an_existing_domain_is_flagged(look: Look) -> None:
+async def test_likely_typo_of_an_existing_domain_is_flagged(look: PreflightSetup) -> None:
     result = {"domain": "www.exmaple.com", "san": "192.0.2.1 a.test"}
     assert [result.ok for result in await look.about("names", **result)] == [True]
-    await look.world.certificates.request(ALICE, wish(domain="shop.example.com"))
+    await look.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
     _, doubt = await look.about("names", **result)
     assert (doubt.ok, doubt.detail) == (
         None,
@@ -162,7 +162,7 @@ async def test_likely_typo_of_an_existing_domain_is_flagged(look: Look) -> None:
     assert len(await look.about("names", caller=bob, **result)) == 1, "others' domains are not shown"
 
 
-async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(look: Look) -> None:
+async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(look: PreflightSetup) -> None:
     narrow = attrs.evolve(ALICE, issuers=("other",), domains=("*.example.org",))
     results = await look.about("allowed", caller=narrow)
     assert [result.ok for result in results] == [False, False]
@@ -170,20 +170,20 @@ async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(loo
     assert "example.com" in results[1].detail
 
 
-async def test_deactivated_account_is_reported_with_the_responsible_setting(look: Look) -> None:
+async def test_deactivated_account_is_reported_with_the_responsible_setting(look: PreflightSetup) -> None:
     look.ca.said = IssuerMetadata(account="")
     found = await look.only("issuer")
     assert found.ok is False
     assert "unregister" in found.remedy
 
 
-async def test_unconfigured_issuer_is_a_single_failure(look: Look) -> None:
+async def test_unconfigured_issuer_is_a_single_failure(look: PreflightSetup) -> None:
     results = await look.found(issuer="nobody", http_challenge="kvring")
     assert [result.check for result in results if result.ok is False] == ["issuer"]
     assert {result.ok for result in results if result.check in {"profile", "caa", "budget"}} == {None}
 
 
-async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: Look) -> None:
+async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: PreflightSetup) -> None:
     steps = []
 
     async def away(step: str) -> None:
@@ -199,7 +199,7 @@ async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: L
     ]
 
 
-async def test_caa_is_judged_for_each_name_with_account_and_method(look: Look) -> None:
+async def test_caa_is_judged_for_each_name_with_account_and_method(look: PreflightSetup) -> None:
     results = await look.about("caa", domain="example.com", san="*.example.com,www.open.test,192.0.2.9")
     by_names = {result.detail.partition(": ")[0]: result for result in results}
     assert by_names["example.com, *.example.com"].ok is False
@@ -210,12 +210,12 @@ async def test_caa_is_judged_for_each_name_with_account_and_method(look: Look) -
     assert (await look.only("caa", dns_challenge="zoned")).ok is True
 
 
-async def test_common_parent_domain_is_queried_once(look: Look) -> None:
+async def test_common_parent_domain_is_queried_once(look: PreflightSetup) -> None:
     await look.about("caa", san=",".join(f"h{number}.open.test" for number in range(30)))
     assert look.lookup.asked.count("open.test CAA") == 1
 
 
-async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: Look) -> None:
+async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: PreflightSetup) -> None:
     look.lookup.failing.add("lost.test")
     results = {result.ok: result for result in await look.about("caa", domain="open.test", san="lost.test,a.lost.test")}
     assert results[True].detail.startswith("open.test: ")
@@ -244,7 +244,7 @@ async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: Look) 
     ],
 )
 async def test_record_target_and_responsible_zone_are_shown(
-    look: Look, provider: str, name: str, ok: bool | None, words: str
+    look: PreflightSetup, provider: str, name: str, ok: bool | None, words: str
 ) -> None:
     result = await look.only("dns-01", domain=name, dns_challenge=provider)
     assert result.ok is ok
@@ -254,7 +254,7 @@ async def test_record_target_and_responsible_zone_are_shown(
 
 
 async def test_zone_visible_only_to_the_provider_is_inconclusive() -> None:
-    async with open_look() as look:
+    async with open_preflight() as look:
         look.lookup.zones = ("test",)
         result = await look.only("dns-01", domain="auth.test", dns_challenge="zoned")
         assert result.ok is None
@@ -262,13 +262,13 @@ async def test_zone_visible_only_to_the_provider_is_inconclusive() -> None:
 
 
 @pytest.mark.parametrize(("provider", "words"), [("nobody", "does not exist"), ("broken", "BROKEN_KEY: is missing")])
-async def test_unknown_provider_fails_the_check(look: Look, provider: str, words: str) -> None:
+async def test_unknown_provider_fails_the_check(look: PreflightSetup, provider: str, words: str) -> None:
     result = await look.only("challenge", dns_challenge=provider)
     assert result.ok is False
     assert words in result.detail
 
 
-async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: Look) -> None:
+async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: PreflightSetup) -> None:
     results = await look.about("http-01", domain="example.com", san="www.example.com,nowhere.test,192.0.2.7")
     assert [(result.ok, result.detail) for result in results] == [
         (
@@ -282,12 +282,12 @@ async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: Look) 
     ]
 
 
-async def test_missing_address_is_reported_at_the_cname_target(look: Look) -> None:
+async def test_missing_address_is_reported_at_the_cname_target(look: PreflightSetup) -> None:
     look.lookup.records_of["alias.test CNAME"] = ["gone.test"]
     assert "record for gone.test with" in (await look.only("http-01", domain="alias.test")).remedy
 
 
-async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: Look) -> None:
+async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: PreflightSetup) -> None:
     for domains, answer in (("example.com", "; 192.0.2.1 leads to this server"), ("other.test", "")):
         results = await look.about("http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com")
         assert [result.detail.partition(" the same server)")[2] for result in results] == [answer]
@@ -306,7 +306,7 @@ async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: Look
     ],
 )
 async def test_a_profile_has_to_be_offered_and_large_enough(
-    look: Look, profile: str, names: int, ok: bool, words: str
+    look: PreflightSetup, profile: str, names: int, ok: bool, words: str
 ) -> None:
     san = ",".join(f"h{number}.open.test" for number in range(names - 1))
     found = await look.only("profile", profile=profile, san=san)
@@ -315,24 +315,24 @@ async def test_a_profile_has_to_be_offered_and_large_enough(
 
 
 @pytest.mark.parametrize(("profile", "ok"), [("", False), ("tlsserver", False), ("shortlived", True)])
-async def test_only_shortlived_is_for_ip_addresses(look: Look, profile: str, ok: bool) -> None:
+async def test_only_shortlived_is_for_ip_addresses(look: PreflightSetup, profile: str, ok: bool) -> None:
     assert (await look.only("profile", profile=profile, san="192.0.2.1")).ok is ok
 
 
-async def test_no_budget_is_reported_for_a_ca_with_unknown_limits(look: Look) -> None:
+async def test_no_budget_is_reported_for_a_ca_with_unknown_limits(look: PreflightSetup) -> None:
     look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", profiles={"mine": ""})
     assert (await look.only("profile")).ok is True
     assert (await look.only("profile", profile="mine")).ok is True
     assert (await look.only("lifetime", days=30, renewal_days="5")).ok is None
 
 
-async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_not_fit(look: Look) -> None:
+async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_not_fit(look: PreflightSetup) -> None:
     assert (await look.only("lifetime")).ok is True
     assert "remove 'days'" in (await look.only("lifetime", days=30, renewal_days="5")).remedy
     assert "lower than" in (await look.only("lifetime", days=10, renewal_days="20")).detail
 
 
-async def test_a_csr_has_to_be_for_the_names(look: Look) -> None:
+async def test_a_csr_has_to_be_for_the_names(look: PreflightSetup) -> None:
     assert (await look.only("key")).ok is True
     assert (await look.only("key", key_type="DES")).ok is False
     assert (await look.only("key", csr="bm8=")).ok is False
@@ -342,7 +342,7 @@ async def test_a_csr_has_to_be_for_the_names(look: Look) -> None:
     assert (await look.only("key", csr=csr, san="no..name")).ok is None
 
 
-async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: Look) -> None:
+async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: PreflightSetup) -> None:
     csr = _csr(parse_identifier("example.com"), key=ec.generate_private_key(ec.SECP521R1()))
     refused = (await look.about("key", csr=csr))[-1]
     assert (refused.ok, refused.detail) == (False, "the CA does not accept keys of type ECDSA-521")
@@ -351,7 +351,9 @@ async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: Look) -
 
 
 @pytest.mark.parametrize(("ca", "ok"), [("pki.goog", False), ("letsencrypt.org", None), ("ca.example", True)])
-async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(look: Look, ca: str, ok: bool) -> None:
+async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(
+    look: PreflightSetup, ca: str, ok: bool
+) -> None:
     look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", caa_identities=(ca,))
     csr = base64.b64encode(for_clients().public_bytes(Encoding.PEM)).decode()
     result = (await look.about("key", csr=csr))[-1]
@@ -366,15 +368,15 @@ def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
     return base64.b64encode(pem.encode()).decode()
 
 
-async def test_existing_certificate_makes_the_request_an_update(look: Look) -> None:
+async def test_existing_certificate_makes_the_request_an_update(look: PreflightSetup) -> None:
     assert "request it with POST" in (await look.only("certificate")).detail
-    await look.world.certificates.request(ALICE, wish())
+    await look.world.certificates.request(ALICE, certificate_params())
     result = await look.only("certificate")
     assert result.ok is True
     assert "PUT" in result.remedy
 
 
-async def test_running_operation_fails_the_check_only_on_the_leader(look: Look) -> None:
+async def test_running_operation_fails_the_check_only_on_the_leader(look: PreflightSetup) -> None:
     going, done = trio.Event(), trio.Event()
 
     async def work(_flight: object) -> None:
@@ -386,12 +388,14 @@ async def test_running_operation_fails_the_check_only_on_the_leader(look: Look) 
     assert (await look.only("operation")).ok is False
     done.set()
     elsewhere = attrs.evolve(look.ready, deps=attrs.evolve(look.ready.deps, ring=Follower("http://192.0.2.1")))
-    (result,) = [result for result in await elsewhere.check_request(ALICE, wish()) if result.check == "operation"]
+    (result,) = [
+        result for result in await elsewhere.check_request(ALICE, certificate_params()) if result.check == "operation"
+    ]
     assert result.ok is None
     assert "node-b" in result.detail
 
 
-async def test_exhausted_budget_fails_the_check_with_the_wait_time(look: Look) -> None:
+async def test_exhausted_budget_fails_the_check_with_the_wait_time(look: PreflightSetup) -> None:
     with_limits(look.world.base.context.settings, "letsencrypt")
     assert (await look.only("budget")).ok is True
     for _ in range(5):
@@ -412,7 +416,7 @@ async def test_exhausted_budget_fails_the_check_with_the_wait_time(look: Look) -
 async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with open_look() as look:
+    async with open_preflight() as look:
         look.lookup.silent.add("example.com")
 
         async def defect(_until: float) -> IssuerMetadata:
@@ -430,15 +434,15 @@ async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
         assert results["operation"].ok is True
 
 
-async def test_lookups_are_bounded_for_too_many_names(look: Look) -> None:
+async def test_lookups_are_bounded_for_too_many_names(look: PreflightSetup) -> None:
     san = ",".join(f"h{number}.open.test" for number in range(300))
     results = await look.about("challenge", san=san)
     assert "only the first 100 names" in results[1].detail
     assert len([query for query in look.lookup.asked if query.endswith(" A")]) == 100
 
 
-async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: Look) -> None:
-    await look.world.certificates.request(ALICE, wish())
+async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: PreflightSetup) -> None:
+    await look.world.certificates.request(ALICE, certificate_params())
     by_name = {"domains": ("example.com",), "limits_reading": True}
     for id, facts in {
         "named": by_name,
@@ -457,7 +461,7 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: Loo
 
 
 async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
-    async with open_look() as look:
+    async with open_preflight() as look:
         world = look.world
         ahead = SkippedChallengeMonitor(deps=look.ready.deps, attempts=world.services.attempts, dns=look.dns)
         for domain, provider, steps in (
@@ -497,7 +501,7 @@ PRIVATE = {
 
 
 async def test_addresses_unreachable_for_a_public_ca_are_reported() -> None:
-    async with open_look() as look:
+    async with open_preflight() as look:
         look.lookup.records_of |= PRIVATE
         names = {"domain": "inside.test", "san": "both.test,outside.test,nowhere.test,10.2.0.46,192.0.2.7"}
         private_results = [

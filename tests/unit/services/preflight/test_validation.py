@@ -14,7 +14,7 @@ from acme_manager.errors import LEADER_LOG_HINT, IssuerUnavailable, OrderRejecte
 from tests.fakes.ca import MemoryCa
 from tests.fakes.plugins import plugin
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, World, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world
 
 
 class Notes:
@@ -47,14 +47,16 @@ async def world_with(*plugins: Plugin, **options: object) -> AsyncIterator[World
 async def test_hooks_run_in_order_before_each_order_with_names_issuer_and_challenge(notes: Notes) -> None:
     dns = plugin(notes.folder, "exit 1", "dns")
     async with world_with(notes.hook("first"), dns, notes.hook("second")) as world:
-        first = await world.certificates.request(ALICE, wish(san="*.b.example.com", dns_challenge="any"))
+        first = await world.certificates.request(ALICE, certificate_params(san="*.b.example.com", dns_challenge="any"))
         expected_call = "3 example.com,*.b.example.com test dns"
         assert notes.lines == [f"first {expected_call}", f"second {expected_call}"]
         await world.certificates.renew(first.certificate.id, "it is time")
-        await world.certificates.update(ALICE, wish(san="c.example.com", http_challenge="kvring"))
+        await world.certificates.update(ALICE, certificate_params(san="c.example.com", http_challenge="kvring"))
         assert notes.lines[2::2] == [f"first {expected_call}", "first 3 example.com,c.example.com test http"]
         call_count = len(notes.lines)
-        await world.certificates.update(ALICE, wish(san="c.example.com", http_challenge="kvring", labels="a=b"))
+        await world.certificates.update(
+            ALICE, certificate_params(san="c.example.com", http_challenge="kvring", labels="a=b")
+        )
         await world.removal.delete(first.certificate.id, revoke=True)
         assert len(notes.lines) == call_count
 
@@ -63,7 +65,7 @@ async def test_hook_refusal_stops_the_request_before_anything_is_spent_or_writte
     refusing = notes.hook("no", 'echo "out planted"; echo "planted: not on a friday" >&2; exit 4')
     async with world_with(refusing, notes.hook("later")) as world:
         with capture_logs() as logs, pytest.raises(OrderRejectedByHook) as caught:
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert str(caught.value) == (
             "the certificate was not ordered: the pre-issuance hook 'no' rejected the order with exit code 4; "
             f"{LEADER_LOG_HINT}"
@@ -82,7 +84,7 @@ async def test_unavailable_hook_refuses_the_request(notes: Notes) -> None:
     hook.path.write_text("#!/bin/sh\n# another\n")
     async with world_with(hook) as world:
         with pytest.raises(OrderRejectedByHook, match=r"plugin 'changed' was not run: .* does not match its checksum"):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert world.ca.requests == []
 
 
@@ -95,7 +97,7 @@ async def test_resumed_order_is_not_validated_again(notes: Notes) -> None:
 
     async with open_world(storage, before=away, common=common) as world:
         with pytest.raises(IssuerUnavailable):
-            await world.certificates.request(ALICE, wish())
+            await world.certificates.request(ALICE, certificate_params())
         assert len(notes.lines) == 1
     async with open_world(storage, common=common) as world:
         await world.certificates.wait_for_order(CertificateId("alice", "test", "example.com"))
@@ -107,7 +109,7 @@ async def test_fallback_issuer_is_validated_under_its_own_name(notes: Notes) -> 
         raise IssuerUnavailable("the CA answers 503")
 
     async with world_with(notes.hook("first"), ca=MemoryCa(away), fallback={"second": MemoryCa()}) as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
     assert [line.split()[3] for line in notes.lines] == ["test", "second"]
 
 

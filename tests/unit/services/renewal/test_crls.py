@@ -20,7 +20,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.renewing import DAY, Renewing, open_renewing
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 URL = "http://ca.test/crl"
 
@@ -49,7 +49,9 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
     async with open_renewing() as renewing:
         certificates, ca, fetched, revoked = renewing.world.certificates, renewing.ca, list[str](), list[str]()
         ca.crl_url = URL
-        first, second = [await certificates.request(ALICE, wish(domain=f"{label}.example")) for label in "ab"]
+        first, second = [
+            await certificates.request(ALICE, certificate_params(domain=f"{label}.example")) for label in "ab"
+        ]
         crls = worker(renewing, lambda: ca.crl(*revoked), fetched)
         async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
@@ -68,7 +70,7 @@ async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
 async def test_renewal_reports_revocation_as_its_reason() -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url = URL
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         crls = worker(renewing, lambda: renewing.ca.crl(stored.cert), [])
         assert await crls.run_once() == {"good": 0, "revoked": 1, "unknown": 0}
         description = renewing.plans.describe_renewal(stored.certificate)
@@ -80,7 +82,8 @@ async def test_private_ca_revocation_is_detected_without_a_crl_url() -> None:
     async with open_renewing() as renewing:
         settings = renewing.world.base.context.settings
         stored, other = [
-            await renewing.world.certificates.request(ALICE, wish(domain=f"{label}.test")) for label in "ab"
+            await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{label}.test"))
+            for label in "ab"
         ]
         crls = worker(renewing, _away, [])
         await renewing.ca.revoke_certificate(stored.cert)
@@ -101,7 +104,7 @@ async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificat
     async with open_renewing() as renewing:
         certificates, ca = renewing.world.certificates, renewing.ca
         ca.crl_url, csr = URL, csr_for("example.com")
-        stored = await certificates.request(ALICE, wish(csr=csr))
+        stored = await certificates.request(ALICE, certificate_params(csr=csr))
         crls = worker(renewing, lambda: ca.crl(stored.cert, reason=x509.ReasonFlags.key_compromise), [])
         async with run_in_background(renewing.run, crls):
             await trio.sleep(DAY)
@@ -110,8 +113,8 @@ async def test_a_host_replaces_a_key_for_which_its_ca_has_revoked_the_certificat
         assert view["new_key_wanted"]
         assert "revoked for keyCompromise, or by the holder of the key: create another key" in view["last_error"]
         with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
-            await certificates.update(ALICE, wish(csr=csr, days=30))
-        renewed = await certificates.update(ALICE, wish(csr=csr_for("example.com")))
+            await certificates.update(ALICE, certificate_params(csr=csr, days=30))
+        renewed = await certificates.update(ALICE, certificate_params(csr=csr_for("example.com")))
         assert "new_key_wanted" not in renewing.plans.describe_renewal(renewed.certificate)
 
 
@@ -123,7 +126,7 @@ def _away() -> bytes:
 async def test_unusable_crl_raises_no_alert(defect: str) -> None:
     async with open_renewing() as renewing:
         renewing.ca.crl_url, ca = URL, renewing.ca
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         answers: dict[str, Callable[[], bytes]] = {
             "away": _away,
             "expired": lambda: ca.crl(stored.cert, age=timedelta(days=8)),
@@ -138,7 +141,7 @@ async def test_unusable_crl_raises_no_alert(defect: str) -> None:
 async def test_crl_is_skipped_with_ari_or_for_an_already_reported_revocation() -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url, fetched = URL, list[str]()
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         crls = worker(renewing, _away, fetched)
         await crls.run_once()
         renewing.ca.said = IssuerMetadata(renewal_info=False)

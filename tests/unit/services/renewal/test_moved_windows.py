@@ -18,12 +18,12 @@ from acme_manager.services.notifications.dispatcher import NotificationDispatche
 from acme_manager.services.renewal.ari import moved_window_entries
 from acme_manager.util.concurrency import run_in_background
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 MOVED = 500
 
 
-async def tell(renewing: Renewing, told: list[Notification]) -> None:
+async def run_dispatcher(renewing: Renewing, notifications: list[Notification]) -> None:
     """Run the dispatcher every 30 s, as a node does."""
     services = renewing.world.services
     dispatcher = NotificationDispatcher(
@@ -31,7 +31,7 @@ async def tell(renewing: Renewing, told: list[Notification]) -> None:
         plans=services.plans,
         notifier=services.notifier,
         deps=renewing.world.base,
-        record_in_audit_log=told.append,
+        record_in_audit_log=notifications.append,
     )
     while True:
         await dispatcher.send_due_notifications()
@@ -44,7 +44,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
     notifications, random = list[Notification](), Random(1)
     async with open_renewing(ari=True) as renewing:
         world, ca = renewing.world, renewing.ca
-        made = (await world.certificates.request(ALICE, wish())).certificate
+        made = (await world.certificates.request(ALICE, certificate_params())).certificate
         now = world.base.clock.now()
         before = AriRenewalWindow(start=now + timedelta(days=59), end=now + timedelta(days=61))
         for number in range(1, MOVED + 1):  # each certificate is polled every six hours
@@ -60,7 +60,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                 start=now + timedelta(days=1), end=now + timedelta(days=2), ask_again=6 * HOUR
             )
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
-            async with run_in_background(renewing.run, partial(tell, renewing, notifications)):
+            async with run_in_background(renewing.run, partial(run_dispatcher, renewing, notifications)):
                 await trio.sleep(15 * 60)
                 assert [notification.title for notification in notifications] == [
                     "Issuer test asks for early renewal of many certificates"
@@ -84,7 +84,7 @@ async def test_half_a_year_of_ordinary_renewals_causes_no_notification(autojump_
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
         world, ca = renewing.world, renewing.ca
         for number in range(3):
-            await world.certificates.request(ALICE, wish(domain=f"{number}.example"))
+            await world.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
         nursery.start_soon(renewing.run)
         for _ in range(183):
             for certificate in world.state.certificates.records():

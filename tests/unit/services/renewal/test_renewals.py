@@ -25,12 +25,12 @@ from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, NOW, FixedClock, wish
+from tests.unit.services.world import ALICE, NOW, FixedClock, certificate_params
 
 ID = CertificateId("alice", "test", "example.com")
 
 
-def kept(renewing: Renewing, id: CertificateId = ID) -> Certificate:
+def current_certificate(renewing: Renewing, id: CertificateId = ID) -> Certificate:
     certificate = renewing.world.state.certificates.get(id.key)
     assert certificate is not None
     return certificate
@@ -51,23 +51,23 @@ def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Cal
 async def test_stored_renewal_date_matches_the_plan_for_backdated_certificates() -> None:
     async with open_renewing() as renewing:
         renewing.ca.lifetime, renewing.ca.backdated = timedelta(days=30), timedelta(hours=1)
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         planned = renewing.plans.plan_renewal(stored.certificate, NOW)
         assert planned is not None
         # Counted from its notBefore, the window of 20 to 30 days would just fit, and have it renewed at once.
         assert planned.code == "share"
         assert parse_go_time(stored.certificate.renewal_date) == planned.due > NOW + timedelta(days=20)
-        changed = await renewing.world.certificates.update(ALICE, wish(labels="a=b"))
+        changed = await renewing.world.certificates.update(ALICE, certificate_params(labels="a=b"))
         assert changed.certificate.renewal_date == stored.certificate.renewal_date
 
 
 async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, wish())
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
-        assert kept(renewing) == first.certificate
+        assert current_certificate(renewing) == first.certificate
         await trio.sleep(10)
         second = await renewing.world.certificates.get(ID)
         assert second.certificate.renewal_count == 1
@@ -98,25 +98,25 @@ async def test_unexpected_exception_does_not_stop_later_renewals(
 
     monkeypatch.setattr(RenewalScheduler, "run_once", run)
     async with open_renewing(before=before) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, wish())
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         due = (parse_go_time(first.certificate.renewal_date) - NOW).total_seconds()
         await trio.sleep(due - 5)
         bugs.append(RuntimeError("a bug"))
         await trio.sleep(DAY)
-        assert (bugs, kept(renewing).renewal_count) == ([], 1)
+        assert (bugs, current_certificate(renewing).renewal_count) == ([], 1)
         nursery.cancel_scope.cancel()
 
 
 async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         for _ in range(100):
             await trio.sleep(DAY)
-            assert parse_go_time(kept(renewing).expires) > renewing.ca.now() + timedelta(hours=10)
-        assert 100 * 24 / 160 < kept(renewing).renewal_count < 100 * 24 / 79
+            assert parse_go_time(current_certificate(renewing).expires) > renewing.ca.now() + timedelta(hours=10)
+        assert 100 * 24 / 160 < current_certificate(renewing).renewal_count < 100 * 24 / 79
         nursery.cancel_scope.cancel()
 
 
@@ -134,13 +134,13 @@ async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(minutes=minutes)
-        all_params = [wish(domain=f"{number}.example.com") for number in range(12)]
+        all_params = [certificate_params(domain=f"{number}.example.com") for number in range(12)]
         ids = [(await renewing.world.certificates.request(ALICE, params)).certificate.id for params in all_params]
         await trio.sleep(1)
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * minutes - 2)
         assert len(first_try) == len(ids)
-        assert [id for id in ids if kept(renewing, id).renewal_count == 0] == []
+        assert [id for id in ids if current_certificate(renewing, id).renewal_count == 0] == []
         nursery.cancel_scope.cancel()
 
 
@@ -148,7 +148,7 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.own_end = NOW + timedelta(days=30)
         with capture_logs() as logs:
-            first = await renewing.world.certificates.request(ALICE, wish())
+            first = await renewing.world.certificates.request(ALICE, certificate_params())
         assert parse_go_time(first.certificate.expires) == renewing.ca.own_end
         issued, warned = logs[-2:]
         assert (issued["event"], issued["seconds"]) == ("certificate issued", 0)
@@ -158,11 +158,11 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         )
         nursery.start_soon(renewing.run)
         await trio.sleep(29 * DAY)
-        assert 1 <= kept(renewing).renewal_count <= 4  # each has brought the same issuer
+        assert 1 <= current_certificate(renewing).renewal_count <= 4  # each has brought the same issuer
         await trio.sleep(5 * DAY)
-        count = kept(renewing).renewal_count  # a CA without a valid certificate can't help
+        count = current_certificate(renewing).renewal_count  # a CA without a valid certificate can't help
         await trio.sleep(30 * DAY)
-        assert kept(renewing).renewal_count == count < 20
+        assert current_certificate(renewing).renewal_count == count < 20
         nursery.cancel_scope.cancel()
 
 
@@ -177,14 +177,14 @@ async def test_old_certificate_is_served_and_stays_due_during_renewal(
             await go.wait()
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, wish())
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep((parse_go_time(first.certificate.renewal_date) - NOW).total_seconds() + 60)
         assert await renewing.world.certificates.get(ID) == first
         assert renewing.counted("acme_manager_renewals_due") == 1
         go.set()
         await trio.sleep(1)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         assert renewing.counted("acme_manager_renewals_due") == 0
         nursery.cancel_scope.cancel()
 
@@ -194,21 +194,21 @@ async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autoj
         return not NOW + timedelta(days=1) < renewing.ca.now() < NOW + timedelta(days=72)
 
     async with open_renewing(ca=MemoryCa(refusing("caa", until=cured))) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish(renewal_days="20"))
+        await renewing.world.certificates.request(ALICE, certificate_params(renewal_days="20"))
         with capture_logs() as logs:
             nursery.start_soon(renewing.run)
             await trio.sleep(70 * DAY + 3 * HOUR)
-            state = renewing.world.state.get_renewal_state(kept(renewing))
+            state = renewing.world.state.get_renewal_state(current_certificate(renewing))
             assert (state.cause, state.cure, state.failures) == ("caa", "person", 4)
             assert state.error == "refused: caa"
-            planned = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
+            planned = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
             assert planned is not None
             assert planned.code == "retry"
             assert planned.reason.startswith("failed 4 times, next attempt at 2027-02-0")
             await trio.sleep(3 * DAY)
         assert [entry["log_level"] for entry in logs if entry["event"].startswith("renewal fail")].count("error") == 1
         assert len(renewing.ca.placed) <= 7
-        assert kept(renewing).renewal_count == 1  # the cause is fixed, and the failure state is cleared
+        assert current_certificate(renewing).renewal_count == 1  # the cause is fixed, and the failure state is cleared
         assert renewing.world.state.renewals.get(ID.key) is None
         assert renewing.counted("acme_manager_renewal_failures_total", issuer="test", cause="caa") == state.failures + 1
         assert any(entry["event"] == "renewal summary" and entry.get("failed_caa") for entry in logs)
@@ -220,7 +220,7 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
     accepts = [True]
     ca = MemoryCa(refusing("badCSR", until=lambda: accepts[0], detail="PUBLIC_KEY_REUSE_NOT_ALLOWED"))
     async with open_renewing(ca=ca) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish(csr=csr_for("example.com")))
+        await renewing.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         accepts[0] = False
         if by_hand:
             with pytest.raises(IssuanceFailed):
@@ -228,10 +228,10 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
         else:
             nursery.start_soon(renewing.run)
             await trio.sleep(80 * DAY)
-        assert renewing.plans.describe_renewal(kept(renewing))["new_key_wanted"]
+        assert renewing.plans.describe_renewal(current_certificate(renewing))["new_key_wanted"]
         accepts[0] = True
-        await renewing.world.certificates.update(ALICE, wish(csr=csr_for("example.com")))
-        assert "new_key_wanted" not in renewing.plans.describe_renewal(kept(renewing))
+        await renewing.world.certificates.update(ALICE, certificate_params(csr=csr_for("example.com")))
+        assert "new_key_wanted" not in renewing.plans.describe_renewal(current_certificate(renewing))
         nursery.cancel_scope.cancel()
 
 
@@ -246,7 +246,7 @@ async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Cl
                 raise IssuerRateLimited("slow down", None, 5 * HOUR)
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(75 * DAY)
         assert len(tries) == 2
@@ -263,10 +263,10 @@ async def test_retry_after_beyond_certificate_expiry_is_shortened(
             raise IssuerUnavailable("503", retry_after=30 * DAY)
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish(renewal_days="25"))
+        await renewing.world.certificates.request(ALICE, certificate_params(renewal_days="25"))
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -275,7 +275,9 @@ async def test_exhausted_budget_defers_renewals_and_names_the_limit(
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         for number in range(3):
-            await renewing.world.certificates.request(ALICE, wish(domain=f"{number}.example", renewal_days="30"))
+            await renewing.world.certificates.request(
+                ALICE, certificate_params(domain=f"{number}.example", renewal_days="30")
+            )
         renewing.room.full = (HOUR, "300 new orders per 3h for this account")
         nursery.start_soon(renewing.run)
         await trio.sleep(60 * DAY + 1800)
@@ -299,9 +301,11 @@ async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autoju
         world, renewing.ca.max_concurrent_orders = renewing.world, 1
         for number, days in enumerate((90, 89, 88)):
             renewing.ca.lifetime = timedelta(days=days)
-            await world.certificates.request(ALICE, wish(domain=f"{days}.example", renewal_days="30"))
+            await world.certificates.request(ALICE, certificate_params(domain=f"{days}.example", renewal_days="30"))
             if not number:
-                bare = wish(issuer="bare", http_challenge="kvring", renewal_days="30", domain="other.example")
+                bare = certificate_params(
+                    issuer="bare", http_challenge="kvring", renewal_days="30", domain="other.example"
+                )
                 await world.certificates.request(ALICE, bare)
 
         async def before(step: str) -> None:
@@ -315,7 +319,7 @@ async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autoju
         nursery.start_soon(renewing.run)
         await trio.sleep(100)
         assert sorted(order) == ["88.example", "other.example"]
-        assert kept(renewing, CertificateId("alice", "bare", "other.example")).renewal_count == 1
+        assert current_certificate(renewing, CertificateId("alice", "bare", "other.example")).renewal_count == 1
         await trio.sleep(HOUR)
         assert [name for name in order if name != "other.example"] == ["88.example", "89.example", "90.example"]
         nursery.cancel_scope.cancel()
@@ -335,7 +339,7 @@ async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_
         nursery.start_soon(renewing.run)
         await trio.sleep(1)
         began = trio.current_time()
-        first = await renewing.world.certificates.request(ALICE, wish())
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
         window = RenewalInfo(
             start=NOW + timedelta(days=40),
             end=NOW + timedelta(days=42),
@@ -348,13 +352,13 @@ async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_
         intervals = [later - earlier for earlier, later in itertools.pairwise(request_times)]
         assert intervals
         assert all(6 * HOUR <= pause <= 6.7 * HOUR for pause in intervals)
-        view = renewing.plans.describe_renewal(kept(renewing))
+        view = renewing.plans.describe_renewal(current_certificate(renewing))
         assert (view["code"], view["ari"]["explanation"]) == ("ari", "https://ca.test/why")
         await trio.sleep(41 * DAY)
-        assert kept(renewing).renewal_count == 1
-        assert kept(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
+        assert current_certificate(renewing).renewal_count == 1
+        assert current_certificate(renewing).issued_at / 1000 < (NOW + timedelta(days=42)).timestamp()
         assert (
-            renewing.world.state.get_renewal_state(kept(renewing)).ari is None
+            renewing.world.state.get_renewal_state(current_certificate(renewing)).ari is None
         )  # that window belonged to the previous certificate
         nursery.cancel_scope.cancel()
 
@@ -371,7 +375,7 @@ async def test_ari_id_is_read_from_storage_once_even_while_the_ca_is_down(
             raise IssuerUnavailable("down", 1)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing:
-        stored = (await renewing.world.certificates.request(ALICE, wish())).certificate
+        stored = (await renewing.world.certificates.request(ALICE, certificate_params())).certificate
         renewing.ca.windows[stored.serial] = RenewalInfo(
             start=NOW + timedelta(days=40), end=NOW + timedelta(days=42), ask_again=6 * HOUR
         )
@@ -393,16 +397,16 @@ async def test_window_in_the_past_renews_immediately_but_not_repeatedly(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing(ari=True) as renewing, trio.open_nursery() as nursery:
-        first = await renewing.world.certificates.request(ALICE, wish())
+        first = await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         past = RenewalInfo(start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=HOUR)
         await trio.sleep(5 * DAY)
         renewing.ca.windows[first.certificate.serial] = past
         await trio.sleep(2 * DAY)
-        assert kept(renewing).renewal_count == 1
-        renewing.ca.windows[kept(renewing).serial] = past
+        assert current_certificate(renewing).renewal_count == 1
+        renewing.ca.windows[current_certificate(renewing).serial] = past
         await trio.sleep(2 * DAY)
-        assert kept(renewing).renewal_count == 2
+        assert current_certificate(renewing).renewal_count == 2
         assert len(renewing.ca.placed) == 3
         nursery.cancel_scope.cancel()
 
@@ -418,7 +422,7 @@ async def test_ari_polling_backs_off_for_an_unresponsive_ca(autojump_clock: trio
 
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         for number in range(5):
-            await renewing.world.certificates.request(ALICE, wish(domain=f"{number}.example"))
+            await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{number}.example"))
         nursery.start_soon(renewing.run)
         await trio.sleep(DAY)
         assert steps.count("facts") <= 5 + 4  # none has RFC 9773, which may change
@@ -435,14 +439,14 @@ async def test_manual_renewal_starts_immediately_and_forced_renewal_waits_for_bu
 ) -> None:
     frozen = CommonConfig(renewal_freezes=("nov-jan",))
     async with open_renewing(common=frozen) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         renewed = await renewing.world.certificates.renew(ID, "asked for by alice")
         assert renewed.certificate.renewal_count == 1
         leaf = renewed.certificate.fingerprint
         renewing.world.state.publish_renewal_state(ID.key, RenewalState(leaf=leaf, forced="operation 7"))
         await trio.sleep(1)
-        assert kept(renewing).renewal_count == 2
+        assert current_certificate(renewing).renewal_count == 2
         assert renewing.world.state.renewals.get(ID.key) is None
         nursery.cancel_scope.cancel()
 
@@ -457,11 +461,13 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
 
     frozen = CommonConfig(renewal_freezes=("jan",))
     async with open_renewing(common=frozen, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish(domain="late.example", renewal_days="30"))
+        await renewing.world.certificates.request(ALICE, certificate_params(domain="late.example", renewal_days="30"))
         renewing.ca.lifetime = timedelta(days=64)
-        await renewing.world.certificates.request(ALICE, wish(domain="early.example", renewal_days="5-20"))
+        await renewing.world.certificates.request(
+            ALICE, certificate_params(domain="early.example", renewal_days="5-20")
+        )
         renewing.ca.lifetime = timedelta(days=10)
-        await renewing.world.certificates.request(ALICE, wish(domain="often.example"))
+        await renewing.world.certificates.request(ALICE, certificate_params(domain="often.example"))
         nursery.start_soon(renewing.run)
         for _ in range(80):
             await trio.sleep(DAY)
@@ -477,7 +483,7 @@ async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_return
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         settings = renewing.world.base.context.settings
         both = settings.config
         settings.apply_config(attrs.evolve(both, issuers={}))
@@ -485,11 +491,11 @@ async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_return
         await trio.sleep(80 * DAY)
         assert len(renewing.ca.placed) == 1
         assert renewing.failed_rounds == 0
-        view = renewing.plans.describe_renewal(kept(renewing))
+        view = renewing.plans.describe_renewal(current_certificate(renewing))
         assert "issuer 'test' is not configured" in view["reason"]
         settings.apply_config(both)
         await trio.sleep(6 * HOUR)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -499,17 +505,19 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         dates = {"good": "2027-01-20 10:00:00 +0000 UTC", "bad": "2026-12-01 10:00:00.123 +0000 UTC m=+1.5 x"}
         for name, date in dates.items():
-            stored = await renewing.world.certificates.request(ALICE, wish(domain=f"{name}.example"))
+            stored = await renewing.world.certificates.request(ALICE, certificate_params(domain=f"{name}.example"))
             old = replace(stored.certificate, issued_at=0, renewal_date=date)
             renewing.world.state.publish_certificate(old)
         nursery.start_soon(renewing.run)
         good, bad = (CertificateId("alice", "test", f"{name}.example") for name in dates)
-        assert renewing.plans.plan_renewal(kept(renewing, good), NOW).due == parse_go_time(dates["good"])  # type: ignore[union-attr]
-        planned = renewing.plans.plan_renewal(kept(renewing, bad), NOW)
+        assert renewing.plans.plan_renewal(current_certificate(renewing, good), NOW).due == parse_go_time(dates["good"])  # type: ignore[union-attr]
+        planned = renewing.plans.plan_renewal(current_certificate(renewing, bad), NOW)
         assert planned is not None
         assert planned.reason.startswith("20-30 days before expiry; the stored renewal_date can't be read")
         await trio.sleep(72 * DAY)
-        assert kept(renewing, good).renewal_count == kept(renewing, bad).renewal_count == 1
+        assert (
+            current_certificate(renewing, good).renewal_count == current_certificate(renewing, bad).renewal_count == 1
+        )
         nursery.cancel_scope.cancel()
 
 
@@ -528,7 +536,7 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
     ca = MemoryCa(before)
     with trio.CancelScope() as scope:
         async with open_renewing(storage=storage, ca=ca) as renewing, trio.open_nursery() as nursery:
-            first = await renewing.world.certificates.request(ALICE, wish())
+            first = await renewing.world.certificates.request(ALICE, certificate_params())
             dying = True
             nursery.start_soon(renewing.run)
             await trio.sleep(80 * DAY)
@@ -537,7 +545,7 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
     async with open_renewing(storage=storage, ca=ca) as renewing, trio.open_nursery() as nursery:
         nursery.start_soon(renewing.run)
         await trio.sleep(5)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         assert (ca.resumed, len(ca.placed)) == ([ca.placed[1]], 2)
         assert ca.requests[-1].replaces == split_chain(first.cert)[0]
         nursery.cancel_scope.cancel()
@@ -553,7 +561,7 @@ async def test_next_leader_keeps_failures_and_renewal_windows(
         steps.append(step)
 
     async with open_renewing(ari=True, ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         steps.clear()
         renewal_state = RenewalState(
             leaf=stored.certificate.fingerprint,
@@ -568,9 +576,9 @@ async def test_next_leader_keeps_failures_and_renewal_windows(
         assert steps == []
         renewing.ca.said = IssuerMetadata()  # the CA no longer responds, and its last window still applies
         await trio.sleep(54 * DAY)
-        assert kept(renewing).renewal_count == 0
+        assert current_certificate(renewing).renewal_count == 0
         await trio.sleep(DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -584,13 +592,13 @@ def stand_in(renewing: Renewing) -> None:
 async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         renewing.room.full = (HOUR, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(80 * DAY)
-        assert kept(renewing).renewal_count == 0
+        assert current_certificate(renewing).renewal_count == 0
         await trio.sleep(2 * DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -598,14 +606,14 @@ async def test_long_wait_for_budget_ends_when_the_renewal_becomes_urgent(autojum
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         renewing.room.full = (7 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(143 * HOUR)
-        assert kept(renewing) == stored.certificate
+        assert current_certificate(renewing) == stored.certificate
         assert renewing.world.state.get_renewal_state(stored.certificate).waits_for == "a limit"
         await trio.sleep(2 * HOUR)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -613,11 +621,11 @@ async def test_each_renewal_stops_waiting_for_budget_at_its_own_urgency(autojump
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         renewing.room.full = (3 * DAY, "a limit")
         nursery.start_soon(renewing.run)
         await trio.sleep(20 * HOUR)
-        await renewing.world.certificates.request(ALICE, wish(domain="later.example"))
+        await renewing.world.certificates.request(ALICE, certificate_params(domain="later.example"))
         await trio.sleep(125 * HOUR)
         assert [certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()] == [1, 0]
         nursery.cancel_scope.cancel()
@@ -636,11 +644,11 @@ async def test_urgent_renewal_that_did_not_run_is_retried_soon(autojump_clock: t
     async with open_renewing(ca=MemoryCa(before)) as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
         renewing.ca.lifetime = timedelta(hours=160)
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(159 * HOUR)
         assert len(tries) == 4
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         nursery.cancel_scope.cancel()
 
 
@@ -648,12 +656,12 @@ async def test_unorderable_record_fails_without_affecting_others(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
-        stored = await renewing.world.certificates.request(ALICE, wish())
+        stored = await renewing.world.certificates.request(ALICE, certificate_params())
         odd = replace(stored.certificate, domain="not a name")
         renewing.world.state.publish_certificate(odd)
         nursery.start_soon(renewing.run)
         await trio.sleep(72 * DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
         assert renewing.world.state.get_renewal_state(odd).cause == "configuration"
         assert renewing.failed_rounds == 0
         nursery.cancel_scope.cancel()
@@ -664,7 +672,7 @@ async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_agai
 ) -> None:
     async with open_renewing() as renewing:
         certificates = renewing.world.certificates
-        planned = (await certificates.request(ALICE, wish())).certificate
+        planned = (await certificates.request(ALICE, certificate_params())).certificate
         await certificates.renew(planned.id, "resumed from an earlier process")
         await renewing.renewals._renew_and_release_slot("test", planned, "planned before that")
         assert len(renewing.ca.placed) == 2

@@ -15,9 +15,9 @@ from acme_manager.domain.times import parse_go_time
 from acme_manager.errors import AcmeProblemDocument, IssuanceFailed, IssuerRateLimited
 from acme_manager.ports.issuance import RenewalInfo
 from tests.fakes.ca import MemoryCa
-from tests.unit.services.renewal.test_renewals import ID, kept
+from tests.unit.services.renewal.test_renewals import ID, current_certificate
 from tests.unit.services.renewing import DAY, HOUR, Renewing, open_renewing
-from tests.unit.services.world import ALICE, wish
+from tests.unit.services.world import ALICE, certificate_params
 
 YEAR = timedelta(days=365)
 
@@ -39,7 +39,7 @@ async def wrong_for_a_minute(renewing: Renewing, ahead: timedelta) -> AsyncItera
 async def running(**options: Any) -> AsyncIterator[Renewing]:
     async with open_renewing(**options) as renewing, trio.open_nursery() as nursery:
         renewing.ca.now = renewing.world.services.clock.certainly_passed_time  # it has a clock of its own
-        await renewing.world.certificates.request(ALICE, wish())
+        await renewing.world.certificates.request(ALICE, certificate_params())
         nursery.start_soon(renewing.run)
         await trio.sleep(HOUR)
         yield renewing
@@ -63,20 +63,22 @@ async def test_failure_during_clock_error_is_cleared_and_renewal_runs_when_due(
     there: list[Renewing] = []
     async with running(ca=MemoryCa(before)) as renewing:
         there.append(renewing)
-        due = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
+        due = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
         async with wrong_for_a_minute(renewing, ahead):
-            assert bool(renewing.world.state.get_renewal_state(kept(renewing)).failures) is (ahead > timedelta())
-        assert renewing.plans.plan_renewal(kept(renewing), renewing.ca.now()) == due
-        assert not renewing.world.state.get_renewal_state(kept(renewing)).failures
+            assert bool(renewing.world.state.get_renewal_state(current_certificate(renewing)).failures) is (
+                ahead > timedelta()
+            )
+        assert renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now()) == due
+        assert not renewing.world.state.get_renewal_state(current_certificate(renewing)).failures
         await trio.sleep(75 * DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
 
 
 async def test_future_failure_recorded_by_another_leader_is_cleared(
     autojump_clock: trio.abc.Clock,
 ) -> None:
     async with running() as renewing:
-        certificate = kept(renewing)
+        certificate = current_certificate(renewing)
         renewal_state = renewing.world.state.get_renewal_state(certificate)
         for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't say when it was
             later = renewing.ca.now() + YEAR + timedelta(hours=1)
@@ -95,7 +97,7 @@ async def test_budget_wait_during_clock_error_does_not_last_a_year(autojump_cloc
             assert renewing.counted("acme_manager_renewals_deferred", issuer="test") == 1
         renewing.room.full = (0.0, "")
         await trio.sleep(75 * DAY)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
 
 
 async def test_ari_polling_continues_after_a_clock_error(autojump_clock: trio.abc.Clock) -> None:
@@ -109,7 +111,7 @@ async def test_ari_polling_continues_after_a_clock_error(autojump_clock: trio.ab
     async with running(ari=True, ca=MemoryCa(before)) as renewing:
         now = renewing.ca.now()
         window = RenewalInfo(start=now + timedelta(days=60), end=now + timedelta(days=61), ask_again=6 * HOUR)
-        renewing.ca.windows[kept(renewing).serial] = window
+        renewing.ca.windows[current_certificate(renewing).serial] = window
         await trio.sleep(2 * DAY)
         async with wrong_for_a_minute(renewing, timedelta(days=40)):
             request_times.clear()
@@ -136,13 +138,15 @@ async def test_ca_without_ari_is_rechecked_after_a_clock_error(autojump_clock: t
 async def test_certificate_issued_during_clock_error_is_renewed_before_expiry(autojump_clock: trio.abc.Clock) -> None:
     async with running() as renewing:
         async with wrong_for_a_minute(renewing, YEAR):
-            assert kept(renewing).renewal_count == 1  # not again and again, although it has expired by that clock
-        ends = parse_go_time(kept(renewing).expires)
-        planned = renewing.plans.plan_renewal(kept(renewing), renewing.ca.now())
+            assert (
+                current_certificate(renewing).renewal_count == 1
+            )  # not again and again, although it has expired by that clock
+        ends = parse_go_time(current_certificate(renewing).expires)
+        planned = renewing.plans.plan_renewal(current_certificate(renewing), renewing.ca.now())
         assert planned is not None
         assert planned.due < ends - timedelta(days=19)
         await trio.sleep(72 * DAY)
-        assert kept(renewing).renewal_count == 2
+        assert current_certificate(renewing).renewal_count == 2
 
 
 async def test_due_certificates_are_renewed_immediately_after_a_long_suspend(autojump_clock: trio.abc.Clock) -> None:
@@ -151,7 +155,7 @@ async def test_due_certificates_are_renewed_immediately_after_a_long_suspend(aut
         renewing.world.services.clock.ahead = timedelta(days=75)  # Trio's clock stood still
         renewing.renewals.wakeup.notify()
         await trio.sleep(1)
-        assert kept(renewing).renewal_count == 1
+        assert current_certificate(renewing).renewal_count == 1
 
 
 async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autojump_clock: trio.abc.Clock) -> None:
@@ -168,10 +172,14 @@ async def test_ca_pause_recorded_during_clock_error_ends_after_correction(autoju
         there.append(renewing)
         async with wrong_for_a_minute(renewing, timedelta(days=75)):
             assert (
-                renewing.world.budgets.delay_for_order("test", PlannedOrder(identifiers=kept(renewing).identifiers))[0]
+                renewing.world.budgets.delay_for_order(
+                    "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
+                )[0]
                 > 1800
             )
-        assert renewing.world.budgets.delay_for_order("test", PlannedOrder(identifiers=kept(renewing).identifiers)) == (
+        assert renewing.world.budgets.delay_for_order(
+            "test", PlannedOrder(identifiers=current_certificate(renewing).identifiers)
+        ) == (
             0.0,
             "",
         )

@@ -28,7 +28,7 @@ from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, open_world, wish
+from tests.unit.services.world import ALICE, FixedClock, MovableClock, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
@@ -54,10 +54,10 @@ def unrevoked(world: World) -> UnrevokedCertificates:
 
 async def make(world: World) -> Sequence[StoredCertificate]:
     """Three certificates in four versions."""
-    first = await world.certificates.request(ALICE, wish())
+    first = await world.certificates.request(ALICE, certificate_params())
     second = await world.certificates.renew(EXAMPLE, "a test")
-    third = await world.certificates.update(ALICE, wish(san="www.example.com"))
-    await world.certificates.update(ALICE, wish(**SAME))
+    third = await world.certificates.update(ALICE, certificate_params(san="www.example.com"))
+    await world.certificates.update(ALICE, certificate_params(**SAME))
     return first, second, third
 
 
@@ -95,11 +95,11 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
 
 async def test_deleted_version_of_a_recreated_certificate_is_revoked_too() -> None:
     async with open_world() as world:
-        first = await world.certificates.request(ALICE, wish())
+        first = await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=False)
-        second = await world.certificates.request(ALICE, wish())
+        second = await world.certificates.request(ALICE, certificate_params())
         assert await valid(world) == [2, 1]
-        await world.certificates.update(ALICE, wish(revoke=True))
+        await world.certificates.update(ALICE, certificate_params(revoke=True))
         assert (world.ca.revoked, await valid(world)) == ([(first.cert, RevocationReason.superseded)], [2])
         assert await world.certificates.get(EXAMPLE) == attrs.evolve(second, certificate=ANY)
 
@@ -108,7 +108,7 @@ async def test_deleted_version_of_a_recreated_certificate_is_revoked_too() -> No
 async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(changes: dict[str, Any]) -> None:
     async with open_world() as world:
         made = await make(world)
-        updated = await world.certificates.update(ALICE, wish(**{**SAME, "revoke": True, **changes}))
+        updated = await world.certificates.update(ALICE, certificate_params(**{**SAME, "revoke": True, **changes}))
         replaced = [stored.cert for stored in made if stored.cert != updated.cert]
         assert sorted(world.ca.revoked) == sorted((cert, RevocationReason.superseded) for cert in replaced)
         assert {version.serial for version in await world.certificates.list_versions(EXAMPLE) if version.valid} == {
@@ -120,7 +120,9 @@ async def test_an_update_revokes_all_that_the_current_certificate_has_replaced(c
 async def test_an_update_that_only_changes_labels_revokes_nothing() -> None:
     async with open_world() as world:
         await make(world)
-        await world.certificates.update(ALICE, wish(san="www.example.com", labels="env=test", revoke=True))
+        await world.certificates.update(
+            ALICE, certificate_params(san="www.example.com", labels="env=test", revoke=True)
+        )
         assert (world.ca.revoked, await readable(world)) == ([], [1, 2, 3, 4, 5])
 
 
@@ -133,7 +135,7 @@ async def test_each_version_is_revoked_by_the_ca_that_issued_it() -> None:
 
     second = MemoryCa()
     async with open_world(before=before, fallback={"second": second}) as world:
-        there = await world.certificates.request(ALICE, wish())
+        there = await world.certificates.request(ALICE, certificate_params())
         away = False
         here = await world.certificates.renew(EXAMPLE, "a test")
         await world.removal.delete(EXAMPLE, revoke=True)
@@ -182,7 +184,7 @@ async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
     clock = MovableClock()
     async with open_world(before=before, clock=clock) as world:
         await make(world)
-        await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+        await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         assert (revoke_calls, await readable(world), await valid(world)) == (1, [5], [5, 3, 2, 1])
         for path in await world.storage.list(LEFT):
             assert "private_key" in ((await world.storage.get(path)).value or {})
@@ -209,7 +211,7 @@ async def test_version_revoked_between_retries_needs_no_further_retry(
 
     async with open_world(before=before) as world:
         await make(world)
-        await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+        await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         assert len(await world.storage.list(LEFT)) == 3
         away = False
         await trio.sleep(600)
@@ -225,8 +227,8 @@ async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: t
             raise answer
 
     async with open_world(before=before) as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         answer = IssuanceFailed("unknown certificate")
         await trio.sleep(600)
         assert await unrevoked(world).run_once() == {"revoked": 0, "left": 1}
@@ -247,7 +249,7 @@ async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(m
         await make(world)
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "destroy_versions", _failing(StorageUnavailable("sealed")))
-            await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+            await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         assert await readable(world) == [1, 2, 3, 4, 5]
     async with open_world(world.storage, ca=world.ca) as following:
         await following.certificates.wait_for_order(EXAMPLE)
@@ -287,7 +289,7 @@ async def test_undestroyable_versions_are_marked_as_revoked(
         await make(world)
         with monkeypatch.context() as patch:
             patch.setattr(world.storage, "destroy_versions", _failing(StorageDenied("Vault denies update")))
-            await world.certificates.update(ALICE, wish(san="shop.example.com", revoke=True))
+            await world.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         assert (await readable(world), await valid(world)) == ([1, 2, 3, 4, 5], [5])
         await world.services.cleanup.run_once()
         assert (await readable(world), len(world.ca.revoked)) == ([5], 3)
@@ -295,7 +297,7 @@ async def test_undestroyable_versions_are_marked_as_revoked(
 
 async def test_version_with_foreign_data_is_not_destroyed() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         value = (await world.storage.get(KEY)).value or {}
         await world.storage.put(KEY, {**value, "note": "ours"}, expected=1)
         await world.certificates.renew(EXAMPLE, "a test")

@@ -26,7 +26,7 @@ from acme_manager.util.concurrency import run_in_background
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.leader.test_preload import preload
-from tests.unit.services.world import ALICE, FixedClock, World, open_world, token_wish, wish
+from tests.unit.services.world import ALICE, FixedClock, World, certificate_params, open_world, token_params
 
 IDENTITY, FOLDER = "certificates/.acme-manager/identity", "certificates/.acme-manager/picture"
 HEAD = f"{FOLDER}/head"
@@ -89,7 +89,7 @@ async def leading(storage: MemoryStorage, term: int = 1, **options: Any) -> Asyn
             yield world
 
 
-def shown(world: World) -> dict[str, str]:
+def labels_by_key(world: World) -> dict[str, str]:
     return {key: certificate.labels for key, certificate in world.state.certificates.items()}
 
 
@@ -98,20 +98,20 @@ def secrets_read(storage: Dying) -> set[str]:
     return {key for key in storage.read if key.startswith("certificates/alice/")}
 
 
-async def with_picture(names: int = 20) -> Dying:
+async def storage_with_snapshot(names: int = 20) -> Dying:
     """Return storage with certificates `n0` and so on, and their index snapshot."""
     storage = Dying()
     await identify(storage)
     async with leading(storage) as world:
         for number in range(names):
-            await world.certificates.request(ALICE, wish(name=f"n{number}"))
+            await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
         await world.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     return storage
 
 
 async def relabel(world: World, name: str, labels: str) -> None:
-    await world.certificates.update(ALICE, wish(name=name, labels=labels))
+    await world.certificates.update(ALICE, certificate_params(name=name, labels=labels))
 
 
 async def remove(world: World, name: str) -> None:
@@ -119,16 +119,16 @@ async def remove(world: World, name: str) -> None:
 
 
 async def test_first_node_loads_the_snapshot_and_later_changes() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
-        assert (len(shown(world)), secrets_read(storage)) == (20, set())
-        await world.certificates.request(ALICE, wish(name="new"))
+        assert (len(labels_by_key(world)), secrets_read(storage)) == (20, set())
+        await world.certificates.request(ALICE, certificate_params(name="new"))
         await relabel(world, "n1", "a=b")
         await remove(world, "n3")
     storage.read.clear()
     async with leading(storage) as world:
         assert secrets_read(storage) == {f"certificates/alice/{name}" for name in ("new", "n1", "n3")}
-        assert shown(world) == {
+        assert labels_by_key(world) == {
             **{f"alice/n{number}": "" for number in range(20) if number != 3},
             "alice/new": "",
             "alice/n1": "a=b",
@@ -144,7 +144,7 @@ async def test_first_node_matches_storage_after_a_leader_crash_at_any_write(
 
     With `--long`, it is killed at every write.
     """
-    before = await with_picture()
+    before = await storage_with_snapshot()
     for writes in range(0, 200, 1 if request.config.getoption("--long") else 3):
         storage = copy.deepcopy(before)
         storage.late = late
@@ -157,12 +157,12 @@ async def test_first_node_matches_storage_after_a_leader_crash_at_any_write(
                     acknowledged[f"alice/n{turn}"] = "x=y"
                     await remove(world, f"n{turn + 10}")
                     acknowledged[f"alice/n{turn + 10}"] = None
-                    await world.certificates.request(ALICE, wish(name=f"m{turn}"))
+                    await world.certificates.request(ALICE, certificate_params(name=f"m{turn}"))
                     acknowledged[f"alice/m{turn}"] = ""
                     await world.reconciler.snapshot.update_if_worthwhile()
         finished, storage.left = storage.left >= 0, 10**9
         async with leading(storage) as world:
-            there = shown(world)
+            there = labels_by_key(world)
             assert {key: there.get(key) for key in acknowledged} == acknowledged, f"after {writes} writes"
             resync_result = await world.reconciler.resync()
             assert resync_result.figures["certificates that differed"] == 0, f"after {writes} writes: {resync_result}"
@@ -202,7 +202,7 @@ async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> Non
 async def test_untrustworthy_snapshot_is_replaced(
     spoil_it: Callable[[MemoryStorage], Awaitable[None]],
 ) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         await relabel(world, "n1", "a=b")
     await spoil_it(storage)
@@ -210,37 +210,37 @@ async def test_untrustworthy_snapshot_is_replaced(
     with capture_logs() as logs:
         async with leading(storage) as world:
             assert [entry["log_level"] for entry in logs if entry["event"].startswith("index snapshot")] == ["warning"]
-            assert len(secrets_read(storage)) == len(shown(world)) == 20
-            assert shown(world)["alice/n1"] == "a=b"
+            assert len(secrets_read(storage)) == len(labels_by_key(world)) == 20
+            assert labels_by_key(world)["alice/n1"] == "a=b"
             assert not ((await storage.get(HEAD)).value or {})["layers"]
             await identify(storage)
             await world.reconciler.snapshot.update_if_worthwhile()
     storage.read.clear()
     async with leading(storage) as world:
-        assert (len(shown(world)), secrets_read(storage)) == (20, set())
+        assert (len(labels_by_key(world)), secrets_read(storage)) == (20, set())
 
 
 async def test_a_token_that_was_revoked_while_all_nodes_were_stopped_never_works_again() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
-        token, bearer = await world.tokens.create_token(token_wish())
-        _, valid_secret = await world.tokens.create_token(token_wish())
+        token, bearer = await world.tokens.create_token(token_params())
+        _, valid_secret = await world.tokens.create_token(token_params())
         await world.reconciler.snapshot.update_if_worthwhile()
     await storage.purge(f"tokens/bob/{token.id}")  # manually, or by an older release
     async with open_world(storage, load=False) as world:
         await world.reconciler.take_over_as_leader()
         assert not world.state.loaded.is_set()
         world.state.announce_load_complete(world.cluster.get_latest_stamp())
-        assert len(shown(world)) == 20
+        assert len(labels_by_key(world)) == 20
         assert world.tokens.authenticate(valid_secret).username == "bob"
         with pytest.raises(NotAuthenticated):
             world.tokens.authenticate(bearer)
 
 
 async def test_tokens_work_before_the_snapshot_is_loaded() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
-        token, _ = await world.tokens.create_token(token_wish())
+        token, _ = await world.tokens.create_token(token_params())
     storage.read.clear()
     async with leading(storage):
         read = [key for key in storage.read if key.startswith(("tokens/", f"{FOLDER}/parts/"))]
@@ -248,32 +248,32 @@ async def test_tokens_work_before_the_snapshot_is_loaded() -> None:
 
 
 async def test_external_changes_are_found_and_reported_by_reconciliation() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     await storage.purge("certificates/alice/n1")
     await spoil(storage, "certificates/alice/n2", labels="by=hand")
     async with leading(storage) as world:
         done = await world.reconciler.resync(throttled=True)
         assert (done.certificates_gone, done.certificates_changed) == (["alice/n1"], ["alice/n2"])
-        assert (len(shown(world)), shown(world)["alice/n2"]) == (19, "by=hand")
+        assert (len(labels_by_key(world)), labels_by_key(world)["alice/n2"]) == (19, "by=hand")
         await world.reconciler.snapshot.update_if_worthwhile()
     async with leading(storage) as world:
         assert (await world.reconciler.resync()).figures["certificates that differed"] == 0
 
 
 async def test_externally_removed_certificate_is_not_renewed() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     await storage.delete("certificates/alice/n1")
     async with leading(storage) as world:
         with pytest.raises(CertificateNotFound):
             await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
         assert world.ca.placed == []
-        assert "alice/n1" not in shown(world)
+        assert "alice/n1" not in labels_by_key(world)
 
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("before", [False, True])
 async def test_late_write_of_an_earlier_leader_hides_no_change(before: bool, made: bool) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     if not before:
         await storage.purge(HEAD)
     async with leading(storage) as old, leading(storage, term=2) as new:
@@ -284,13 +284,13 @@ async def test_late_write_of_an_earlier_leader_hides_no_change(before: bool, mad
         if made:
             await new.reconciler.snapshot.update_if_worthwhile()
     async with leading(storage, term=3) as world:
-        assert (shown(world)["alice/n1"], shown(world)["alice/n3"]) == ("a=b", "e=f")
+        assert (labels_by_key(world)["alice/n1"], labels_by_key(world)["alice/n3"]) == ("a=b", "e=f")
 
 
 async def test_rolled_back_storage_has_no_snapshot_until_reconciled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         await relabel(world, "n1", "a=b")
         earlier = copy.deepcopy(storage)
@@ -304,11 +304,11 @@ async def test_rolled_back_storage_has_no_snapshot_until_reconciled(
         assert not ((await storage.get(HEAD)).value or {})["layers"]
         await relabel(world, "n1", "g=h")
     async with leading(storage) as world:
-        assert (shown(world)["alice/n1"], shown(world)["alice/n2"]) == ("g=h", "")
+        assert (labels_by_key(world)["alice/n1"], labels_by_key(world)["alice/n2"]) == ("g=h", "")
 
 
 async def test_snapshot_restored_with_storage_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     earlier = copy.deepcopy(storage)
     await storage.purge(HEAD)
     async with leading(storage) as world:
@@ -317,7 +317,7 @@ async def test_snapshot_restored_with_storage_is_discarded(monkeypatch: pytest.M
         await world.reconciler.resync()
         await relabel(world, "n1", "a=b")
     async with leading(storage) as world:
-        assert shown(world)["alice/n1"] == "a=b"
+        assert labels_by_key(world)["alice/n1"] == "a=b"
 
 
 async def answer(value: bool) -> bool:
@@ -325,7 +325,7 @@ async def answer(value: bool) -> bool:
 
 
 async def test_node_without_a_leader_loads_the_snapshot() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         await relabel(world, "n1", "a=b")
     storage.read.clear()
@@ -333,7 +333,7 @@ async def test_node_without_a_leader_loads_the_snapshot() -> None:
     cluster.leading = False
     async with open_world(storage, load=False, lead=False, cluster=cluster) as world:
         await preload(world).load_from_storage()
-        assert (len(shown(world)), shown(world)["alice/n1"]) == (20, "a=b")
+        assert (len(labels_by_key(world)), labels_by_key(world)["alice/n1"]) == (20, "a=b")
         assert secrets_read(storage) == {"certificates/alice/n1"}
 
 
@@ -346,7 +346,7 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
                 await trio.sleep_forever()
             raise IssuerUnavailable("away")
 
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage, before=before) as world:
         with pytest.raises(IssuerUnavailable):
             await world.certificates.renew(CertificateId("alice", name="n1"), "it is due")
@@ -354,7 +354,7 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
     async with leading(storage, before=before) as world:
         await trio.testing.wait_all_tasks_blocked()
         assert world.jobs.running_keys() == ["alice/n1"]
-        assert len(shown(world)) == 20
+        assert len(labels_by_key(world)) == 20
 
 
 async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
@@ -364,13 +364,13 @@ async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
     await identify(storage, format=formats.INDEX_SNAPSHOT - 1)
     async with leading(storage) as world:
         monkeypatch.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await world.reconciler.snapshot.update_if_worthwhile()
         assert await storage.list(FOLDER) == []
 
 
 async def test_few_changes_cost_little_however_many_certificates_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage, written = await with_picture(100), list[int]()
+    storage, written = await storage_with_snapshot(100), list[int]()
     pack = module.pack_snapshot_part
     monkeypatch.setattr(module, "pack_snapshot_part", lambda entries: (written.append(len(entries)), pack(entries))[1])
     async with leading(storage) as world:
@@ -385,7 +385,7 @@ async def test_few_changes_cost_little_however_many_certificates_there_are(monke
 
 
 async def test_snapshot_excludes_oversized_entries_and_private_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         monkeypatch.setattr(module, "_MAX_ENTRY_BYTES", 500)
         await relabel(world, "n1", f"a={'b' * 500}")
@@ -395,13 +395,17 @@ async def test_snapshot_excludes_oversized_entries_and_private_keys(monkeypatch:
     storage.read.clear()
     async with leading(storage) as world:
         assert secrets_read(storage) == {"certificates/alice/n1", "certificates/alice/n2"}
-        assert (len(shown(world)), len(shown(world)["alice/n1"]), shown(world)["alice/n2"]) == (20, 502, "a=b")
+        assert (len(labels_by_key(world)), len(labels_by_key(world)["alice/n1"]), labels_by_key(world)["alice/n2"]) == (
+            20,
+            502,
+            "a=b",
+        )
 
 
 async def test_reconciliation_results_survive_a_leader_change(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     monkeypatch.setattr(module, "_MIN_CHANGES_WHEN_IDLE", 10)
     async with leading(storage) as world, run_in_background(world.reconciler.snapshot.dirty_log.flush_continuously):
         await storage.purge("certificates/alice/n1")
@@ -409,11 +413,11 @@ async def test_reconciliation_results_survive_a_leader_change(
         await world.reconciler.snapshot.update_if_worthwhile()
         await trio.sleep(1)
     async with leading(storage) as world:
-        assert len(shown(world)) == 19
+        assert len(labels_by_key(world)) == 19
 
 
 async def test_policy_that_denies_the_snapshot_blocks_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     put = storage.put
 
     async def denied(key: str, value: Mapping[str, Any], *, expected: int) -> int:
@@ -423,14 +427,14 @@ async def test_policy_that_denies_the_snapshot_blocks_nothing(monkeypatch: pytes
 
     monkeypatch.setattr(storage, "put", denied)
     async with leading(storage) as world:
-        assert len(secrets_read(storage)) == len(shown(world)) == 20
+        assert len(secrets_read(storage)) == len(labels_by_key(world)) == 20
         await relabel(world, "n1", "a=b")
         await world.reconciler.snapshot.update_if_worthwhile()
-        assert shown(world)["alice/n1"] == "a=b"
+        assert labels_by_key(world)["alice/n1"] == "a=b"
 
 
 async def test_secret_changes_without_certificate_changes_do_not_grow_the_snapshot() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         for number in range(5):
             await world.issuing.store._storage.destroy_versions(f"certificates/alice/n{number}", [7])
@@ -454,18 +458,18 @@ async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade
         with monkeypatch.context() as earlier:
             earlier.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
             await world.reconciler.snapshot.begin_term()
-        await world.certificates.request(ALICE, wish(name="n1"))
+        await world.certificates.request(ALICE, certificate_params(name="n1"))
         with capture_logs() as logs:
             await world.reconciler.snapshot.update_if_worthwhile()
             await relabel(world, "n1", "a=b")
         assert not [entry for entry in logs if entry["log_level"] == "error"]
     async with open_world(storage, load=False) as world:
         await preload(world).load_from_storage()
-        assert shown(world) == {"alice/n1": "a=b"}
+        assert labels_by_key(world) == {"alice/n1": "a=b"}
 
 
 async def test_snapshot_is_discarded_after_an_older_release_has_led(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         with monkeypatch.context() as mixed:
             mixed.setattr(world.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
@@ -474,11 +478,11 @@ async def test_snapshot_is_discarded_after_an_older_release_has_led(monkeypatch:
     storage.read.clear()
     async with leading(storage, 2) as world:
         assert len(secrets_read(storage)) == 20
-        assert shown(world)["alice/n1"] == "a=b"
+        assert labels_by_key(world)["alice/n1"] == "a=b"
 
 
 async def test_certificate_is_unchanged_if_the_dirty_log_write_fails() -> None:
-    storage = await with_picture()
+    storage = await storage_with_snapshot()
     async with leading(storage) as world:
         notes = world.reconciler.snapshot.dirty_log
         storage.fail_next = [StorageUnavailable("down")]

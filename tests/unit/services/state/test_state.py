@@ -13,7 +13,7 @@ from acme_manager.errors import NotLeader, OutcomeUnknown, StillStarting
 from acme_manager.services.state.state import ClusterState
 from acme_manager.workers.leader import LeaderTermRunner
 from tests.fakes.single_node import SingleNode
-from tests.unit.services.world import ALICE, open_world, wish, worker_runs
+from tests.unit.services.world import ALICE, certificate_params, open_world, worker_runs
 
 
 async def test_owner_that_got_a_retry_response_is_loaded_first() -> None:
@@ -67,7 +67,7 @@ async def test_unreadable_entry_does_not_affect_others() -> None:
 
 async def test_term_starts_with_a_storage_scan_and_repeats_it(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         storage = world.storage
     async with open_world(storage, load=False, lead=False) as world:
         agreed: list[int] = []

@@ -12,14 +12,14 @@ from cryptography import x509
 from acme_manager.storage.embedded.certificates import NodeClaims, issue_node_certificate, parse_node_claims
 
 OLD, NEW, STRANGE = (bytes([number]) * 32 for number in (1, 2, 3))
-FACTS = NodeClaims(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2)
+CLAIMS = NodeClaims(members=("10.0.0.1", "fd00::2", "n3.example.test"), forced=2)
 NODES = {"old": (OLD, b""), "both": (NEW, OLD), "new": (NEW, b""), "strange": (STRANGE, b"")}
 
 
-def side(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
+def tls_context(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
     """Return the TLS context that a node uses as server or client."""
     authority, previous = NODES[name]
-    issued = issue_node_certificate(authority, "10.0.0.1", FACTS, previous_ca_key=previous)
+    issued = issue_node_certificate(authority, "10.0.0.1", CLAIMS, previous_ca_key=previous)
     (folder / "certificate").write_bytes(issued.certificate)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -34,8 +34,8 @@ def connect(folder: Path, client: str, server: str) -> ssl.SSLObject:
     up = ssl.MemoryBIO()
     down = ssl.MemoryBIO()
     ends = [
-        side(folder, client, server=False).wrap_bio(down, up),
-        side(folder, server, server=True).wrap_bio(up, down, server_side=True),
+        tls_context(folder, client, server=False).wrap_bio(down, up),
+        tls_context(folder, server, server=True).wrap_bio(up, down, server_side=True),
     ]
     for _ in range(3):
         for end in ends:
@@ -56,7 +56,7 @@ def test_nodes_authenticate_each_other_during_secret_rotation(tmp_path: Path, cl
     peer_certificate = connect(tmp_path, client, server).getpeercert()
     assert peer_certificate is not None
     claims, authority = parse_node_claims(peer_certificate)
-    assert claims == FACTS
+    assert claims == CLAIMS
     assert authority.startswith("ACME Manager embedded storage ")
 
 
@@ -67,7 +67,7 @@ def test_a_node_with_another_secret_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("previous", [b"", OLD])
 def test_node_certificates_are_valid_at_any_time(previous: bytes) -> None:
-    issued = issue_node_certificate(NEW, "10.0.0.1", FACTS, previous_ca_key=previous)
+    issued = issue_node_certificate(NEW, "10.0.0.1", CLAIMS, previous_ca_key=previous)
     everything = x509.load_pem_x509_certificates(issued.authority + issued.certificate)
     assert {certificate.not_valid_before_utc for certificate in everything} == {datetime(1970, 1, 1, tzinfo=UTC)}
     assert {certificate.not_valid_after_utc.year for certificate in everything} == {9999}

@@ -18,7 +18,7 @@ from acme_manager.storage.embedded import parent_watchdog
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.supervisor import PROGRAM_COMPONENT, OpenBaoSupervisor
 
-IMPATIENT = (
+WATCHDOG_WITH_SHORT_TIMEOUT = (
     "import sys, parent_watchdog as watchdog; watchdog.HEARTBEAT_TIMEOUT_SECONDS = 0.01; "
     "watchdog.main(int(sys.argv[1]), ['/bin/sleep', '60'])"
 )
@@ -27,7 +27,7 @@ IMPATIENT = (
 def test_watchdog_stops_program_without_heartbeats() -> None:
     read_fd, write_fd = os.pipe()
     folder = Path(parent_watchdog.__file__).parent
-    argv = [sys.executable, "-c", IMPATIENT, str(read_fd)]
+    argv = [sys.executable, "-c", WATCHDOG_WITH_SHORT_TIMEOUT, str(read_fd)]
     with subprocess.Popen(argv, pass_fds=[read_fd], cwd=folder) as program:
         os.write(write_fd, b"1")
         assert program.wait(timeout=60) < 0

@@ -23,7 +23,7 @@ SECRET = bytes(range(32))
 STRANGE = bytes(range(1, 33))
 
 
-async def held(*listening: trio.abc.Listener, port: int, ring: int) -> PeerDataState:
+async def peer_data_state(*listening: trio.abc.Listener, port: int, ring: int) -> PeerDataState:
     """Return the other member's data state while these listeners accept its connections."""
 
     async def hang_up(stream: trio.abc.Stream) -> None:
@@ -56,16 +56,19 @@ async def secured(port: int, context: ssl.SSLContext) -> trio.abc.Listener:
 
 async def test_unreachable_member_is_distinguished_from_blocked_storage_port() -> None:
     port, ring = free_ports(2, OTHER)
-    assert await held(port=port, ring=ring) is PeerDataState.UNKNOWN
+    assert await peer_data_state(port=port, ring=ring) is PeerDataState.UNKNOWN
     for open_port in (ring, port + 1, port):
         [listener] = await trio.open_tcp_listeners(open_port, host=OTHER)
-        assert await held(listener, port=port, ring=ring) is PeerDataState.HIDDEN
+        assert await peer_data_state(listener, port=port, ring=ring) is PeerDataState.HIDDEN
 
 
 async def test_another_secret_differs_from_a_wrong_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     port, ring = free_ports(2, OTHER)
-    assert await held(await secured(port, tls(tmp_path, STRANGE)), port=port, ring=ring) is PeerDataState.OTHER_SECRET
+    assert (
+        await peer_data_state(await secured(port, tls(tmp_path, STRANGE)), port=port, ring=ring)
+        is PeerDataState.OTHER_SECRET
+    )
     monkeypatch.setattr(certificates, "NOT_AFTER", datetime(2001, 1, 1, tzinfo=UTC))
     expired = tls(tmp_path, SECRET)
     monkeypatch.undo()
-    assert await held(await secured(port, expired), port=port, ring=ring) is PeerDataState.OTHER_TIME
+    assert await peer_data_state(await secured(port, expired), port=port, ring=ring) is PeerDataState.OTHER_TIME

@@ -6,7 +6,7 @@ import hashlib
 
 from acme_manager.storage.embedded.node import POLICY_REVISION, build_role_policies
 
-KNOWN = (6, "092bf1b260c8b183")
+REVISION_AND_DIGEST = (6, "092bf1b260c8b183")
 
 
 def test_a_changed_policy_has_a_new_revision() -> None:
@@ -17,4 +17,4 @@ def test_a_changed_policy_has_a_new_revision() -> None:
         if "#" not in line
     )
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
-    assert (POLICY_REVISION, digest) == KNOWN, "raise POLICY_REVISION, and note both here"
+    assert (POLICY_REVISION, digest) == REVISION_AND_DIGEST, "raise POLICY_REVISION, and note both here"

@@ -19,7 +19,7 @@ NOW = int(datetime(2026, 12, 22, 12, tzinfo=UTC).timestamp())
 DAY = 86_400
 
 
-class FakeKeeper:
+class FakeAdminClient:
     """The admin client of an active OpenBao that has generated its own certificate."""
 
     def __init__(self, active: int = NOW) -> None:
@@ -43,7 +43,7 @@ class FakeKeeper:
 
 
 async def test_new_certificate_is_replicated_before_activation() -> None:
-    bao = FakeKeeper()
+    bao = FakeAdminClient()
     for _ in range(3):
         await replace_raft_certificate(cast("BaoAdminClient", bao), KEY)
     first, second = bao.writes
@@ -57,7 +57,7 @@ async def test_new_certificate_is_replicated_before_activation() -> None:
 async def test_raft_certificate_is_deterministic_and_always_valid() -> None:
     certificates = set()
     for _ in range(2):
-        bao = FakeKeeper()
+        bao = FakeAdminClient()
         await replace_raft_certificate(cast("BaoAdminClient", bao), KEY, alone=True)
         [key] = bao.keyring["keys"]
         assert bao.keyring["active_key_id"] == key["id"]
@@ -71,4 +71,4 @@ async def test_raft_certificate_is_deterministic_and_always_valid() -> None:
     ("since", "expected"), [(0, False), (-400 * DAY, False), (7200, True), (30, True), (-40 * 365 * DAY, True)]
 )
 async def test_an_active_node_whose_clock_was_corrected_is_noticed(since: int, expected: bool) -> None:
-    assert await has_clock_changed_since_election(cast("BaoAdminClient", FakeKeeper(NOW + since))) is expected
+    assert await has_clock_changed_since_election(cast("BaoAdminClient", FakeAdminClient(NOW + since))) is expected

@@ -97,7 +97,7 @@ async def test_hanging_snapshot_folder_is_reported_without_blocking(
 
     monkeypatch.setattr(SnapshotSchedule, "find_latest_snapshot_time", hang)
     try:
-        await until_told(tmp_path, "the directory does not respond")
+        await wait_for_problem(tmp_path, "the directory does not respond")
     finally:
         finished.set()
 
@@ -109,16 +109,16 @@ async def test_a_folder_that_only_the_service_can_not_write_to_has_a_remedy(
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
     monkeypatch.setattr(SnapshotSchedule, "find_latest_snapshot_time", refuse)
-    await until_told(
+    await wait_for_problem(
         tmp_path, f"as root: chown {get_user_name(os.geteuid())} {tmp_path}; systemctl edit acme-manager, "
     )
 
 
 async def test_follower_reports_missing_recent_snapshot(tmp_path: Path) -> None:
-    await until_told(tmp_path, f"no recent snapshot in {tmp_path}", interval=0.0)
+    await wait_for_problem(tmp_path, f"no recent snapshot in {tmp_path}", interval=0.0)
 
 
-async def until_told(folder: Path, words: str, interval: float = 3600.0) -> None:
+async def wait_for_problem(folder: Path, words: str, interval: float = 3600.0) -> None:
     """Wait until a follower with this snapshot folder reports a problem that contains the text."""
     problems = dict[str, str]()
 

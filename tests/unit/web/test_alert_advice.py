@@ -1,6 +1,6 @@
 """Each alert of docs/operations/alert-runbooks.md is shown with its remedy until the cause is fixed.
 
-Alerts that need real servers are in tests/integration/test_troubles.py.
+Alerts that need real servers are in tests/integration/test_runbook_advice.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.api.test_forecast import issued
 from tests.unit.api.world import Api, open_api
-from tests.unit.services.world import ALICE, NOW, MovableClock, wish
+from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.web.browser import Browser, administrator, owner
 
 ACME = "urn:ietf:params:acme:error:"
@@ -125,7 +125,7 @@ async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
 
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
     async with open_api() as api:
-        view, settings, findings = Desk(api, await administrator(api)), api.services.settings, api.world.findings
+        view, settings, findings = AdminView(api, await administrator(api)), api.services.settings, api.world.findings
         issuers = {
             **settings.issuers,
             "bare": attrs.evolve(settings.issuers["bare"], type="vault-pki", restricted=True),
@@ -151,7 +151,7 @@ async def test_exposed_key_and_late_acme_client_alert_until_certificate_is_repla
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         admin, certificates = await administrator(api), api.world.state.certificates
-        record = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
+        record = (await api.world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
         disclosure = KeyDisclosure(certificate=record.id.key, key=derive_key_identifier(record), found_at=0)
         api.world.state.disclosures.publish(record.id.key, disclosure)
         (alerts,) = (await admin.json()).json["wrong"]
@@ -174,7 +174,7 @@ PARTS = (
 
 
 @attrs.frozen
-class Desk:
+class AdminView:
     """An administrator's view of a node."""
 
     api: Api
@@ -222,8 +222,8 @@ class Node(SingleNode):
 async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        view = Desk(api, await administrator(api))
-        record = (await api.world.certificates.request(ALICE, wish(domain="a.example"))).certificate
+        view = AdminView(api, await administrator(api))
+        record = (await api.world.certificates.request(ALICE, certificate_params(domain="a.example"))).certificate
         has = partial(InstalledCertificate, issuer=record.issuer, domain=record.domain, name=record.name)
         current = has(fingerprint=record.fingerprint, served=ServedCertificateProbe(ok=True, serial=record.serial))
         clock.at += timedelta(hours=2)
@@ -249,7 +249,7 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
 async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
     node = Node()
     async with open_api(cluster=node) as api:
-        view = Desk(api, await administrator(api))
+        view = AdminView(api, await administrator(api))
         for known, reason in (
             ("cluster", errors.NotLeader("nobody leads")),
             ("cluster without storage", errors.StorageUnavailable("Vault is sealed")),
@@ -282,7 +282,7 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
 async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
-        view = Desk(api, await administrator(api))
+        view = AdminView(api, await administrator(api))
         services, findings = api.services, api.world.findings
         with case("what a node needs"):
             for part in PARTS:

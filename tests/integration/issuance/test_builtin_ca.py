@@ -112,7 +112,7 @@ async def test_private_ca_authenticates_services_until_revocation(tmp_path: Path
             with case("a server's certificate is none for clients"):
                 assert await status(agent, "private-server") == httpx.codes.BAD_REQUEST
             with case("other servers accept it, too"):
-                await for_others(agent)
+                await check_haproxy_and_apache(agent)
             await agent.once()
             assert hook_log.read_text() == "x\n"
             with case("all programs of a host without certificates trust a server"):
@@ -163,7 +163,7 @@ async def status(agent: Agent, role: str) -> int:
     return answer.status_code
 
 
-async def for_others(agent: Agent) -> None:
+async def check_haproxy_and_apache(agent: Agent) -> None:
     """Present a client certificate to HAProxy and Apache, configured as in the manual."""
     server, client_dir = agent.certificates / "private-server" / NAME, agent.certificates / "private-client"
     trust, [haproxy_port, apache_port] = HAPROXY.replace("CA.", f"{client_dir}/CA."), free_ports(2)
@@ -271,7 +271,9 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
             world.base.issuers.replace_all({"house": ConfiguredIssuer(config, issuer)})
             stored = StoredCertificate(certificate=Certificate(owner="o", issuer="house", domain="worker"), cert=stolen)
             assert await world.removal.revocations.revoker.revoke(stored)
-            await bao.api("POST", "pki/issuers/import/bundle", {"pem_bundle": without_lists(clock.at)})
+            await bao.api(
+                "POST", "pki/issuers/import/bundle", {"pem_bundle": make_intermediate_without_crl_sign(clock.at)}
+            )
             assert await signer() == second, "earlier releases have brought some that may not sign lists"
             await bao.api("DELETE", "sys/mounts/pki")
             assert await signer() == second
@@ -282,7 +284,7 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
             assert any(crl.get_revoked_certificate_by_serial_number(serial) for crl in crls)
 
 
-def without_lists(begin: datetime) -> str:
+def make_intermediate_without_crl_sign(begin: datetime) -> str:
     """Return an intermediate that may not sign CRLs, with its key and root."""
     key, request = prepare_intermediate_csr("")
     return key + CRL_PEM_BLOCK.sub("", sign(*new_root(), request, begin, {x509.KeyUsage: None}))

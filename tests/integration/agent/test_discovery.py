@@ -20,7 +20,7 @@ from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.keys import key_to_pem
 from tests.integration.agent.test_adopt import SERVER, certbot, serve
-from tests.integration.client.test_one_line import ADDRESS, TLS, Administrator, shown, web_host
+from tests.integration.client.test_install_command import ADDRESS, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind
@@ -28,7 +28,7 @@ from tests.parts.node import API_KEY, node
 from tests.parts.openbao import openbao
 from tests.parts.pebble import pebble
 from tests.parts.program import LOOPBACK, free_port
-from tests.unit.domain.test_pem_files import KEY, made, pem
+from tests.unit.domain.test_pem_files import KEY, make_certificate, pem
 
 NAMES = ("www.example.test", "shop.example.test", "old.example.test")
 
@@ -76,7 +76,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
         for name, place in ((NAMES[1], f".acme.sh/{NAMES[1]}_ecc/fullchain.cer"), (NAMES[2], "ssl/old.crt")):
             path = tmp_path / place
             path.parent.mkdir(parents=True)
-            path.write_text(pem(made(name, name, by="Old CA" if "acme" in place else "")))
+            path.write_text(pem(make_certificate(name, name, by="Old CA" if "acme" in place else "")))
             path.with_suffix(".key").write_text(key_to_pem(KEY))
             files += [path, path.with_suffix(".key")]
         blocks = zip(NAMES, files[::2], files[1::2], strict=True)
@@ -116,6 +116,6 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
                 issued = leaf((await api.get(f"/api/v1/certificate/ca/{name}")).json()).public_bytes(Encoding.DER)
             done = await host.enter(await admin.line(f"alice/ca/{name}"), "-yes")
             assert done.returncode == 0, done.stdout
-            assert shown(name) == issued
+            assert served_certificate(name) == issued
         await agent.once("-client.tls-skip-verify")
         assert "unknown" not in {state for state, _ in (await states()).values()}

@@ -154,7 +154,7 @@ class Administrator:
         return text in unescape((await self.client.get("/ui/host-add", params={"certificate": certificate})).text)
 
 
-def shown(name: str) -> bytes:
+def served_certificate(name: str) -> bytes:
     """Return the certificate that the host serves for a name, in DER."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -168,7 +168,7 @@ def shown(name: str) -> bytes:
 async def is_plain() -> bool:
     """Return True if nothing listens on the host's port 443."""
     try:
-        shown("example.test")
+        served_certificate("example.test")
     except ConnectionRefusedError:
         return True
     return False
@@ -204,7 +204,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
         done = await host.enter(line, "-yes")
         assert done.returncode == 0, done.stdout
         assert "For renewals, run" in done.stdout
-        assert shown("www.example.test") == issued
+        assert served_certificate("www.example.test") == issued
         await eventually(lambda: admin.sees(key, "installed · serving on :443 ✓"))
 
         with case("a second use"):
@@ -222,7 +222,7 @@ async def test_install_command_makes_nginx_serve_a_certificate_and_the_ui_confir
             assert done.returncode == 0, done.stdout
             summary = done.stdout.partition("shop.example.test is installed")[2]
             assert "pebble/www.example.test is not served" in summary, done.stdout
-            assert (shown("shop.example.test"), shown("www.example.test")) == (other, issued)
+            assert (served_certificate("shop.example.test"), served_certificate("www.example.test")) == (other, issued)
             assert (host.folder / "etc/acme-manager/token").read_bytes() == before[
                 host.folder / "etc/acme-manager/token"
             ]
@@ -260,7 +260,7 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
             await admin.send("login", secret=API_KEY)
             done = await host.enter(await admin.line(f"alice/pebble/{name}"), "-yes")
         assert done.returncode == 0, done.stdout
-        assert shown(name) == issued
+        assert served_certificate(name) == issued
 
         first.program.kill()
         leader = await cluster.wait_for_leader(cluster.others(first))
@@ -269,7 +269,7 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
             (await owner.put("/api/v1/certificate", json=edited)).raise_for_status()
         await issue(leader, new)
         assert await host.run_agent() == 0
-        names = x509.load_der_x509_certificate(shown(new)).extensions
+        names = x509.load_der_x509_certificate(served_certificate(new)).extensions
         san = names.get_extension_for_class(x509.SubjectAlternativeName).value
         assert set(san.get_values_for_type(x509.DNSName)) == {name, new}
         assert not list(host.folder.rglob(f"pebble/{new}*")), "the other certificate is not for this host"

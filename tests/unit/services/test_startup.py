@@ -24,7 +24,7 @@ from acme_manager.errors import (
     OperationInProgress,
     RateLimited,
 )
-from tests.unit.services.world import ALICE, World, open_world, wish
+from tests.unit.services.world import ALICE, World, certificate_params, open_world
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
@@ -52,11 +52,11 @@ def outcomes(world: World) -> list[tuple[str, str]]:
 async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None:
     go = trio.Event()
     async with open_world(before=held("order", go)) as world:
-        assert await world.certificates.begin_request(ALICE, wish(domain="EXAMPLE.com")) == EXAMPLE
+        assert await world.certificates.begin_request(ALICE, certificate_params(domain="EXAMPLE.com")) == EXAMPLE
         assert outcomes(world) == [("running", "requested")]
-        assert await world.certificates.begin_request(ALICE, wish()) == EXAMPLE  # joins
+        assert await world.certificates.begin_request(ALICE, certificate_params()) == EXAMPLE  # joins
         with pytest.raises(OperationInProgress):
-            await world.certificates.begin_request(ALICE, wish(san="www.example.com"))
+            await world.certificates.begin_request(ALICE, certificate_params(san="www.example.com"))
         go.set()
         await settle(world)
         assert outcomes(world) == [("issued", "requested")]
@@ -67,14 +67,14 @@ async def test_a_request_is_shown_as_under_way_as_soon_as_it_has_begun() -> None
 async def test_invalid_request_fails_immediately_and_starts_no_job() -> None:
     async with open_world() as world:
         certificates = world.certificates
-        await certificates.request(ALICE, wish())
+        await certificates.request(ALICE, certificate_params())
         calls: Sequence[tuple[type[Exception], Callable[[], Awaitable[object]]]] = (
-            (CertificateExists, lambda: certificates.begin_request(ALICE, wish())),
-            (InvalidRequest, lambda: certificates.begin_request(ALICE, wish(name="n", issuer="no such"))),
-            (NameNotAllowed, lambda: certificates.begin_request(NARROW, wish(name="n"))),
+            (CertificateExists, lambda: certificates.begin_request(ALICE, certificate_params())),
+            (InvalidRequest, lambda: certificates.begin_request(ALICE, certificate_params(name="n", issuer="no such"))),
+            (NameNotAllowed, lambda: certificates.begin_request(NARROW, certificate_params(name="n"))),
             (NameNotAllowed, lambda: certificates.begin_renewal(NARROW, EXAMPLE)),
             (CertificateNotFound, lambda: certificates.begin_renewal(BOB, EXAMPLE)),
-            (CertificateNotFound, lambda: certificates.begin_update(BOB, wish())),
+            (CertificateNotFound, lambda: certificates.begin_update(BOB, certificate_params())),
             (
                 CertificateNotFound,
                 lambda: world.removal.delete(CertificateId("alice", name="n"), revoke=True, wait=False),
@@ -91,9 +91,9 @@ async def test_invalid_request_fails_immediately_and_starts_no_job() -> None:
 async def test_rate_limit_fails_immediately_and_joining_a_job_needs_no_slot() -> None:
     go = trio.Event()
     async with open_world(common=LIMITED, before=held("order", go)) as world:
-        await world.certificates.begin_request(ALICE, wish())
+        await world.certificates.begin_request(ALICE, certificate_params())
         await trio.testing.wait_all_tasks_blocked()  # it has taken the only slot
-        await world.certificates.begin_request(ALICE, wish())
+        await world.certificates.begin_request(ALICE, certificate_params())
         go.set()
         await settle(world)
         with pytest.raises(RateLimited):
@@ -105,10 +105,10 @@ async def test_rate_limit_fails_immediately_and_joining_a_job_needs_no_slot() ->
 
 async def test_metadata_changes_apply_immediately_and_other_changes_place_an_order() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
-        await world.certificates.begin_update(ALICE, wish(labels="team=web"))
+        await world.certificates.request(ALICE, certificate_params())
+        await world.certificates.begin_update(ALICE, certificate_params(labels="team=web"))
         assert world.certificates.get_metadata(EXAMPLE).labels == "team=web"
-        await world.certificates.begin_update(ALICE, wish(san="www.example.com"))
+        await world.certificates.begin_update(ALICE, certificate_params(san="www.example.com"))
         assert outcomes(world)[0] == ("running", "requested")
         await settle(world)
         assert world.certificates.get_metadata(EXAMPLE).san == "www.example.com"
@@ -119,7 +119,7 @@ async def test_error_of_an_unawaited_job_is_recorded_in_the_attempts() -> None:
         raise IssuanceFailed("the CA says no")
 
     async with open_world(before=fail) as world:
-        await world.certificates.begin_request(ALICE, wish())
+        await world.certificates.begin_request(ALICE, certificate_params())
         await settle(world)
         (noted,) = world.certificates.get_attempts(EXAMPLE)
         assert (noted["outcome"], noted["error"]) == ("failed", "the CA says no")
@@ -127,11 +127,11 @@ async def test_error_of_an_unawaited_job_is_recorded_in_the_attempts() -> None:
 
 async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() -> None:
     async with open_world() as world:
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         await world.removal.delete(EXAMPLE, revoke=False, wait=False)  # its certificate stays valid
         assert world.certificates.list(CertificateAccessFilter("alice")) == []
 
-        await world.certificates.request(ALICE, wish())
+        await world.certificates.request(ALICE, certificate_params())
         revoke = world.ca.revoke_certificate
 
         async def refuse(_certificate: str, _reason: int | None = None, **_more: object) -> None:
@@ -156,5 +156,5 @@ async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() 
 async def test_follower_starts_no_job(autojump_clock: trio.testing.MockClock) -> None:
     async with open_world(lead=False) as world:
         with pytest.raises(NotLeader):
-            await world.certificates.begin_request(ALICE, wish())
+            await world.certificates.begin_request(ALICE, certificate_params())
         assert world.issuing.attempts.latest_attempts(EXAMPLE) == []

@@ -32,7 +32,7 @@ from tests.parts.openbao import CERTIFICATES, ENGINE, POLICY, product
 from tests.parts.program import PATIENCE
 
 ROLE = "auth/approle/role/acme-manager"
-TOLD_ON_READY = {"rights", "token uses", "secret id"}
+ALERTS_IN_READINESS_PROBE = {"rights", "token uses", "secret id"}
 
 
 @attrs.frozen(kw_only=True)
@@ -52,7 +52,7 @@ class Operator:
             visible = {"home": any(alert["title"] == runbook.format_title(*names) for alert in home["troubles"])}
             if visible["home"]:
                 assert any(runbook.alert_advice in alert["detail"] for alert in home["troubles"])
-            if trouble in TOLD_ON_READY:
+            if trouble in ALERTS_IN_READINESS_PROBE:
                 readiness = (await self.client.get("/ready")).json()["parts"].get(trouble, "ok")
                 visible["ready"] = runbook.alert_advice in readiness
                 metrics = (await self.client.get("/metrics")).text
@@ -68,7 +68,7 @@ class Operator:
         assert await nowhere()
         self.reload()
         await eventually(everywhere)
-        assert trouble not in TOLD_ON_READY or runbook.advice in self.site.node.program.log()
+        assert trouble not in ALERTS_IN_READINESS_PROBE or runbook.advice in self.site.node.program.log()
         yield runbook
         self.reload()
         await eventually(nowhere)
