@@ -500,9 +500,9 @@ class PlanExecutor:
             return await trio.to_thread.run_sync(change_files)
         except InstallRefused:  # nothing has changed
             # Without this reset, the post-deployment commands would run needlessly.
-            await self.context.state_file.apply_change(
+            await self.context.state_file.apply_change(  # noqa: ASYNC120
                 lambda state: state.with_deployments({step.identity: previous_deployment})
-            )  # noqa: ASYNC120
+            )
             raise
 
     async def _record_existing_installation(

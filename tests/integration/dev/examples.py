@@ -14,6 +14,7 @@ import trio
 
 from tests.integration.dev.server import READY, dev_server
 from tests.parts.manual import run_for_dev
+from tests.parts.program import PATIENCE
 
 VARIABLES = ("URL", "TOKEN", "API_KEY")
 
@@ -27,7 +28,8 @@ async def run_pages(folder: Path, pages: list[str]) -> list[str]:
         try:
             return await run_for_dev(folder, server.variables, pages)
         finally:
-            await server.stop()
+            with trio.move_on_after(PATIENCE, shield=True):
+                await server.stop()
 
 
 def main() -> None:
