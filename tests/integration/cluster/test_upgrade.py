@@ -69,9 +69,8 @@ async def wait_until_usable(cluster, token):
         async with node.client(token) as client:
 
             async def issuers_are_healthy(client=client):
-                return all(
-                    issuer.get("health", {}).get("ok") for issuer in (await client.get("/api/v1/issuers")).json()
-                )
+                response = await client.get("/api/v1/issuers")
+                return response.is_success and all(issuer.get("health", {}).get("ok") for issuer in response.json())
 
             await eventually(issuers_are_healthy)
 
