@@ -29,12 +29,14 @@ def _without(*folders: str) -> tuple[str, ...]:
     return tuple(f"--ignore={folder}" for folder in folders)
 
 
-# Five runs mostly wait, and three only compute. Two of those three need only Python, so CI starts them while it
+# Five runs mostly wait, and four only compute. Three of those four need only Python, so CI starts them while it
 # installs the programs for the others. They run at low priority, so that all runs finish at about the same time.
 _CLUSTERS = ("tests/integration/cluster",)
 _HOSTS = tuple(f"tests/integration/{folder}" for folder in ("agent", "client"))
 _SERVERS = tuple(f"tests/integration/{folder}" for folder in ("api", "dev", "dns", "issuance", "storage"))
-_NODE = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api", "issuance", "ring", "services"))
+_NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
+_NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
+_NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
 _VIRTUAL = ("tests/laws", "tests/simulation")
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))
 _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
@@ -48,7 +50,7 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
 SELECTIONS = {
     "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
     "usual": (tuple(f"tests/integration/{folder}" for folder in ("api", "dns", "issuance")), _NODE, _VIRTUAL, _OTHERS),
-    "python": (_NODE, _VIRTUAL),
+    "python": (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL),
     "programs": (
         ("tests/integration", *_without(*_CLUSTERS, *_HOSTS, *_SERVERS)),
         _HOSTS,
@@ -59,7 +61,7 @@ SELECTIONS = {
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
-_COMPUTING = (_NODE, _VIRTUAL)
+_COMPUTING = (_NODE, _NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL)
 _WITH_VAULT = ("all", "programs")
 # The storage contract through a standby, logins, and the manual. Nodes use Vault only through that contract, so
 # clusters with agents run on Vault only in long runs.
