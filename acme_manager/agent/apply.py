@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.config.model import ConfiguredCertificate
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.destinations import DestinationProgram, request_csr_from_device
+from acme_manager.agent.destinations.program import DestinationProgram, request_csr_from_device
 from acme_manager.agent.diff import (
     DEFAULT_KEY_TYPE,
     digest_configured_settings,
@@ -36,13 +36,8 @@ from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versi
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.hooks import try_defer_revocation
 from acme_manager.agent.planning import PlannedStep, StepAction
-from acme_manager.agent.server.client import (
-    KeyRefused,
-    OrderFailed,
-    ServerRejectedRequest,
-    build_request_from_config,
-    build_request_params,
-)
+from acme_manager.agent.server.client import build_request_from_config, build_request_params
+from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
 from acme_manager.agent.state.model import DEPLOYMENT_BACKOFF, CertificateStateEntry, LocalDeploymentState
 from acme_manager.domain.certificate import AGENT_EDITS, Certificate, StoredCertificate

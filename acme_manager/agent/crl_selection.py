@@ -18,7 +18,8 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 
-from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.domain.crl_bundle import BundledCrl, CrlSigner, parse_crl_bundle
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.ports.clock import Clock

@@ -31,7 +31,7 @@ from acme_manager.agent.planning import (
     may_affect_other_hosts,
     would_reinstall_rolled_back_version,
 )
-from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
 from acme_manager.agent.state.model import ConfigListing
 from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate

@@ -9,8 +9,9 @@ import httpx
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.server.client import HostEnrollment, ServerRejectedRequest, open_server_client
+from acme_manager.agent.server.client import HostEnrollment, open_server_client
 from acme_manager.agent.server.credentials import RenewedTokenStore, build_enrollment_connection_settings
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.verification.probe import parse_probe_target, verify_served_certificate
 from acme_manager.errors import NotAuthenticated

@@ -17,7 +17,8 @@ import trio
 from acme_manager.agent.adopt import list_files_recursively
 from acme_manager.agent.flags import PASSWORD_HINT
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
-from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.domain.discovery import build_discovery_report_from_file
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, InvalidRequest, NotFound

@@ -29,15 +29,14 @@ from acme_manager.agent.config.load import (
 )
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.context import RunContext
-from acme_manager.agent.destinations import (
+from acme_manager.agent.destinations.delivery import DestinationDeliveryPass
+from acme_manager.agent.destinations.program import file_changed_at
+from acme_manager.agent.destinations.results import (
     DeliveryPassResult,
-    DeliveryPassScheduler,
-    DestinationDeliveryPass,
-    RedeliveryTracker,
     build_destination_reports,
-    file_changed_at,
     summarize_delivery_pass,
 )
+from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.flags import AgentFlags
@@ -60,21 +59,15 @@ from acme_manager.agent.planning import (
     plan_steps,
 )
 from acme_manager.agent.resources import ReusableResource
-from acme_manager.agent.server.client import (
-    CertificateChangeEvent,
-    PreferredServerSelector,
-    ServerClient,
-    ServerConnectionSettings,
-    ServerRejectedRequest,
-    ServerUnavailable,
-    open_server_client,
-)
+from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
+from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
     add_saved_node_urls,
     build_connection_settings,
     save_node_urls,
 )
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import (
     HostReportSender,
     build_host_report,

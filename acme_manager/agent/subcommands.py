@@ -29,7 +29,8 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning import FailedServerQuery, PlannedStep, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner, certificate_identity
-from acme_manager.agent.server.client import ServerClient, ServerRejectedRequest, build_request_from_config
+from acme_manager.agent.server.client import ServerClient, build_request_from_config
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import open_state_file

@@ -20,7 +20,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.crl_selection import CrlSelector
 from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import read_text_or_empty
-from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
 from acme_manager.domain.crl_bundle import BundledCrl, parse_crl_bundle
 from acme_manager.domain.host_report import MAX_CRLS

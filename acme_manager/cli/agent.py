@@ -18,7 +18,7 @@ import trio
 from acme_manager.agent import daemon
 from acme_manager.agent.config.ineffective import find_ineffective_flags
 from acme_manager.agent.config.load import load_agent_config
-from acme_manager.agent.destinations import find_broken_destination_programs, find_unverifiable_destinations
+from acme_manager.agent.destinations.program import find_broken_destination_programs, find_unverifiable_destinations
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner, are_all_server_unavailable
 from acme_manager.build import version_block

@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry
 
 import acme_manager
 from acme_manager.agent.config.model import Destination
-from acme_manager.agent.destinations import DestinationProgram
+from acme_manager.agent.destinations.program import DestinationProgram
 from acme_manager.config.model import Plugin
 from acme_manager.observability import logs
 from acme_manager.plugin_runner import SHIPPED_PLUGIN_INTERPRETER, PluginMetrics, PluginRunner, locate_shipped_plugin

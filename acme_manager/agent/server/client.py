@@ -8,13 +8,11 @@ determines its outcome.
 from __future__ import annotations
 
 import random
-import socket
-import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any, TypeVar
-from urllib.parse import quote, urlencode, urljoin, urlsplit
+from urllib.parse import quote, urlencode
 
 import attrs
 import httpx
@@ -26,35 +24,54 @@ from acme_manager import __version__
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, ListedCertificate
 from acme_manager.agent.diff import DEFAULT_KEY_TYPE
 from acme_manager.agent.resources import ReusableResource
+from acme_manager.agent.server.connection import (
+    CONNECT_TIMEOUT_SECONDS,
+    READ_TIMEOUT_SECONDS,
+    PreferredServerSelector,
+    ServerConnectionSettings,
+)
+from acme_manager.agent.server.errors import (
+    API_PREFIX,
+    OrderFailed,
+    ServerRejectedRequest,
+    ServerUnavailable,
+    build_key_refused_error,
+    describe_connection_error,
+    describe_unexpected_response,
+    extract_error_message,
+    parse_problem_document,
+    parse_retry_after_header,
+    strip_secrets_from_url,
+)
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_certificate_from_json
-from acme_manager.domain.encoding import parse_json_object_or_none
 from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.domain.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.times import parse_http_date
-from acme_manager.errors import AcmeManagerError, OrderInProgress
+from acme_manager.errors import OrderInProgress
 from acme_manager.net.errors import (
     CLIENT_CERTIFICATE_REQUIRED_MESSAGE,
-    choose_untrusted_certificate_advice,
-    describe_html_page,
-    find_certificate_verification_error,
-    iter_error_chain,
 )
 from acme_manager.net.pool import ProxyAwareHttpTransport
-from acme_manager.net.proxy_transport import PROXY_HINT_EXTENSION
 from acme_manager.net.tls import create_client_tls_context
 from acme_manager.util.backoff import Backoff
-from acme_manager.util.systemd import format_flag_change_hint
 
 _log = structlog.get_logger(__name__)
-
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}
 _MAX_CONNECTIONS = 16  # more than the number of concurrent steps in a run
 _IDLE_CONNECTION_SECONDS = 30.0
 _RESTORE_TIMEOUT_SECONDS = 120.0
 _OUTDATED_HOST_USES = {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.ARRIVING}
+T = TypeVar("T")
+_DISCOVERY_BATCH_SIZE = 200  # certificates in a request
+_FAILOVER_READ_TIMEOUT_SECONDS = 10.0  # applies while there is another server to try
+_RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
+_REQUEST_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
+_IN_PROGRESS_PROBLEMS = ("/problems/order-under-way", "/problems/operation-in-progress")
+_NO_LEADER_PROBLEMS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing was done
+_OUTCOME_UNKNOWN_PROBLEM = "/problems/outcome-unknown"  # the leader was lost during the request
 
 
 class CertificateChangeEvent(msgspec.Struct, frozen=True):
@@ -90,7 +107,8 @@ class HostEnrollment(msgspec.Struct, frozen=True):
 class ServerClient:
     """A client for the server's API. Its methods raise ServerUnavailable and ServerRejectedRequest.
 
-    Methods that wait for a CA raise OrderUnderWay if the order takes too long; repeating the request joins that order.
+    Methods that wait for a CA raise OrderInProgress if the order takes too long; repeating the request joins that
+    order.
     """
 
     def __init__(
@@ -136,7 +154,7 @@ class ServerClient:
         for url in self._urls:
             try:
                 response = await self._http_client.get(
-                    url.removesuffix(_API_PREFIX) + UPGRADE_SCRIPT_PATH,
+                    url.removesuffix(API_PREFIX) + UPGRADE_SCRIPT_PATH,
                     timeout=httpx.Timeout(READ_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
                 )
             except httpx.HTTPError as error:
@@ -148,7 +166,7 @@ class ServerClient:
                     f"{UPGRADE_SCRIPT_PATH}"
                 )
                 raise ServerRejectedRequest(
-                    f"{_strip_secrets_from_url(url)} does not provide the agent's upgrade script: {advice}",
+                    f"{strip_secrets_from_url(url)} does not provide the agent's upgrade script: {advice}",
                     response.status_code,
                 )
             if response.is_success and response.headers.get("Content-Type", "").startswith("text/plain"):
@@ -363,7 +381,7 @@ class ServerClient:
                 if response.status_code not in {*_RETRYABLE_STATUSES, *self._common.http_client_retry_status_code}:
                     return self._decode_json_or_raise(response)
                 last_error = extract_error_message(response)
-                retry_after = _parse_retry_after_header(response)
+                retry_after = parse_retry_after_header(response)
                 self._switch_to_next_server()
             all_servers_tried = (attempt + 1) % len(self._urls) == 0
             if all_servers_tried and attempt < self._common.http_client_retry_max and not long_poll_timeout:
@@ -393,7 +411,7 @@ class ServerClient:
                     raise
                 raise leader_change from error  # the first attempt succeeded: the next run finds the result
             if attempt < self._common.http_client_retry_max:
-                await trio.sleep(self._compute_retry_delay(attempt, leader_change.pause))
+                await trio.sleep(self._compute_retry_delay(attempt, leader_change.retry_after))
         assert leader_change is not None, "there is at least one attempt"
         raise leader_change
 
@@ -425,16 +443,16 @@ class ServerClient:
             )
             if (
                 response.status_code == httpx.codes.SERVICE_UNAVAILABLE
-                and _parse_problem_document(response).get("type") in retryable_types
+                and parse_problem_document(response).get("type") in retryable_types
             ):
                 self._switch_to_next_server()
                 raise _LeaderChangeInProgress(
-                    f"{method} {path}: {extract_error_message(response)}", _parse_retry_after_header(response)
+                    f"{method} {path}: {extract_error_message(response)}", parse_retry_after_header(response)
                 )
-            if response.is_error and is_key_rejection_problem(_parse_problem_document(response)):
-                raise _build_key_refused_error(response, str((body or {}).get("csr", "")))
+            if response.is_error and is_key_rejection_problem(parse_problem_document(response)):
+                raise build_key_refused_error(response, str((body or {}).get("csr", "")))
             if response.status_code in _RETRYABLE_STATUSES:
-                if _parse_problem_document(response).get("type") in _IN_PROGRESS_PROBLEMS:
+                if parse_problem_document(response).get("type") in _IN_PROGRESS_PROBLEMS:
                     raise OrderInProgress(f"{method} {path}: {extract_error_message(response)}")
                 is_order_failure = response.status_code == httpx.codes.INTERNAL_SERVER_ERROR
                 error_class = OrderFailed if is_order_failure else ServerUnavailable
@@ -587,196 +605,9 @@ def build_request_params(certificate: ConfiguredCertificate | Certificate, **ove
     return {name: value for name, value in params.items() if value}
 
 
-PIN_MISMATCH_VERIFY_CODE = -1  # `verify_code` of the error raised when the pinned key does not match
-_API_PREFIX = "/api/v1"
-_CHECK_URL_ADVICE = "check that -client.manager-url is the URL of the server's API"
-
-
-def describe_connection_error(
-    server_url: str, error: httpx.HTTPError, settings: ServerConnectionSettings | None = None
-) -> str:
-    """Describe why a server did not respond, with a remedy if one is known."""
-    detail = " in time" if isinstance(error, httpx.TimeoutException) else f": {str(error) or type(error).__name__}"
-    # If a proxy is configured, its own error says so.
-    if isinstance(error, httpx.ConnectTimeout) or any(
-        isinstance(cause, socket.gaierror) for cause in iter_error_chain(error)
-    ):
-        proxy_setting = (
-            f"{urlsplit(server_url).scheme}_proxy (for the service: in /etc/default/acme-manager-client, then restart "
-            "it)"
-        )
-        return (
-            f"{server_url} did not answer{detail}; if this host needs a proxy to reach the server, set {proxy_setting}"
-        )
-    return f"{server_url} did not answer{detail}{_suggest_connection_remedy(error, settings)}"
-
-
-def _suggest_connection_remedy(error: httpx.HTTPError, settings: ServerConnectionSettings | None) -> str:
-    apply_hint = (
-        " for `setup`, and run it again"
-        if settings and settings.for_setup
-        else format_flag_change_hint("acme-manager-client")
-    )
-    if isinstance(error, httpx.ProxyError):
-        return "; after changing the proxy variable, restart the agent"
-    if str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE and settings and settings.client_certificate_file:
-        return (
-            f"; the server rejected the client certificate {settings.client_certificate_file}. Append the intermediate "
-            "certificates to that file, and check that their root is in the server's tls.client_ca_file"
-        )
-    if str(error) == CLIENT_CERTIFICATE_REQUIRED_MESSAGE:
-        return f"; set -client.tls-cert-file and -client.tls-key-file{apply_hint}"
-    untrusted = find_certificate_verification_error(error)
-    if untrusted is None:
-        return ""
-    if untrusted.verify_code == PIN_MISMATCH_VERIFY_CODE:
-        return (
-            "; if a proxy inspects TLS, exempt the server from inspection; if the server has a new key, change "
-            f"-client.tls-pinned-key{apply_hint}"
-        )
-    return choose_untrusted_certificate_advice(
-        untrusted,
-        "; if the server's certificate is self-signed, set -client.tls-pinned-key (for `setup`: -pinned-key) to the "
-        "tls_key value in the server's log; otherwise set -client.tls-ca-file to a file with the certificate of the "
-        f"server's CA{apply_hint}",
-        f"; set -client.manager-url to a host name that the server's certificate covers{apply_hint}",
-    )
-
-
-def extract_error_message(response: httpx.Response) -> str:
-    """Return the error message in a response, or a description of the response if it has none.
-
-    The message is taken from the fields that this server and the Go original use. The API token is masked, because some
-    servers echo the request.
-    """
-    candidates = [_parse_problem_document(response).get(member) for member in ("detail", "error", "err")]
-    text = next(
-        (candidate for candidate in candidates if isinstance(candidate, str) and candidate), None
-    ) or describe_unexpected_response(response)
-    token = response.request.headers.get("Authorization", "").removeprefix("Bearer ")
-    return text.replace(token, "***") if token else text
-
-
-def describe_unexpected_response(response: httpx.Response) -> str:
-    """Describe a response that does not come from the API: its content, and the URL that sent it."""
-    url = _strip_secrets_from_url(str(response.request.url))
-    status = f"(HTTP status {response.status_code})"
-    advice = response.extensions.get(PROXY_HINT_EXTENSION) or ("" if response.is_server_error else _CHECK_URL_ADVICE)
-    if response.has_redirect_location:
-        target = _strip_secrets_from_url(urljoin(url, response.headers["Location"]))
-        path = url.partition(_API_PREFIX)[2]
-        api_has_moved = target.endswith(_API_PREFIX + path)
-        apply_hint = format_flag_change_hint("acme-manager-client")
-        remedy = f"set -client.manager-url to {target.removesuffix(path)}{apply_hint}" if api_has_moved else advice
-        return f"{url} redirects to {target} {status}; {remedy}"
-    content_type = response.headers.get("Content-Type", "").partition(";")[0].strip()
-    content = (
-        "nothing"
-        if not response.content
-        else describe_html_page(content_type, response.text) or content_type or "unknown data"
-    )
-    return f"{url} answered with {content} {status}" + (advice and f"; {advice}")
-
-
-def _strip_secrets_from_url(url: str) -> str:
-    """Return a URL without the parts that may be secret."""
-    parts = urlsplit(url)
-    return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="", fragment="").geturl()
-
-
-T = TypeVar("T")
-
-_DISCOVERY_BATCH_SIZE = 200  # certificates in a request
-READ_TIMEOUT_SECONDS = 60.0  # for a request that does not wait for the CA
-CONNECT_TIMEOUT_SECONDS = 10.0
-_FAILOVER_READ_TIMEOUT_SECONDS = 10.0  # applies while there is another server to try
-_RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})
-_REQUEST_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.ProxyError)
-_IN_PROGRESS_PROBLEMS = ("/problems/order-under-way", "/problems/operation-in-progress")
-_NO_LEADER_PROBLEMS = ("/problems/not-leader", "/problems/no-quorum", "/problems/ring-not-ready")  # nothing was done
-_OUTCOME_UNKNOWN_PROBLEM = "/problems/outcome-unknown"  # the leader was lost during the request
-
-
-class ServerUnavailable(AcmeManagerError):
-    """No server gave a usable response; retrying later may help."""
-
-
-class OrderFailed(ServerUnavailable):
-    """The server's order failed, and the CA may have counted it towards its rate limits."""
-
-
 class _LeaderChangeInProgress(ServerUnavailable):
     """The cluster is changing its leader. Repeat the request after `retry_after` seconds; None if not specified."""
 
     def __init__(self, message: str, retry_after: float | None) -> None:
         super().__init__(message)
-        self.pause = retry_after
-
-
-class ServerRejectedRequest(AcmeManagerError):
-    """The server rejected the request. `status` is the HTTP status."""
-
-    def __init__(self, message: str, status: int) -> None:
-        super().__init__(message)
-        self.status = status
-
-
-class KeyRefused(AcmeManagerError):
-    """The server or the CA does not accept the key of `csr`, which is empty for a renewal."""
-
-    csr = ""
-
-
-class _KeyRefusedByServer(KeyRefused, ServerRejectedRequest):
-    """The server rejected the key, so nothing was ordered."""
-
-
-class _KeyRefusedByCa(KeyRefused, OrderFailed):
-    """The CA rejected the key, and may have counted the order."""
-
-
-def _build_key_refused_error(response: httpx.Response, csr: str) -> KeyRefused:
-    refusal: KeyRefused
-    if response.is_server_error:
-        refusal = _KeyRefusedByCa(extract_error_message(response))
-    else:
-        refusal = _KeyRefusedByServer(extract_error_message(response), response.status_code)
-    refusal.csr = csr
-    return refusal
-
-
-@attrs.frozen(kw_only=True)
-class ServerConnectionSettings:
-    """The servers' URLs, which end in `/api/v1`, with the API token and the TLS and proxy settings."""
-
-    urls: tuple[str, ...]
-    token: str = attrs.field(repr=False)
-    fallback_tokens: tuple[str, ...] = attrs.field(default=(), repr=False)  # tried next if `token` is rejected
-    token_advice: str = ""  # where the token comes from, and how to replace it
-    tls: ssl.SSLContext | None = None  # None: the system's CAs are trusted
-    environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # specifies proxies
-    verifies_tls: bool = True  # whether the servers' certificates are verified
-    client_certificate_file: str = ""  # for error messages
-    for_setup: bool = False  # advice refers to the flags of `setup`, not those of the service
-
-
-@attrs.define(eq=False)
-class PreferredServerSelector:
-    """Remembers the server that was used last, so that an unavailable server costs its timeout only once."""
-
-    url: str = ""
-
-    def order_urls(self, urls: Sequence[str]) -> list[str]:
-        """Return the URLs in the order in which to try them, starting with the preferred server."""
-        first = urls.index(self.url) if self.url in urls else 0
-        return [*urls[first:], *urls[:first]]
-
-
-def _parse_problem_document(response: httpx.Response) -> Mapping[str, Any]:
-    """Return the members of the problem document in a response; none if it has another content."""
-    return parse_json_object_or_none(response.content) or {}
-
-
-def _parse_retry_after_header(response: httpx.Response) -> float | None:
-    value = response.headers.get("retry-after", "")
-    return float(value) if value.isascii() and value.isdecimal() else None
+        self.retry_after = retry_after

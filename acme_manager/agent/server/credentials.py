@@ -31,13 +31,9 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from acme_manager.agent.files.folders import create_folder_with_parents, lock_folder, write_text_atomically
 from acme_manager.agent.files.layout import NODES_FILE_NAME, TOKENS_FILE_NAME
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
-from acme_manager.agent.server.client import (
-    PIN_MISMATCH_VERIFY_CODE,
-    ServerClient,
-    ServerConnectionSettings,
-    ServerRejectedRequest,
-    ServerUnavailable,
-)
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.connection import ServerConnectionSettings
+from acme_manager.agent.server.errors import PIN_MISMATCH_VERIFY_CODE, ServerRejectedRequest, ServerUnavailable
 from acme_manager.config import readers
 from acme_manager.domain.keys import PIN_PREFIX, compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.sanitize import clean_pasted_secret

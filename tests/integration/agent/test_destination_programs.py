@@ -20,7 +20,7 @@ import trustme
 from moto.server import ThreadedMotoServer
 
 from acme_manager.agent.config.model import Destination
-from acme_manager.agent.destinations import DestinationProgram
+from acme_manager.agent.destinations.program import DestinationProgram
 from acme_manager.plugin_runner import locate_shipped_plugin
 from tests.integration.dns.shipped import runner
 from tests.parts.bmc import bmc

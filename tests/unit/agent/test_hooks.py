@@ -19,7 +19,7 @@ from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.server.client import ServerUnavailable
+from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.domain.keys import hash_pem_text
 from tests.unit.agent.world import Host, Server, fill, host
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name
 from tests.unit.agent.world import Host, host
 

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization.pkcs12 import serialize_key_an
 
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.run import INCOMPLETE, OK
-from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host

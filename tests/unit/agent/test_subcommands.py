@@ -12,7 +12,7 @@ import attrs
 import pytest
 
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK
-from acme_manager.agent.server.client import ServerRejectedRequest
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.subcommands import AgentSubcommands, ConfirmationMissing
 from acme_manager.errors import NotFound
 from tests.unit.agent.world import Host, host

@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from acme_manager.agent.run import INCOMPLETE, OK, UNREACHABLE
-from acme_manager.agent.server.client import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.domain.times import format_rfc3339

@@ -26,7 +26,8 @@ from acme_manager.agent import run
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
-from acme_manager.agent.server.client import EabCredentials, OrderFailed, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.client import EabCredentials
+from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_from_json, certificate_to_json
 from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate

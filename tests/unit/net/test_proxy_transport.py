@@ -14,7 +14,7 @@ import pytest
 import trio
 import trustme
 
-from acme_manager.agent.server.client import describe_unexpected_response
+from acme_manager.agent.server.errors import describe_unexpected_response
 from acme_manager.net.errors import iter_error_chain
 from acme_manager.net.pool import ProxyAwareHttpTransport
 from acme_manager.net.proxy_config import ProxyUnusable

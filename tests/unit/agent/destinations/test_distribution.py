@@ -14,8 +14,8 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
-from acme_manager.agent import destinations
 from acme_manager.agent.config.load import LastValidConfigCache
+from acme_manager.agent.destinations import delivery, scheduling
 from acme_manager.agent.run import INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.errors import NotFound
@@ -34,7 +34,7 @@ NAME = "ca/fw.example.com"
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Verify devices immediately, without waiting for a reload."""
-    monkeypatch.setattr(destinations, "RELOAD_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(delivery, "RELOAD_WAIT_SECONDS", 0.0)
 
 
 def configure(host: Host, *devices: Device, **more: Any) -> None:
@@ -416,7 +416,7 @@ async def test_program_based_verification_adds_no_logins_with_a_wrong_password(h
 
 
 async def test_unresponsive_device_blocks_only_its_own_deployment(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(scheduling, "_FOREGROUND_WAIT_SECONDS", 0.0)
     async with device(host.folder, "fw") as fw, trio.open_nursery() as nursery:
         fw.become("waits")
         configure(host, fw)
@@ -526,7 +526,7 @@ async def test_unverifiable_destination_is_deployed_to_once_on_a_full_disk(
 async def test_running_deployment_is_not_mistaken_for_an_interrupted_one(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(destinations, "_FOREGROUND_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr(scheduling, "_FOREGROUND_WAIT_SECONDS", 0.0)
     async with device(host.folder, "slow") as slow:
         configure(host, slow, check="")
         slow.become("waits")

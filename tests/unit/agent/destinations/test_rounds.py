@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.agent.destinations import DeliveryPassResult, DeliveryPassScheduler
+from acme_manager.agent.destinations.results import DeliveryPassResult
+from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler
 
 
 async def test_failed_round_is_reported_and_the_next_round_starts() -> None:

@@ -12,13 +12,9 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.server.client import (
-    PreferredServerSelector,
-    ServerClient,
-    ServerConnectionSettings,
-    ServerRejectedRequest,
-    ServerUnavailable,
-)
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import OrderInProgress

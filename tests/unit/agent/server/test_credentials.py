@@ -16,8 +16,9 @@ import trio
 import trustme
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.server.client import ServerConnectionSettings, describe_connection_error
+from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import TOKEN_CREDENTIAL_NAME, build_connection_settings
+from acme_manager.agent.server.errors import describe_connection_error
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.domain.server_identity import ServerIdentity

@@ -8,7 +8,8 @@ import httpx
 import pytest
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.server.client import ServerClient, ServerConnectionSettings
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import add_saved_node_urls, save_node_urls
 
 ONCE = CommonSection(http_client_retry_max=0)

@@ -10,7 +10,8 @@ import httpx
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.files.layout import TOKENS_FILE_NAME
-from acme_manager.agent.server.client import ServerClient, ServerConnectionSettings
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.credentials import RenewedTokenStore
 
 ONCE = CommonSection(http_client_retry_max=0)

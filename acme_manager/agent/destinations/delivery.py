@@ -1,0 +1,393 @@
+"""Performs a pass of deliveries, and verifies each destination.
+
+A certificate is delivered to its destinations in order. Each delivery is retried until the destination presents the
+certificate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from datetime import timedelta
+
+import attrs
+import structlog
+import trio
+
+from acme_manager.agent.config.devices import (
+    describe_missing_variables,
+    describe_unsupported_key_type,
+)
+from acme_manager.agent.config.model import (
+    ConfiguredCertificate,
+    Destination,
+)
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.destinations.program import (
+    MAX_CONCURRENT_PROGRAMS,
+    DestinationProgram,
+    DestinationProgramFailed,
+    build_program_payload,
+    read_certificate_key_type,
+    request_csr_from_device,
+)
+from acme_manager.agent.destinations.results import DestinationStatus
+from acme_manager.agent.diff import has_server_version_regressed
+from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
+from acme_manager.agent.server.client import build_request_from_config
+from acme_manager.agent.state.model import (
+    DEPLOYMENT_BACKOFF,
+    DeliveryFailureCause,
+    DeliveryStage,
+    DestinationDeliveryState,
+    destination_delivery_key,
+)
+from acme_manager.agent.verification.probe import (
+    RELOAD_WAIT_SECONDS,
+    TlsProbeResult,
+    parse_probe_target,
+    verify_served_certificate,
+)
+from acme_manager.agent.verification.verifier import CHECK_TIMEOUT_SECONDS, make_unverified_result
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.errors import AcmeManagerError, OrderInProgress
+from acme_manager.plugin_runner import (
+    PluginRunner,
+)
+from acme_manager.util.concurrency import KeyedLocks, map_concurrently
+
+_log = structlog.get_logger(__name__)
+_ATTEMPTS_BEFORE_CONFLICT_CHECK = 2  # per version, at a destination where another certificate keeps replacing it
+_PROGRAM_VERIFY_INTERVAL_SECONDS = 3600.0  # how often a program is asked whether the certificate is still there
+_DEVICE_REKEY_MIN_AGE = timedelta(days=3)  # a device that refuses a certificate of this age was probably replaced
+_PROGRAM_START_WINDOW_SECONDS = 600.0  # no delivery starts later: a run also has to renew other certificates
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class DestinationDeliveryPass:
+    """Performs one pass of deliveries to all destinations, or to those in `selected` if that is not empty.
+
+    Destinations in `redeliver` wait neither for their backoff nor for earlier destinations that have failed.
+    """
+
+    context: RunContext
+    runner: PluginRunner
+    selected: frozenset[str] = frozenset()
+    redeliver: Collection[str] = frozenset()
+    reconfigured: Collection[str] = frozenset()  # new settings may point to another device
+    config_changed_at: float = 0.0  # Unix seconds
+    errors: list[str] = attrs.field(factory=list)
+    _locks: KeyedLocks = attrs.field(factory=KeyedLocks)
+    _start_deadline: float = attrs.field(factory=lambda: trio.current_time() + _PROGRAM_START_WINDOW_SECONDS)
+
+    async def deliver_and_verify_all(self) -> Sequence[DestinationStatus]:
+        """Perform the deliveries that are due, and verify all destinations."""
+        certificates = [
+            configured
+            for configured in self.context.config.certificates
+            if self._selected_destination_names(configured)
+        ]
+        statuses_per_certificate = await map_concurrently(
+            self._deliver_to_destinations_in_order, certificates, max_concurrency=MAX_CONCURRENT_PROGRAMS
+        )
+        return [status for statuses in statuses_per_certificate for status in statuses]
+
+    async def preview_all_deliveries(self) -> Sequence[DestinationStatus]:
+        """Perform a dry run: probe each destination, test its login, and report what its program would do."""
+        statuses = []
+        for configured in self.context.config.certificates:
+            for name in self._selected_destination_names(configured):
+                parts = await self._load_certificate_for_delivery(configured)
+                if parts is not None:
+                    statuses.append(
+                        await self._preview_delivery(configured, parts, self.context.config.destinations[name])
+                    )
+        return statuses
+
+    async def _preview_delivery(
+        self, configured: ConfiguredCertificate, parts: PemBundle, destination: Destination
+    ) -> DestinationStatus:
+        program = DestinationProgram(destination, self.runner)
+        delivery = DestinationDeliveryState()
+        probe_result = await _verify_destination(self.context, program, configured, parts)
+        preview = "the destination's program doesn't support dry runs, so the login was not tested"
+        try:
+            self._require_device_compatibility(configured, parts, program)
+            if "preview" in await program.list_supported_actions():
+                output = await program.run_action("preview", **build_program_payload(configured, parts))
+                preview = f"the login works; a delivery {output.get('would', 'would replace the certificate')}"
+        except DestinationProgramFailed as error:
+            delivery = delivery.failed(str(error), error.cause, self.context.now)
+            probe_result = None
+        if probe_result is not None:
+            preview += (
+                "; the destination already has this certificate" if probe_result.ok else f"; {probe_result.message}"
+            )
+        return DestinationStatus(
+            configured=configured,
+            destination=destination,
+            delivery=delivery,
+            probe_result=None,
+            at=self.context.now,
+            preview=preview,
+        )
+
+    async def _deliver_to_destinations_in_order(self, configured: ConfiguredCertificate) -> Sequence[DestinationStatus]:
+        """Deliver a certificate to its destinations. The first that it may have harmed holds back the rest."""
+        statuses = list[DestinationStatus]()
+        held = False
+        parts = await self._load_certificate_for_delivery(configured)
+        if parts is None:
+            return statuses
+        for name in self._selected_destination_names(configured):
+            async with self._locks.hold(name):
+                status = await self._verify_and_deliver_if_due(
+                    configured, parts, self.context.config.destinations[name], held=held and name not in self.redeliver
+                )
+            held = held or status.delivery.blocks_later_destinations(self.context.now)
+            labels = (name, configured.issuer, configured.name, configured.domain)
+            served = status.delivery.done and not status.error
+            self.context.metrics.destinations.set_verification_result(
+                *labels, unverified=bool(status.unverified_reason), ok=served
+            )
+            statuses.append(status)
+        return statuses
+
+    async def _verify_and_deliver_if_due(
+        self, configured: ConfiguredCertificate, parts: PemBundle, destination: Destination, *, held: bool
+    ) -> DestinationStatus:
+        """Verify one destination, and deliver the certificate if that is due and not `held` back by another."""
+        key = destination_delivery_key(destination.name, configured.identity)
+        program = DestinationProgram(destination, self.runner)
+        state = self.context.state_file.state
+        version = hash_pem_text(parts.certificate)
+        delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
+        in_backoff = await self._is_destination_in_backoff(delivery, program)
+        partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.halfway
+        probe_result = await _verify_destination(
+            self.context, program, configured, parts, avoid_login=in_backoff or held or partly_delivered
+        )
+        now = self.context.now
+        responds = probe_result is not None and bool(probe_result.serial)
+        delivery = _apply_probe_result(
+            delivery, probe_result, now, serves_other_certificate=responds or not destination.check
+        )
+        if delivery.done and not (in_backoff or destination.check):
+            delivery = attrs.evolve(delivery, next_try=now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
+        past_deadline = trio.current_time() > self._start_deadline
+        requested = destination.name in {*self.selected, *self.redeliver, *self.reconfigured}
+        confirmed = delivery.stage is DeliveryStage.SERVED and not (
+            probe_result is not None and probe_result.unverified
+        )
+        done = confirmed if requested else delivery.done  # a requested destination may have been reset
+        conflicting_identity = ""
+        if not (done or requested or self.context.forced or delivery.tries < _ATTEMPTS_BEFORE_CONFLICT_CHECK):
+            conflicting_identity = self._find_conflicting_certificate(
+                configured, delivery, destination.name, probe_result
+            )
+        if conflicting_identity:
+            delivery = attrs.evolve(
+                delivery,
+                why=f"the destination serves {conflicting_identity} instead, which is also delivered there: list the "
+                "destination on only one of the two certificates",
+            )
+        if not (
+            done
+            or held
+            or past_deadline
+            or conflicting_identity
+            or (in_backoff and delivery.is_in_backoff(now, destination_responds=responds))
+        ):
+            delivery = delivery.with_attempt_started(now)
+            await self._save_delivery_state(key, delivery)
+            try:
+                self._require_device_compatibility(configured, parts, program)
+                await program.deliver_certificate(build_program_payload(configured, parts))
+                delivery = delivery.delivered(self.context.now)
+                probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
+            except DestinationProgramFailed as error:
+                probe_result = await _verify_destination(
+                    self.context,
+                    program,
+                    configured,
+                    parts,
+                    avoid_login=error.cause is not DeliveryFailureCause.UNAVAILABLE,
+                )
+                is_down = (
+                    bool(destination.check)
+                    and probe_result is not None
+                    and not (probe_result.serial or probe_result.unverified)
+                )
+                cause = DeliveryFailureCause.UNAVAILABLE if is_down else error.cause
+                delivery = delivery.failed(str(error), cause, self.context.now, destination_down=is_down)
+                device_refused = (
+                    configured.device_key and not cause and (probe_result is None or probe_result.is_failure)
+                )
+                rekey_from = parse_leaf_certificate(parts.certificate).not_before + _DEVICE_REKEY_MIN_AGE
+                if device_refused and (
+                    requested or rekey_from < (self.context.server_client.server_time or self.context.clock.now())
+                ):
+                    delivery = await self._reissue_for_new_device_key(configured, program, delivery)
+            delivery = _apply_probe_result(
+                delivery,
+                probe_result,
+                self.context.now,
+                serves_other_certificate=probe_result is not None and bool(probe_result.serial),
+            )
+            log = _log.info if delivery.stage is DeliveryStage.SERVED else _log.warning
+            log(
+                "delivery to a destination finished",
+                destination=destination.name,
+                certificate=configured.identity,
+                result=delivery.status_text,
+            )
+        await self._save_delivery_state(key, delivery)
+        return DestinationStatus(
+            configured=configured,
+            destination=destination,
+            delivery=delivery,
+            probe_result=probe_result,
+            at=self.context.now,
+            conflicting_identity=conflicting_identity,
+        )
+
+    def _find_conflicting_certificate(
+        self,
+        configured: ConfiguredCertificate,
+        delivery: DestinationDeliveryState,
+        destination_name: str,
+        probe_result: TlsProbeResult | None,
+    ) -> str:
+        """Return the identity of another certificate that keeps replacing this one at a destination, or empty."""
+        served_fingerprint = probe_result.fingerprint if probe_result else ""  # a program reports no fingerprint
+        for other in self.context.config.certificates:
+            other_delivery = self.context.state_file.state.get_destination_delivery(destination_name, other.identity)
+            if served_fingerprint:
+                took_its_place = other_delivery.has == served_fingerprint
+            else:
+                took_its_place = bool(other_delivery.has) and other_delivery.tried > delivery.tried
+            if took_its_place and other != configured and destination_name in other.destinations:
+                return other.identity
+        return ""
+
+    async def _reissue_for_new_device_key(
+        self, configured: ConfiguredCertificate, program: DestinationProgram, delivery: DestinationDeliveryState
+    ) -> DestinationDeliveryState:
+        """Order a certificate for a new key of a device that has lost its key, and allow the order a day."""
+        try:
+            csr = await request_csr_from_device(program, configured)
+            with suppress(OrderInProgress):
+                await self.context.server_client.update_certificate(
+                    build_request_from_config(configured, self.context.config.common, csr)
+                )
+        except AcmeManagerError as error:
+            self.errors.append(
+                f"{configured.identity}: {program.destination.name} rejected the certificate, and ordering a "
+                f"certificate for a new device key failed: {error}"
+            )
+            return delivery
+        return attrs.evolve(delivery, next_try=self.context.now + DEPLOYMENT_BACKOFF.max_delay)
+
+    def _require_device_compatibility(
+        self, configured: ConfiguredCertificate, parts: PemBundle, program: DestinationProgram
+    ) -> None:
+        """Raise DestinationProgramFailed for a known incompatibility, unless an earlier delivery succeeded."""
+        delivery = self.context.state_file.state.get_destination_delivery(program.destination.name, configured.identity)
+        device = program.destination
+        if delivery.has:
+            return
+        incompatibility = describe_missing_variables(device) or describe_unsupported_key_type(
+            device, read_certificate_key_type(parts.certificate)
+        )
+        if incompatibility:
+            raise DestinationProgramFailed(incompatibility, DeliveryFailureCause.CREDENTIALS)
+
+    async def _is_destination_in_backoff(self, delivery: DestinationDeliveryState, program: DestinationProgram) -> bool:
+        """Return whether a destination's next attempt is not due yet. A change of its settings ends the backoff."""
+        now = self.context.now
+        requested = program.destination.name in {*self.redeliver, *self.reconfigured}
+        if self.context.forced or requested or not delivery.is_in_backoff(now, destination_responds=False):
+            return False
+        changed_at = await trio.to_thread.run_sync(program.read_last_change_time, self.config_changed_at)
+        changed_since_last_attempt = delivery.tried < changed_at <= now
+        return not changed_since_last_attempt
+
+    def _selected_destination_names(self, configured: ConfiguredCertificate) -> Sequence[str]:
+        return [name for name in configured.destinations if not self.selected or name in self.selected]
+
+    async def _load_certificate_for_delivery(self, configured: ConfiguredCertificate) -> PemBundle | None:
+        """Return the leaf, its chain and the key; None if they can't be delivered.
+
+        They are read from the installed files. If the device generated the key, the certificate comes from the server.
+        """
+        try:
+            if configured.device_key:
+                entry = self.context.state_file.entries.get(configured.identity)
+                stored = None if entry is None else await self.context.server_client.fetch_certificate(entry)
+                if stored is None or has_server_version_regressed(stored.certificate, entry, self.context.now):
+                    return None
+                parts = PemBundle.from_stored_certificate(stored)
+            else:
+                parts = await trio.to_thread.run_sync(
+                    self.context.certificate_files(configured.identity).read_installed
+                )
+            if not parts.certificate:
+                return None
+            leaf, end_marker, chain = parts.fullchain.partition("-----END CERTIFICATE-----\n")
+        except (AcmeManagerError, ValueError) as error:
+            self.errors.append(f"{configured.identity} can't be delivered: {error}")
+            return None
+        return attrs.evolve(parts, certificate=leaf + end_marker, chain=chain)
+
+    async def _save_delivery_state(self, key: str, delivery: DestinationDeliveryState) -> None:
+        await self.context.state_file.apply_change(
+            lambda state: state.with_destination_delivery(key, delivery), self.errors
+        )
+
+
+async def _verify_destination(
+    context: RunContext,
+    program: DestinationProgram,
+    configured: ConfiguredCertificate,
+    parts: PemBundle,
+    *,
+    just_delivered: bool = False,
+    avoid_login: bool = False,
+) -> TlsProbeResult | None:
+    """Check whether the destination has the certificate; return None if that can't be checked.
+
+    Without a `check`, the program's `verify` action is used, which has to log in, so `avoid_login` skips it. With
+    `just_delivered`, the probe gives the destination time to load the certificate.
+    """
+    if program.destination.check:
+        check = parse_probe_target(program.destination.check)
+        wait_seconds = RELOAD_WAIT_SECONDS if just_delivered else 0.0
+        with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
+            return await verify_served_certificate(
+                check, parts.certificate, name=configured.domain, retry_timeout=wait_seconds, now=context.server_time
+            )
+        return make_unverified_result(outcome.failure)
+    if avoid_login or not await program.supports_action("verify"):
+        return None
+    try:
+        await program.run_action("verify", **build_program_payload(configured, parts))
+    except DestinationProgramFailed as error:  # a failure with a known cause says nothing about the certificate
+        return TlsProbeResult(ok=False, unverified=error.cause is not DeliveryFailureCause.UNKNOWN, message=str(error))
+    return TlsProbeResult(ok=True)
+
+
+def _apply_probe_result(
+    delivery: DestinationDeliveryState,
+    probe_result: TlsProbeResult | None,
+    now: float,
+    *,
+    serves_other_certificate: bool,
+) -> DestinationDeliveryState:
+    if probe_result is None:
+        return delivery
+    if probe_result.unverified:
+        return delivery.not_verified(probe_result.message) if delivery.done else delivery
+    return delivery.with_verification_result(
+        probe_result.message, now, serves_other_certificate=serves_other_certificate
+    )

@@ -1,0 +1,240 @@
+"""Runs the program of a destination, and checks destinations for `-config-check`."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import stat
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import attrs
+import trio
+from prometheus_client import CollectorRegistry
+
+from acme_manager.agent.config.devices import (
+    describe_missing_variables,
+    find_device_type,
+)
+from acme_manager.agent.config.model import (
+    FILE_REFERENCE_PREFIX,
+    ConfiguredCertificate,
+    Destination,
+    get_certificate_names,
+)
+from acme_manager.agent.state.model import (
+    DeliveryFailureCause,
+)
+from acme_manager.config.model import Plugin
+from acme_manager.domain.chain import PemBundle
+from acme_manager.domain.keys import encryption_to_key_type, parse_csr, parse_leaf_certificate
+from acme_manager.domain.sanitize import normalize_pasted_csr
+from acme_manager.errors import AGENT_LOG_HINT, AcmeManagerError, InvalidRequest, ValidationError
+from acme_manager.plugin_runner import (
+    SHIPPED_PLUGIN_INTERPRETER,
+    PluginFailed,
+    PluginMetrics,
+    PluginRunner,
+    extract_string_items,
+    locate_shipped_plugin,
+)
+from acme_manager.sandbox.program import ProgramRefused
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.files import read_single_value_file
+
+_PROTOCOL_VERSION = 1
+MAX_CONCURRENT_PROGRAMS = 4
+_PROGRAMS_NEEDING_LIBRARIES = ("aws-acm", "redfish")  # users install these libraries for a Python in PATH
+
+
+class DestinationProgramFailed(AcmeManagerError):
+    """A destination's program could not perform the requested action."""
+
+    def __init__(self, message: str, cause: DeliveryFailureCause = DeliveryFailureCause.UNKNOWN) -> None:
+        super().__init__(message)
+        self.cause = cause
+
+
+@attrs.frozen(eq=False)
+class DestinationProgram:
+    """Runs the program of one destination, sandboxed like a plugin of the server."""
+
+    destination: Destination
+    runner: PluginRunner
+
+    async def list_supported_actions(self) -> Collection[str]:
+        """Return the program's actions; none for a script that can't describe itself.
+
+        Raises DestinationProgramFailed.
+        """
+        with _translating_plugin_errors():
+            return extract_string_items(
+                (await self.runner.describe(await self._load_plugin_settings(), self._interpreter)).get("actions")
+            )
+
+    async def supports_action(self, action: str) -> bool:
+        """Return whether the program supports an optional action."""
+        with suppress(DestinationProgramFailed):
+            return action in await self.list_supported_actions()
+        return False
+
+    async def find_setup_error(self) -> str:
+        """Start the program, and return the error that keeps it from working; empty if there is none."""
+        try:
+            return await self.runner.check_requirements(
+                await self._load_plugin_settings(), self._interpreter
+            ) or describe_missing_variables(self.destination)
+        except (OSError, ValueError) as error:
+            return str(error)
+
+    async def deliver_certificate(self, payload: Mapping[str, object]) -> None:
+        """Run the program's `deploy` action. Raises DestinationProgramFailed."""
+        device = find_device_type(self.destination)
+        try:
+            await self.run_action("deploy", **payload)
+        except DestinationProgramFailed as error:
+            if device is None or not (device.hook and device.limitations):
+                raise
+            raise DestinationProgramFailed(
+                f"{error} (check that the certificate's settings respect this limitation of {device.name}: "
+                f"{device.limitations})",
+                error.cause,
+            ) from None
+
+    async def run_action(self, action: str, **payload: object) -> Mapping[str, Any]:
+        """Run one action of the program, and return its JSON output. Raises DestinationProgramFailed."""
+        document = json.dumps({"version": _PROTOCOL_VERSION, "action": action, **payload}).encode()
+        with _translating_plugin_errors():
+            plugin = await self._load_plugin_settings()
+            result = await self.runner.run(plugin, action, [action], document, interpreter=self._interpreter)
+        if result.returncode:
+            message = result.output.get("error") or (
+                f"the destination's program exited with code {result.returncode}; {AGENT_LOG_HINT}"
+            )
+            cause = str(result.output.get("cause"))
+            raise DestinationProgramFailed(
+                str(message),
+                DeliveryFailureCause(cause) if cause in set(DeliveryFailureCause) else DeliveryFailureCause.UNKNOWN,
+            )
+        return result.output
+
+    def read_last_change_time(self, config_changed_at: float) -> float:
+        """Return when the configuration, the program or a file that the destination names was last changed.
+
+        Times are Unix seconds. Blocks.
+        """
+        return max(
+            [config_changed_at, *map(file_changed_at, (Path(self.destination.program), *self.destination.files))]
+        )
+
+    async def _load_plugin_settings(self) -> Plugin:
+        return await trio.to_thread.run_sync(partial(_build_plugin_settings, self.destination))
+
+    @property
+    def _interpreter(self) -> tuple[str, ...]:
+        program = self.destination.program
+        return () if "/" in program or program in _PROGRAMS_NEEDING_LIBRARIES else SHIPPED_PLUGIN_INTERPRETER
+
+
+def file_changed_at(path: Path) -> float:
+    """Return when a file was last written or replaced, in Unix seconds; 0 if the file does not exist."""
+    with suppress(OSError):
+        file_stat = path.stat()
+        return max(file_stat.st_mtime, file_stat.st_ctime) if stat.S_ISREG(file_stat.st_mode) else 0.0
+    return 0.0
+
+
+@contextmanager
+def _translating_plugin_errors() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise DestinationProgramFailed(str(error), DeliveryFailureCause.CREDENTIALS) from None
+    except PluginFailed as error:
+        refused_to_start = isinstance(error.__cause__, ProgramRefused)
+        raise DestinationProgramFailed(
+            str(error), DeliveryFailureCause.CREDENTIALS if refused_to_start else DeliveryFailureCause.UNKNOWN
+        ) from None
+
+
+async def find_unverifiable_destinations(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
+    """Return a `-config-check` error for each destination whose deliveries can't be verified."""
+    runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
+    message = "has no 'check', so deliveries to this destination can't be verified: add 'check: host:port'"
+    errors = []
+    for index, destination in enumerate(destinations.values()):
+        if not destination.check and not await DestinationProgram(destination, runner).supports_action("verify"):
+            errors.append(ValidationError(f"destinations[{index}]", message))
+    return tuple(errors)
+
+
+async def find_broken_destination_programs(destinations: Mapping[str, Destination]) -> tuple[ValidationError, ...]:
+    """Start the program of each destination, and return a `-config-check` error for each that can't work."""
+    runner = PluginRunner(PluginMetrics(CollectorRegistry()), SystemClock())
+    programs = [DestinationProgram(destination, runner) for destination in destinations.values()]
+    errors = await map_concurrently(
+        DestinationProgram.find_setup_error, programs, max_concurrency=MAX_CONCURRENT_PROGRAMS
+    )
+    return tuple(ValidationError(f"destinations[{index}]", error) for index, error in enumerate(errors) if error)
+
+
+async def request_csr_from_device(program: DestinationProgram, configured: ConfiguredCertificate) -> str:
+    """Have a device generate a key, and return its CSR in the API's encoding. Raises DestinationProgramFailed."""
+    names = sorted(get_certificate_names(configured))
+    output = await program.run_action("request", domain=configured.domain, names=names, key_type=configured.key_type)
+    csr = normalize_pasted_csr(str(output.get("csr")))
+    try:
+        parse_csr(csr)
+    except InvalidRequest as error:
+        raise DestinationProgramFailed(
+            f"{program.destination.name} did not return a valid certificate signing request (CSR): {error}. Fix the "
+            "'csr' field in the JSON output of the program that is configured for this entry of 'destinations'"
+        ) from None
+    return csr
+
+
+def _build_plugin_settings(destination: Destination) -> Plugin:
+    """Return the plugin settings that run a destination's program.
+
+    Raises OSError, and ValueError if an environment variable refers to a file that can't be read.
+    """
+    path = Path(destination.program)
+    checksum = destination.checksum
+    if "/" not in destination.program:
+        path = locate_shipped_plugin(f"destinations/{destination.program}")
+        checksum = hashlib.sha256(path.read_bytes()).hexdigest()
+    env = dict[str, str]()
+    for name, value in destination.env.items():
+        env[name] = value
+        if value.startswith(FILE_REFERENCE_PREFIX):
+            file = value.removeprefix(FILE_REFERENCE_PREFIX)
+            try:
+                env |= {name: read_single_value_file(file), f"{name}_FILE": file}  # the _FILE variable marks a secret
+            except ValueError as error:
+                raise ValueError(f"{name}: {file} can't be read: {error}") from None
+    return Plugin(
+        name=destination.name, path=path, checksum=checksum, timeout=destination.timeout, env=env, user=destination.user
+    )
+
+
+def build_program_payload(configured: ConfiguredCertificate, parts: PemBundle) -> Mapping[str, object]:
+    """Return the fields that describe a certificate in the JSON input of a destination's program."""
+    return {
+        "name": configured.identity,
+        "domain": configured.domain,
+        "names": sorted(get_certificate_names(configured)),
+        "certificate": parts.certificate,
+        "chain": parts.chain,
+        "fullchain": parts.certificate + parts.chain,
+        "key": parts.key,
+        "key_type": read_certificate_key_type(parts.certificate),
+    }
+
+
+def read_certificate_key_type(certificate: str) -> str:
+    """Return the type of a certificate's key, as in the configuration: `rsa2048`, `ec256`."""
+    return encryption_to_key_type(parse_leaf_certificate(certificate).encryption)
