@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.runbook import build_runbook_link
+from acme_manager.domain.severity import Severity
 from acme_manager.util.backoff import Backoff
 
 RESOLVED_ID_SUFFIX = "-over"  # all notification IDs of one alert are equal up to the first dash

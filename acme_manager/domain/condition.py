@@ -23,6 +23,7 @@ from acme_manager.domain.renewal_plan import (
     compute_acme_client_overdue_time,
 )
 from acme_manager.domain.runbook import build_runbook_link
+from acme_manager.domain.severity import Severity
 
 # Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
 _MAX_GRACE_PERIOD = timedelta(hours=1)
@@ -113,26 +114,6 @@ class ConditionCode(enum.StrEnum):
     ISSUED = "issued"  # recently issued, and no host has reported it
     UNSEEN = "unseen"  # the deployment has not been verified recently
     FINE = "fine"  # the deployment has been verified
-
-
-class Severity(enum.StrEnum):
-    """The severity of a condition or an alert, worst first."""
-
-    BAD = "bad"
-    WARN = "warn"
-    BUSY = "busy"
-    QUIET = "quiet"  # no known problem, but not verified either
-    GOOD = "good"
-
-    @property
-    def needs_attention(self) -> bool:
-        """Whether an operator should investigate."""
-        return self in {Severity.BAD, Severity.WARN}
-
-    @property
-    def rank(self) -> int:
-        """The sort position, with the worst severity first."""
-        return list(Severity).index(self)
 
 
 class ConditionRemedy(enum.StrEnum):

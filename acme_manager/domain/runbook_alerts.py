@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from acme_manager.domain.alerts import Alert
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.severity import Severity
 
 
 def build_runbook_alert(

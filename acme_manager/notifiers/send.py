@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from acme_manager import __version__
 from acme_manager.domain.alerts import Notification
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import AcmeManagerError
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain

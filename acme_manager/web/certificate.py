@@ -30,10 +30,11 @@ from acme_manager.domain.chain import (
     build_download_file_name,
     export_stored_certificate_as_pkcs12,
 )
-from acme_manager.domain.condition import MAX_ATTEMPT_DURATION, Severity, attempt_from_json
+from acme_manager.domain.condition import MAX_ATTEMPT_DURATION, attempt_from_json
 from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope

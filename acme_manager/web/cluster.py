@@ -14,7 +14,7 @@ from acme_manager.api.cluster import build_cluster_nodes_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes
 from acme_manager.api.system import WorkerRunResponse
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.services.runtime.readiness import get_write_unavailable_error

@@ -13,12 +13,12 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_json_list
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.discovery import WEB_UI_REPORTER, DiscoveryStatus, build_discovery_report_from_file
 from acme_manager.domain.keys import encryption_to_key_type
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.service_snippets import build_agent_config_entry, format_config_entry_as_yaml
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import build_page_url
 from acme_manager.domain.token import Scope

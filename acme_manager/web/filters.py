@@ -14,12 +14,13 @@ from markupsafe import Markup
 
 from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificate import ADDITIONAL_FIELDS
-from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
 from acme_manager.domain.names import domain_to_unicode
 from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern
 from acme_manager.domain.request import RevocationReason
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, format_rfc3339, from_unix_milliseconds, parse_go_time
 from acme_manager.domain.titles import (
     build_certificate_page_url,

@@ -29,11 +29,11 @@ from acme_manager.api.responses import stream_json_list
 from acme_manager.api.tokens import revoke_tokens_with_audit
 from acme_manager.build import format_install_command, is_older_version
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build_agent_config_entry, get_entry_file_stem
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.domain.token import Scope, Token

@@ -16,9 +16,9 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_services
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.forecast import NEVER
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES, WEAKNESSES, CatalogueRow

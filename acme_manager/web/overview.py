@@ -16,8 +16,9 @@ from acme_manager.acme_server.api import get_accounts_awaiting_approval
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.forecast import NEVER, OutageForecast, PredictedOutage
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.token import Scope
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, NotFound, OperationInProgress
 from acme_manager.services.access.approval_alerts import build_approval_alerts

@@ -11,9 +11,9 @@ from quart import Blueprint, Response
 from acme_manager.api.issuers import make_issuer_filter
 from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import (
     build_certificate_page_url,
     build_page_url,

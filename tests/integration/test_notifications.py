@@ -21,7 +21,7 @@ import yaml
 from markdown_it import MarkdownIt
 
 from acme_manager.domain.alerts import RESOLVED_ID_SUFFIX, Notification
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 from acme_manager.notifiers import send
 from acme_manager.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
 from acme_manager.web.notifications import EXAMPLE_RECEIVER_URLS

@@ -16,7 +16,7 @@ from acme_manager.domain.alerts import (
     mark_notifications_attempted,
     track_active_alerts,
 )
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 
 _PATIENCE = 900.0
 _TROUBLES = {"x": Alert(key="x", tone=Severity.BAD, title="It is broken")}

@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
-from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.services.alerts.grouping import compute_host_alerts
 from acme_manager.services.catalogue.hosts import HostCatalogue

@@ -7,26 +7,22 @@ import re
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 from functools import partial
 from typing import Any
 
 import attrs
-import msgspec
 import structlog
 import trio
-from prometheus_client import CollectorRegistry, Counter, Gauge
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.names import clean_pasted_patterns
-from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern, validate_pattern_complexity
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sanitize import clean_pasted_secret
-from acme_manager.domain.sizes import validate_field_sizes
-from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration, to_unix_milliseconds
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import (
     NEVER_EXPIRES,
     Scope,
@@ -46,20 +42,17 @@ from acme_manager.domain.token import (
     token_from_json,
     verify_token_secret,
 )
-from acme_manager.domain.validation_errors import ValidationErrorCollector
-from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
-from acme_manager.ports.cluster import Cluster
+from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields
+from acme_manager.services.access.token_validation import check_token_params, parse_renewal_period
 from acme_manager.services.access.token_writer import TokenWriter, find_token_paths
-from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import KeyedLocks, map_concurrently, run_in_thread_if
+from acme_manager.util.concurrency import KeyedLocks, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
-
 _MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
 # A line of a certificate that contains a URL is the base64 of a text with a colon, like a bearer value.
 _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
@@ -67,6 +60,15 @@ _PEM_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*----
 _WORD = re.compile(r"(?<![\w.+/-])[\w+/-]{16,200}={0,2}(?![\w.+/=-])")
 _MIN_SECRET_CHARACTERS = 43  # a token's secret is this long, and hardly any other word
 _FORMAT_UPGRADE_TIMEOUT_SECONDS = 5.0  # a cluster that still writes an older format after this has older nodes
+_SECRET_BOUND_FIELDS = (
+    "token_hash",
+    "username",
+    "expires",
+    "duration",
+    "updated_at",
+    "renewal",
+    "created_by",
+)  # unchanged with `keep_secret`
 
 
 class Tokens:
@@ -539,202 +541,3 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
 
 def _merge_unique(existing: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(dict.fromkeys((*existing, *added)))
-
-
-_SECRET_BOUND_FIELDS = (
-    "token_hash",
-    "username",
-    "expires",
-    "duration",
-    "updated_at",
-    "renewal",
-    "created_by",
-)  # unchanged with `keep_secret`
-_MAX_PURPOSE_CHARACTERS = 100
-
-
-class TokenValidity(msgspec.Struct, frozen=True):
-    """A token's lifetime (None: unlimited), and the period in which it may be renewed (None: not renewable)."""
-
-    lifetime: timedelta | None
-    renewable: timedelta | None
-
-
-def check_token_params(params: TokenParams) -> TokenValidity:
-    """Validate a token request, and return the requested validity. Raises InvalidRequest."""
-    validate_field_sizes(params)
-    errors = ValidationErrorCollector()
-    if params.username:
-        errors.run_and_collect(keys.build_token_path, "", params.username, "id")
-    else:
-        errors.add_error("username", "missing/empty 'username' parameter")
-    if not params.scope:
-        errors.add_error("scope", "missing/empty 'scope' parameter")
-    for scope in params.scope:
-        if scope not in set(Scope):
-            errors.add_error("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
-    if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
-        errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
-    errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)
-    if params.rate_limit_max_requests < 0:
-        errors.add_error("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
-    for pattern in params.domains:
-        errors.run_and_collect(validate_name_pattern, pattern, "domains")
-    for pattern in params.issuers:
-        errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
-    errors.run_and_collect(validate_pattern_complexity, params.domains, "domains")
-    errors.run_and_collect(validate_pattern_complexity, params.issuers, "issuers")
-    lifetime = errors.run_and_collect(_parse_token_lifetime, params.duration)
-    renewable = errors.run_and_collect(parse_renewal_period, params.renewable_for, params.duration)
-    if lifetime and renewable and renewable <= lifetime:
-        errors.add_error(
-            "renewable_for",
-            "'renewable_for' must be longer than 'duration': increase it, or omit it for a token that is not renewable",
-        )
-    errors.raise_if_any()
-    return TokenValidity(lifetime, renewable)
-
-
-def parse_renewal_period(text: str, duration: str) -> timedelta | None:
-    """Return for how long a token with this `duration` may be renewed; None if `text` is empty.
-
-    Raises InvalidRequest.
-    """
-    field = "renewable_for"
-    if not text:
-        return None
-    if not duration:
-        raise InvalidRequest(
-            "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", field
-        )
-    try:
-        return timedelta(seconds=parse_prometheus_duration(text))
-    except (ValueError, OverflowError) as error:
-        raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
-
-
-def _check_rate_limit_window(window: str) -> None:
-    try:
-        if window:
-            parse_go_duration(window)
-    except ValueError as error:
-        raise InvalidRequest(f"invalid rate_limit_window '{window}': {error}", "rate_limit_window") from error
-
-
-def _parse_token_lifetime(duration: str) -> timedelta | None:
-    try:
-        return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
-    except (ValueError, OverflowError) as error:
-        raise InvalidRequest(f"invalid duration for 'expires' parameter: {error}", "duration") from error
-
-
-_MAX_CONCURRENT_REMOVALS = 4
-
-
-class ExpiredTokenCleaner:
-    """Reports expired tokens and removes them from the cluster.
-
-    Tokens are refused from the moment they expire, and every node reports them. A day later (the clock may be wrong),
-    the leader destroys them in storage and removes them from the shared map. Tokens whose secret never reached the
-    caller are rolled back immediately (token_writer.py).
-    """
-
-    def __init__(self, tokens: Tokens, cluster: Cluster, registry: CollectorRegistry, audit: AuditLog) -> None:
-        self._tokens = tokens
-        self._cluster = cluster
-        self._audit = audit
-        self._logged_expired_ids: frozenset[str] = frozenset()
-        self._logged_reserved_ids: frozenset[str] = frozenset()
-        self._expired_gauge = Gauge(
-            "acme_manager_tokens_expired",
-            "Number of expired API tokens that have not been removed from storage yet",
-            registry=registry,
-        )
-        self._removed_counter = Counter(
-            "acme_manager_tokens_removed",
-            "Number of expired API tokens that this node has removed from storage as the leader",
-            registry=registry,
-        )
-        self._reserved_gauge = Gauge(
-            "acme_manager_tokens_reserved",
-            f"Number of API tokens with the owner '{SERVER_OWNER}', which is reserved for the server itself. If above "
-            "0, replace these tokens with tokens of another owner",
-            registry=registry,
-        )
-
-    async def report_and_remove_expired(self) -> None:
-        """Report expired tokens and, as the leader, remove them.
-
-        A failed removal does not block the others. The first error is raised at the end: StorageUnavailable,
-        StorageDenied, OutcomeUnknown.
-        """
-        self._report_reserved_owner_tokens()
-        expired = self._tokens.list_expired_tokens()
-        for token in expired:
-            if token.id not in self._logged_expired_ids:
-                _log.info(
-                    "API token has expired and is refused from now on. If a client still uses it, give that client a "
-                    "new token",
-                    id=token.id,
-                    username=token.username,
-                    expired=token.expires,
-                )
-        self._logged_expired_ids = frozenset(token.id for token in expired)
-        if self._cluster.is_leader():
-            removable = self._tokens.list_expired_tokens(allow_for_clock_error=True)
-            results = [
-                await self._try_roll_back_writes(),
-                *await map_concurrently(self._try_remove_token, removable, max_concurrency=_MAX_CONCURRENT_REMOVALS),
-            ]
-            errors = [error for error in results if error is not None]
-            self._expired_gauge.set(len(self._tokens.list_expired_tokens()))
-            if errors:
-                raise errors[0]
-        else:
-            self._expired_gauge.set(len(expired))
-
-    def _report_reserved_owner_tokens(self) -> None:
-        """Report tokens that earlier releases created with the owner name of the server's own certificates."""
-        tokens_by_id = {token.id: token for token in self._tokens.list_tokens_with_reserved_owner()}
-        for token_id in tokens_by_id.keys() - self._logged_reserved_ids:
-            _log.error(
-                "token uses the owner name that is reserved for the server's own certificates. The token can't access "
-                "these certificates now, but may have read their keys in an earlier release. Replace it with a token "
-                f"of another owner, and renew all certificates of '{SERVER_OWNER}'",
-                id=token_id,
-                username=tokens_by_id[token_id].username,
-            )
-        self._logged_reserved_ids = frozenset(tokens_by_id)
-        self._reserved_gauge.set(len(tokens_by_id))
-
-    async def _try_roll_back_writes(self) -> AcmeManagerError | None:
-        try:
-            await self._tokens.roll_back_unconfirmed_writes()
-        except AcmeManagerError as error:
-            _log.error(
-                "a token was created or changed, but the caller never received the new secret. The change could not "
-                "be rolled back in storage; the rollback will be retried. Check that storage is reachable and "
-                "unsealed",
-                error=error,
-            )
-            return error
-        return None
-
-    async def _try_remove_token(self, token: Token) -> AcmeManagerError | None:
-        try:
-            if await self._tokens.remove_expired_token(token.id):
-                self._removed_counter.inc()
-                _log.info(
-                    "expired API token removed from storage. No action is needed", id=token.id, username=token.username
-                )
-                self._audit.record_system_action("token.expire", token.id)
-        except AcmeManagerError as error:
-            _log.error(
-                "expired token could not be removed from storage; the token is refused, and removal will be retried. "
-                "Check that storage is reachable and unsealed",
-                id=token.id,
-                username=token.username,
-                error=error,
-            )
-            return error
-        return None

@@ -15,7 +15,8 @@ from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.tokens import ExpiredTokenCleaner, Tokens
+from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
+from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 

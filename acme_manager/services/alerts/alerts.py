@@ -14,10 +14,11 @@ from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationState
 from acme_manager.domain.causes import FailureRecovery
-from acme_manager.domain.condition import ConditionCode, Severity
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.forecast import OutageForecast
 from acme_manager.domain.names import guess_dns_zone
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import (

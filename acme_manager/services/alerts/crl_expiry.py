@@ -7,11 +7,11 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
 from acme_manager.domain.alerts import Alert
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.forecast import PredictedOutage
 from acme_manager.domain.installed_crl import describe_expiry
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_page_url
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_crls import HostCrl, is_crl_update_stuck

@@ -15,7 +15,7 @@ from acme_manager.domain.alerts import Alert
 from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import ConditionInputs, Severity
+from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.forecast import (
     FORECAST_HORIZON_SECONDS,
     CertificateRenewalCycle,
@@ -30,6 +30,7 @@ from acme_manager.domain.issued import iter_previous_certificates
 from acme_manager.domain.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.runbook_alerts import build_runbook_alert
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import Token, parse_token_expiry

@@ -12,12 +12,13 @@ import msgspec
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
-from acme_manager.domain.condition import CertificateCondition, ConditionCode, Severity
+from acme_manager.domain.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
 from acme_manager.domain.host_report import get_deployment_advice
 from acme_manager.domain.names import guess_dns_zone
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import parse_go_time
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.services.alerts.crl_expiry import crl_expiry_alerts

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.services.certificates.identity_scan import IdentityReport
 

@@ -16,11 +16,11 @@ from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.causes import PRIVATE_CA
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.rate_limits import RateLimitKind
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook import get_runbook_entry, load_runbook_entries
 from acme_manager.domain.runbook_alerts import build_runbook_alert, format_as_sentence
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_page_url
 from acme_manager.errors import StorageUnavailable, WrongStorage
 from acme_manager.observability.recent_warnings import LoggedWarning

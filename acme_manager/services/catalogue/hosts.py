@@ -11,11 +11,12 @@ import msgspec
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import ConditionInputs, Severity
+from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.issued import list_current_and_previous_serials
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.ports.clock import Clock

@@ -21,12 +21,12 @@ from acme_manager.domain.condition import (
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
-    Severity,
 )
 from acme_manager.domain.forecast import NEVER, ForecastCertificate
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.severity import Severity
 from acme_manager.util.concurrency import CooperativeIterator
 
 ROWS_PER_BATCH = 500

@@ -10,12 +10,13 @@ from datetime import UTC, date, datetime, timedelta
 import msgspec
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt, Severity
+from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.confusables import suggest_typo_correction
 from acme_manager.domain.labels import LabelFilter, matches_label_filter
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.renewal_plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.severity import Severity
 from acme_manager.services.catalogue.row import (
     EMPTY_FILTER_VALUE,
     FILTER_PROPERTIES,

@@ -15,7 +15,7 @@ import msgspec
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import SERVER_OWNER, Certificate, CertificateId
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.services.audit.log import AuditLog

@@ -23,7 +23,7 @@ from acme_manager.domain.alerts import (
     merge_states_from_other_nodes,
     track_active_alerts,
 )
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 
 START = datetime(2026, 11, 24, 12, tzinfo=UTC).timestamp()
 MINUTE = 60.0

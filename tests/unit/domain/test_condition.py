@@ -13,13 +13,13 @@ from acme_manager.domain.condition import (
     ConditionInputs,
     ConditionRemedy,
     IssuanceAttempt,
-    Severity,
     attempt_from_json,
 )
 from acme_manager.domain.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal_plan import RenewalPlan, RenewalState, ValidityPeriod, compute_acme_client_overdue_time
 from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.severity import Severity
 from acme_manager.services.catalogue.views import build_timeline
 
 DAY = timedelta(days=1)

@@ -21,7 +21,7 @@ from acme_manager.domain.alerts import (
     prune_lagging_targets,
     track_active_alerts,
 )
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 
 MINUTE = 60.0
 DAY = 86400.0

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import NotAuthenticated, StorageDenied, StorageUnavailable, TokenNotFound
-from acme_manager.services.access.tokens import ExpiredTokenCleaner
+from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, World, open_world, token_params
 

@@ -6,10 +6,10 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.services.activity.host_reports import decode_host_report, encode_host_report

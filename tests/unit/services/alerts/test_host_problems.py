@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.condition import Severity
 from acme_manager.domain.host_report import (
     AgentHostReport,
     HostDeploymentStatus,
@@ -16,6 +15,7 @@ from acme_manager.domain.host_report import (
     ServedCertificateProbe,
 )
 from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.services.alerts.grouping import compute_host_alerts
 from acme_manager.services.catalogue.hosts import HostCatalogue

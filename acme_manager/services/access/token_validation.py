@@ -1,0 +1,95 @@
+"""Validates the parameters of a new or changed token."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import msgspec
+
+from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern, validate_pattern_complexity
+from acme_manager.domain.request import TokenParams
+from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.times import parse_go_duration, parse_prometheus_duration
+from acme_manager.domain.token import (
+    Scope,
+)
+from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.errors import InvalidRequest
+from acme_manager.storage import keys
+
+_MAX_PURPOSE_CHARACTERS = 100
+
+
+class TokenValidity(msgspec.Struct, frozen=True):
+    """A token's lifetime (None: unlimited), and the period in which it may be renewed (None: not renewable)."""
+
+    lifetime: timedelta | None
+    renewable: timedelta | None
+
+
+def check_token_params(params: TokenParams) -> TokenValidity:
+    """Validate a token request, and return the requested validity. Raises InvalidRequest."""
+    validate_field_sizes(params)
+    errors = ValidationErrorCollector()
+    if params.username:
+        errors.run_and_collect(keys.build_token_path, "", params.username, "id")
+    else:
+        errors.add_error("username", "missing/empty 'username' parameter")
+    if not params.scope:
+        errors.add_error("scope", "missing/empty 'scope' parameter")
+    for scope in params.scope:
+        if scope not in set(Scope):
+            errors.add_error("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
+    if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
+        errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
+    errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)
+    if params.rate_limit_max_requests < 0:
+        errors.add_error("rate_limit_max_requests", "rate_limit_max_requests must be non-negative")
+    for pattern in params.domains:
+        errors.run_and_collect(validate_name_pattern, pattern, "domains")
+    for pattern in params.issuers:
+        errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
+    errors.run_and_collect(validate_pattern_complexity, params.domains, "domains")
+    errors.run_and_collect(validate_pattern_complexity, params.issuers, "issuers")
+    lifetime = errors.run_and_collect(_parse_token_lifetime, params.duration)
+    renewable = errors.run_and_collect(parse_renewal_period, params.renewable_for, params.duration)
+    if lifetime and renewable and renewable <= lifetime:
+        errors.add_error(
+            "renewable_for",
+            "'renewable_for' must be longer than 'duration': increase it, or omit it for a token that is not renewable",
+        )
+    errors.raise_if_any()
+    return TokenValidity(lifetime, renewable)
+
+
+def parse_renewal_period(text: str, duration: str) -> timedelta | None:
+    """Return for how long a token with this `duration` may be renewed; None if `text` is empty.
+
+    Raises InvalidRequest.
+    """
+    field = "renewable_for"
+    if not text:
+        return None
+    if not duration:
+        raise InvalidRequest(
+            "a token that never expires can't be renewed: set 'duration', or omit 'renewable_for'", field
+        )
+    try:
+        return timedelta(seconds=parse_prometheus_duration(text))
+    except (ValueError, OverflowError) as error:
+        raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
+
+
+def _check_rate_limit_window(window: str) -> None:
+    try:
+        if window:
+            parse_go_duration(window)
+    except ValueError as error:
+        raise InvalidRequest(f"invalid rate_limit_window '{window}': {error}", "rate_limit_window") from error
+
+
+def _parse_token_lifetime(duration: str) -> timedelta | None:
+    try:
+        return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
+    except (ValueError, OverflowError) as error:
+        raise InvalidRequest(f"invalid duration for 'expires' parameter: {error}", "duration") from error
