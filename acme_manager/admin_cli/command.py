@@ -1,0 +1,89 @@
+"""Click classes that give every command its examples and the global options."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.contexts import ContextStore
+from acme_manager.admin_cli.errors import CliError
+from acme_manager.admin_cli.session import Session
+
+_MAX_TIMEOUT_SECONDS = 86400
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
+limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List at most N items.")
+
+
+class GlobalOption(click.Option):
+    """An option that is accepted before and after the command's name, and sets an attribute of the session."""
+
+    def __init__(self, *declarations: str, **settings: Any) -> None:
+        super().__init__(declarations, expose_value=False, callback=self._store, **settings)
+
+    @staticmethod
+    def _store(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
+        if value:
+            setattr(ctx.ensure_object(Session), str(parameter.name), value)
+
+
+def complete_context_name(_ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
+    """Return the names of the stored contexts that start with a prefix, for shell completion."""
+    try:
+        return [name for name in ContextStore().contexts if name.startswith(prefix)]
+    except CliError:
+        return []
+
+
+def _build_global_options() -> list[click.Parameter]:
+    return [
+        GlobalOption("--json", is_flag=True, help="Print the result as JSON."),
+        GlobalOption(
+            "--context",
+            "context_name",
+            metavar="NAME",
+            shell_complete=complete_context_name,
+            help="Use this context instead of the current context and environment variables.",
+        ),
+        GlobalOption(
+            "--timeout",
+            "timeout_seconds",
+            type=click.IntRange(1, _MAX_TIMEOUT_SECONDS),
+            metavar="SECONDS",
+            help="Wait this long for each response. The default is 60, and 900 for orders.",
+        ),
+    ]
+
+
+class Command(click.Command):
+    """A command whose help ends with examples: shell commands, and comments that start with `#`."""
+
+    def __init__(self, *arguments: Any, examples: str, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self.examples = inspect.cleandoc(examples)
+        self.params.extend(_build_global_options())
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the examples without wrapping them, so that they can be copied."""
+        with formatter.section("Examples"):
+            for line in self.examples.splitlines():
+                formatter.write(f"  {line}".rstrip() + "\n")
+        super().format_epilog(ctx, formatter)
+
+
+class Group(Command, click.Group):
+    """A group of commands, which its help lists in the order of their definition."""
+
+    command_class = Command
+
+    def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+        """Return the names of the commands."""
+        return list(self.commands)
+
+
+def command(name: str, *, examples: str) -> Callable[[Callable[..., None]], Command]:
+    """Return a decorator that makes a function a top-level command."""
+    return click.command(name, cls=Command, examples=examples)

@@ -1,0 +1,95 @@
+"""Reads input files and secrets, and writes files atomically."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+
+STANDARD_STREAM = "-"
+_MAX_INPUT_BYTES = 16 * 1024 * 1024
+
+
+def read_input_file(name: str) -> bytes:
+    """Return the content of a file, or of standard input if the name is `-`. Raises InvalidInput."""
+    try:
+        if name == STANDARD_STREAM:
+            content = sys.stdin.buffer.read(_MAX_INPUT_BYTES + 1)
+        else:
+            with Path(name).open("rb") as file:
+                content = file.read(_MAX_INPUT_BYTES + 1)
+    except OSError as error:
+        raise InvalidInput(f"can't read {name}: {error.strerror}") from None
+    if len(content) > _MAX_INPUT_BYTES:
+        raise InvalidInput(f"can't read {name}: the file is larger than {_MAX_INPUT_BYTES // 2**20} MiB")
+    return content
+
+
+def read_text_file(name: str) -> str:
+    """Return the text in a file or standard input: UTF-8, or UTF-16 as PowerShell writes it. Raises InvalidInput."""
+    content = read_input_file(name)
+    encoding = "utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+    try:
+        return content.decode(encoding)
+    except UnicodeError:
+        raise InvalidInput(f"can't read {name}: the file is not text in UTF-8") from None
+
+
+def read_secret_file(name: str) -> str:
+    """Return the only line in a file or standard input. Raises InvalidInput, which never quotes the content."""
+    lines = read_text_file(name).strip().splitlines()
+    if len(lines) != 1:
+        source = "standard input" if name == STANDARD_STREAM else name
+        raise InvalidInput(f"{source} must contain exactly one line with the secret, but has {len(lines)} lines")
+    return lines[0]
+
+
+@contextmanager
+def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes], None]]:
+    """Yield a function that replaces a file atomically. Raises InvalidInput at once if the file can't be created.
+
+    Enter this block before a request whose response can't be fetched again, such as a new token. Only the user can read
+    a `private` file. On Windows, the file inherits the permissions of its folder instead.
+    """
+    if path.is_dir():
+        raise InvalidInput(f"can't write {path}: it is a folder", "Give the name of a file.")
+    is_device_or_pipe = path.exists() and not path.is_file()  # such as /dev/stdout, which must not be replaced
+    target = path if is_device_or_pipe else path.resolve()
+    temporary = target.with_name(f".{target.name}.{os.urandom(4).hex()}.tmp")
+    mode = 0o600 if private else 0o666
+    try:
+        if is_device_or_pipe:
+            file = path.open("wb", buffering=0)
+        else:
+            file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
+    except OSError as error:
+        raise InvalidInput(f"can't write {path}: {error.strerror}") from None
+
+    def write(content: bytes) -> None:
+        try:
+            with file:
+                file.write(content)
+                file.flush()
+                if not is_device_or_pipe:
+                    os.fsync(file.fileno())
+            if not is_device_or_pipe:
+                temporary.replace(target)
+        except OSError as error:
+            raise CliError(f"can't write {path}: {error.strerror}") from None
+
+    try:
+        yield write
+    finally:
+        file.close()
+        if not is_device_or_pipe:
+            temporary.unlink(missing_ok=True)
+
+
+def write_file(path: Path, content: bytes, *, private: bool) -> None:
+    """Replace a file atomically. See `prepare_file`."""
+    with prepare_file(path, private=private) as write:
+        write(content)

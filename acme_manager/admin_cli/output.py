@@ -1,0 +1,140 @@
+"""Prints results to standard output, and messages and questions to standard error.
+
+All text is escaped here, so text from the server never acts as a terminal escape sequence or as Rich markup.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Literal, NamedTuple, TextIO
+
+import click
+
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.text import escape_control_characters, format_value
+
+Color = Literal["green", "yellow", "red"]
+ProgressUpdate = Callable[[str, int, int], None]  # description, completed steps, total steps (0 if unknown)
+
+_COLUMN_GAP = "  "
+_EMPTY_CELL = "-"
+_MAX_RICH_TABLE_ROWS = 200  # Rich needs about a millisecond for each row
+
+
+class Colored(NamedTuple):
+    """A table cell or field value that has a color on a terminal."""
+
+    value: object
+    color: Color | None
+
+
+def is_terminal(stream: TextIO | None) -> bool:
+    """Return whether a stream is a terminal. Python sets a closed standard stream to None."""
+    return stream is not None and stream.isatty()
+
+
+def can_prompt() -> bool:
+    """Return whether a person can see a question and answer it."""
+    return is_terminal(sys.stdin) and is_terminal(sys.stderr)
+
+
+def print_json(document: object) -> None:
+    """Print a JSON document, in ASCII so that no character can act on a terminal."""
+    click.echo(json.dumps(document, indent=2))
+
+
+def print_line(text: str = "", color: Color | None = None) -> None:
+    """Print a result to standard output."""
+    click.echo(_apply_color(escape_control_characters(text, keep_line_breaks=True), color))
+
+
+def print_note(text: str, color: Color | None = None) -> None:
+    """Print a message that is not part of the result to standard error."""
+    click.echo(_apply_color(escape_control_characters(text, keep_line_breaks=True), color), err=True)
+
+
+def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, empty: str = "") -> None:
+    """Print rows in columns, or the note `empty` if there are no rows.
+
+    On a terminal, cells wrap to fit the window. Otherwise each row is one line, for tools such as grep.
+    """
+    cells = [[_format_cell(value) for value in row] for row in rows]
+    if not cells:
+        if empty:
+            print_note(empty)
+        return
+    header = [(heading.upper(), None) for heading in headings]
+    widths = [max(len(text) for text, _ in column) for column in zip(header, *cells, strict=True)]
+    if is_terminal(sys.stdout) and len(cells) <= _MAX_RICH_TABLE_ROWS and not _fits_terminal(widths):
+        from acme_manager.admin_cli.terminal import print_wrapped_table
+
+        print_wrapped_table([heading for heading, _ in header], cells)
+        return
+    widths[-1] = 0  # no trailing spaces
+    lines = [click.style(_join_cells(header, widths), bold=True), *(_join_cells(row, widths) for row in cells)]
+    click.echo("\n".join(lines))
+
+
+def print_fields(fields: Iterable[tuple[str, object]]) -> None:
+    """Print one line for each label and value, and leave out empty values."""
+    formatted = [(escape_control_characters(label), *_format_cell(value, empty="")) for label, value in fields]
+    present = [(label, text, color) for label, text, color in formatted if text]
+    width = max((len(label) for label, _, _ in present), default=0) + 1
+    for label, text, color in present:
+        click.echo(f"{f'{label}:':<{width}}{_COLUMN_GAP}{_apply_color(text, color)}")
+
+
+def print_heading(text: str) -> None:
+    """Start a section of a longer result."""
+    click.secho(f"\n{escape_control_characters(text)}", bold=True)
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Return if `--yes` was given or the user agrees. Raises CliError otherwise, also if there is no terminal."""
+    if yes:
+        return
+    if not can_prompt():
+        raise InvalidInput(
+            f"this command needs confirmation, but there is no terminal to ask: {question}",
+            "Nothing was changed. To confirm, repeat the command with --yes.",
+        )
+    if not click.confirm(escape_control_characters(question, keep_line_breaks=True), err=True):
+        raise CliError("canceled. Nothing was changed")
+
+
+@contextmanager
+def show_progress(description: str) -> Iterator[ProgressUpdate]:
+    """Show a spinner or a progress bar while the block runs, if standard error is a terminal."""
+    if not is_terminal(sys.stderr):
+        yield lambda _description, _completed, _total: None
+        return
+    from acme_manager.admin_cli.terminal import show_progress_bar
+
+    with show_progress_bar(description) as update:
+        yield update
+
+
+def _format_cell(value: object, empty: str = _EMPTY_CELL) -> tuple[str, Color | None]:
+    if isinstance(value, Colored):
+        return format_value(value.value) or empty, value.color
+    return format_value(value) or empty, None
+
+
+def _join_cells(cells: Sequence[tuple[str, Color | None]], widths: Sequence[int]) -> str:
+    padded = (_apply_color(text.ljust(width), color) for (text, color), width in zip(cells, widths, strict=True))
+    return _COLUMN_GAP.join(padded)
+
+
+def _fits_terminal(widths: Sequence[int]) -> bool:
+    import shutil
+
+    return sum(widths) + len(_COLUMN_GAP) * (len(widths) - 1) <= shutil.get_terminal_size().columns
+
+
+def _apply_color(text: str, color: Color | None) -> str:
+    """Return the text with color codes, which `click.echo` removes unless it writes to a terminal."""
+    return click.style(text, fg=color) if color and not os.environ.get("NO_COLOR") else text

@@ -1,0 +1,57 @@
+"""The state of one run of `acme-manager`: the global options, and the API clients."""
+
+from __future__ import annotations
+
+from functools import cached_property
+
+from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.contexts import Context, select_context
+from acme_manager.admin_cli.errors import NoAccess
+
+
+class Session:
+    """Commands receive this object through `click.pass_obj`. Nothing is read or connected before it is needed."""
+
+    def __init__(self) -> None:
+        self.context_name = ""
+        self.json = False
+        self.timeout_seconds: float | None = None
+        self._clients: list[ApiClient] = []
+
+    @cached_property
+    def context(self) -> Context:
+        """The selected server and credentials. Raises CliError."""
+        return select_context(self.context_name)
+
+    @cached_property
+    def client(self) -> ApiClient:
+        """A client with the admin API key if there is one, and otherwise with the API token."""
+        return self.create_client(self.context)
+
+    @cached_property
+    def admin_client(self) -> ApiClient:
+        """A client for routes that only administrators may use. Raises NoAccess if there is only an API token."""
+        if self.context.token and not self.context.api_key:
+            raise NoAccess(
+                "this command needs an admin API key, but you are logged in with an API token",
+                "Run 'acme-manager login' with an admin API key, or set ACME_MANAGER_API_KEY.",
+            )
+        return self.client
+
+    @cached_property
+    def token_client(self) -> ApiClient:
+        """A client with the API token if there is one, and otherwise with the admin API key."""
+        if self.context.token and self.context.api_key:
+            return self.create_client(self.context._replace(api_key=""))
+        return self.client
+
+    def create_client(self, context: Context) -> ApiClient:
+        """Return a client with its own connection, which is closed at the end of the run."""
+        client = ApiClient(context, self.timeout_seconds)
+        self._clients.append(client)
+        return client
+
+    def close(self) -> None:
+        """Close all connections."""
+        for client in self._clients:
+            client.close()

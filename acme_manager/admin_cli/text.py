@@ -1,0 +1,70 @@
+"""Formats values from the server as text that is safe to print on a terminal."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+
+# Control characters, line separators, the marks that reorder text, and lone surrogates, which can't be encoded.
+_UNSAFE_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_SECONDS_BY_UNIT = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+
+
+def escape_control_characters(text: str, *, keep_line_breaks: bool = False) -> str:
+    r"""Return the text with visible escapes, such as `\x1b`, for all characters that a terminal would act on."""
+    if keep_line_breaks:
+        return "\n".join(escape_control_characters(line) for line in text.split("\n"))
+    if text.isprintable():
+        return text
+    return _UNSAFE_CHARACTER.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def format_value(value: object) -> str:
+    """Return a JSON value as one line of safe text. An empty value gives an empty string."""
+    if value is None:
+        return ""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list | tuple):
+        return ", ".join(map(format_value, value))
+    if isinstance(value, dict):
+        return ", ".join(f"{format_value(key)}={format_value(item)}" for key, item in value.items())
+    return escape_control_characters(str(value))
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return a number with a regular noun: `1 host`, `2 hosts`."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def parse_time(text: str | None) -> datetime | None:
+    """Parse a time of the API, in RFC 3339 or as `2027-01-22 08:45:36 +0000 UTC`. Return None for any other text."""
+    try:
+        time = datetime.fromisoformat((text or "").replace(" +0000 UTC", "Z"))
+    except ValueError:
+        return None
+    return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+
+
+def format_time(text: str | None) -> str:
+    """Return a time of the API as `2027-01-22 08:45 UTC`. Any other text, such as `Never`, stays as it is."""
+    time = parse_time(text)
+    return f"{time:%Y-%m-%d %H:%M} UTC" if time else text or ""
+
+
+def format_relative_time(text: str | None) -> str:
+    """Return a time of the API as `in 3 days` or `5 minutes ago`. Any other text stays as it is."""
+    time = parse_time(text)
+    if time is None:
+        return text or ""
+    seconds = (time - datetime.now(UTC)).total_seconds()  # noqa: TID251 this program has no clock port
+    for unit, unit_seconds in _SECONDS_BY_UNIT:
+        if abs(seconds) >= 2 * unit_seconds:
+            duration = format_count(int(abs(seconds) // unit_seconds), unit)
+            return f"in {duration}" if seconds > 0 else f"{duration} ago"
+    return "now"
+
+
+def format_time_with_distance(text: str | None) -> str:
+    """Return a time of the API as `2027-01-22 08:45 UTC (in 3 days)`."""
+    return f"{format_time(text)} ({format_relative_time(text)})" if parse_time(text) else text or ""
