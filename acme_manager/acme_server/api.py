@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import attrs
 import msgspec
@@ -185,11 +185,6 @@ async def clear_pending_accounts() -> Response:
     """
     remove_all_pending_accounts()
     return Response(b"", 204)
-
-
-def list_account_ids_of_token(token: Token) -> Collection[str]:
-    """Return the IDs of the accounts that registered with a token's EAB credentials."""
-    return current_acme_server().accounts.get_accounts_of_token(token.id)
 
 
 def get_accounts_awaiting_approval() -> Sequence[PendingAccount]:

@@ -32,3 +32,7 @@ class AcmeClientRegistry(AcmeClientQueries):
     def is_client_disconnected(self, order_id: str) -> bool:
         server_enabled = bool(self._settings.config.acme_server.url)
         return server_enabled and self.orders.has_lost_client(order_id)
+
+    @override
+    def count_accounts_awaiting_approval(self) -> int:
+        return len(self.accounts.pending.list_awaiting_approval()) if self._settings.config.acme_server.url else 0

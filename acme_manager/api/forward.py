@@ -41,7 +41,14 @@ from acme_manager.api.request import (
 )
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.domain.runbook import load_runbook_entries
-from acme_manager.errors import ConfigInvalid, InvalidRequest, NotAuthenticated, NotLeader, OutcomeUnknown, Unavailable
+from acme_manager.errors import (
+    ConfigInvalid,
+    InvalidRequest,
+    NotAuthenticated,
+    NotLeader,
+    OutcomeUnknown,
+    Unavailable,
+)
 from acme_manager.net.errors import find_certificate_verification_error, iter_error_chain
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.runtime.readiness import HealthResults
@@ -49,6 +56,7 @@ from acme_manager.util.concurrency import run_in_background, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
+LEADER_TIMEOUT_SECONDS = 3.0  # for requests that this node can answer nearly as well
 FORWARDER_EXTENSION = "acme_manager_forwarder"
 _API_KEY_MISMATCH_MESSAGE = (
     "this node accepts the API key, but the leader '{leader}' doesn't: give all nodes the same 'api_key_hash' and "
@@ -337,6 +345,21 @@ async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Respons
     return await cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION]).run_on_leader(
         current_request(), handler
     )
+
+
+async def serve_on_leader_or_locally(
+    handler: Callable[[], Awaitable[Response]], *, timeout_seconds: float = math.inf
+) -> Response:
+    """Serve a request on the leader, or on this node if there is no leader or it does not answer in time.
+
+    The leader is preferred because it has the audit log, knows what is in progress, and counts failures.
+    """
+    cluster = current_services().cluster
+    if cluster.is_leader() or cluster.get_leader_url() is None:
+        return await handler()
+    with trio.move_on_after(timeout_seconds), suppress(Unavailable):
+        return await serve_on_leader(handler)
+    return await handler()
 
 
 def _is_valid_api_key(header: str) -> bool:

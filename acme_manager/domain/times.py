@@ -6,7 +6,7 @@ Durations are parsed into seconds. Sources: Go's `time.ParseDuration` and `model
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from email.utils import parsedate_to_datetime
 from fractions import Fraction
 
@@ -156,3 +156,23 @@ def format_approximate_duration(seconds: float) -> str:
         if seconds >= _MIN_COUNT_PER_UNIT * length:
             return f"{round(seconds / length)} {unit}s"
     return f"{max(0, round(seconds))} second{'' if round(seconds) == 1 else 's'}"
+
+
+def parse_timestamp(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> datetime | None:
+    """Convert an aware datetime, RFC 3339, Go's time format or Unix milliseconds to UTC; else return None.
+
+    `zone` applies to text without a time zone, such as a date.
+    """
+    if value is None or value in {"", 0}:
+        return None
+    if isinstance(value, datetime):
+        return value.astimezone(UTC)
+    if isinstance(value, int | float):
+        return from_unix_milliseconds(value)
+    for parse in (datetime.fromisoformat, parse_go_time):
+        try:
+            parsed = parse(value)
+            return (parsed if parsed.tzinfo else parsed.replace(tzinfo=zone)).astimezone(UTC)
+        except (ValueError, OverflowError):  # the latter if the year is out of range in UTC
+            continue
+    return None

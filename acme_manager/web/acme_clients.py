@@ -7,7 +7,6 @@ EAB credentials.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from operator import attrgetter
 
 from msgspec import to_builtins
 from quart import Blueprint, Response
@@ -17,24 +16,22 @@ from acme_manager.acme_server.api import (
     deny_pending_account,
     get_accounts_awaiting_approval,
     get_eab_credentials,
-    list_account_ids_of_token,
 )
 from acme_manager.acme_server.api import remove_all_pending_accounts as clear_list
 from acme_manager.api.request import current_request, current_services
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.certificate import Certificate
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.acme_accounts import list_acme_accounts_using_token
 from acme_manager.domain.client_guides import load_acme_client_guides, suggest_example_domain
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token, parse_token_expiry
 from acme_manager.errors import AdministratorsOnly, InvalidRequest
 from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import Viewer, require_admin_or_auditor
+from acme_manager.web.viewer import require_admin_or_auditor
 
 routes = Blueprint("ui_acme_clients", __name__, url_prefix="/ui")
 
 _MAX_LISTED_ACCOUNTS = 100
-_issued_at = attrgetter("issued_at")
 
 
 @routes.get("/acme-clients")
@@ -87,18 +84,6 @@ def _list_tokens_with_eab() -> Sequence[Token]:
     return sorted(usable, key=lambda token: (token.username, token.purpose, token.id))
 
 
-class AcmeAccountUsage:
-    """An ACME account, its certificates (latest first), and their `last` download."""
-
-    def __init__(self, account: str, certificates: Sequence[Certificate]) -> None:
-        self.account = account
-        self.certificates = sorted(certificates, key=_issued_at, reverse=True)
-        fetches = (
-            fetch for certificate in certificates for fetch in current_services().fetches.latest_fetches(certificate.id)
-        )
-        self.last = max(fetches, key=attrgetter("at"), default=None)
-
-
 @form_handler(routes, "acme-key", "token.acme_key")
 async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
     """Show a token's EAB credentials to those who manage the token, or to a viewer who logged in with it."""
@@ -112,7 +97,7 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
         )
         for guide in load_acme_client_guides()
     ]
-    account_usage = _list_acme_accounts_using_token(token)
+    account_usage = list_acme_accounts_using_token(token)
     return await render_page(
         "acme_key.html",
         viewer,
@@ -123,20 +108,6 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
         users=account_usage[:_MAX_LISTED_ACCOUNTS],
         others=len(account_usage[_MAX_LISTED_ACCOUNTS:]),
     )
-
-
-def _list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
-    """Return the ACME accounts that got certificates with a token's permissions, latest first."""
-    accounts = list_account_ids_of_token(token)
-    certificates_by_account = dict[str, list[Certificate]]()
-    for certificate in current_services().certificates.list(CertificateAccessFilter(token.username)):
-        if certificate.acme_account in accounts:
-            certificates_by_account.setdefault(certificate.acme_account, []).append(certificate)
-    usages = [
-        AcmeAccountUsage(account_id, account_certificates)
-        for account_id, account_certificates in certificates_by_account.items()
-    ]
-    return sorted(usages, key=lambda usage: _issued_at(usage.certificates[0]), reverse=True)
 
 
 def _get_token_for_eab(viewer: Viewer, token_id: str) -> Token:

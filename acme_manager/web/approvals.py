@@ -11,17 +11,25 @@ from quart import Blueprint, Response
 
 from acme_manager.api.approvals import build_approval_response, perform_audited_approval_action
 from acme_manager.api.request import current_request, current_services
-from acme_manager.domain.approval import ApprovalParticipant, ApprovalRequest, ApprovalStatus
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.approvals import (
+    dismiss_queued_request,
+    list_visible_approval_requests,
+    list_visible_queued_requests,
+    queue_request_until_approved,
+    to_approval_participant,
+)
+from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import ApprovalPending, CertificateNotFound
+from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.approvals import check_purpose_length
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
 
@@ -98,13 +106,7 @@ async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "approval-dismiss", "certificate.dismiss")
 async def submit_dismiss_queued_request(viewer: Viewer, form: Form) -> Response:
     """Remove a queued certificate request. Its approval requests stay."""
-    certificate_id = CertificateId.from_key(form.sent.get("key", ""))
-    current_request().audit_object = certificate_id.key
-    queued = current_services().queued_requests.get(certificate_id)
-    viewer.require_scope(Scope.CREATE if queued is None else queued.scope, certificate_id.owner, certificate_id.key)
-    if queued is None or not viewer.write_access.covers(queued.certificate):
-        raise CertificateNotFound(certificate_id.key)
-    await current_services().queued_requests.dismiss(certificate_id)
+    await dismiss_queued_request(viewer, CertificateId.from_key(form.sent.get("key", "")))
     return redirect_to("approvals", said="dismissed")
 
 
@@ -125,39 +127,12 @@ async def queue_for_approval(
     edited: Certificate | None = None,
 ) -> Response:
     """Keep a certificate form's request until it is approved, and go to the page that shows its state."""
-    await current_services().approvals.set_purpose(caller.username, pending.ids, purpose)
-    queued = await current_services().queued_requests.add(caller, viewer.session, params, pending.ids, edited)
-    current_request().audit_pending_approval(pending, always=True)
+    queued = await queue_request_until_approved(viewer, caller, params, pending, purpose=purpose, edited=edited)
     if queued is None:
         return redirect_to("approvals", said="approval-requested")
     if edited is not None:
         return redirect_to("approvals", said="approval-queued")
     return redirect_to(build_certificate_page_url(queued.certificate_id, said="approval-queued"))
-
-
-def to_approval_participant(viewer: Viewer) -> ApprovalParticipant:
-    """Return the viewer's part in approvals. Team members and tokens decide for their team; other people don't."""
-    caller = viewer.get_acting_token(viewer.owner)
-    if viewer.admin:
-        return ApprovalParticipant(name=caller.id, is_admin=True)
-    speaks_for_team = viewer.leads or viewer.token is not None
-    return ApprovalParticipant(name=caller.id, token=caller, is_auditor=viewer.auditor, speaks_for_team=speaks_for_team)
-
-
-def list_visible_approval_requests(viewer: Viewer) -> Sequence[ApprovalRequest]:
-    """Return the approval requests that the viewer may see. The public sees none."""
-    return [] if viewer.public else current_services().approvals.list_visible_requests(to_approval_participant(viewer))
-
-
-def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:
-    """Return the queued certificate requests that the viewer may see."""
-    if not viewer.has_scope(Scope.READ):
-        return []
-    return [
-        queued
-        for queued in current_services().queued_requests.list_all()
-        if viewer.read_access.covers(queued.certificate)
-    ]
 
 
 def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest) -> Sequence[ApprovalRow]:

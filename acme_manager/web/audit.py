@@ -14,20 +14,19 @@ from acme_manager.api.audit import (
     build_audit_page_response,
     parse_audit_search,
 )
+from acme_manager.api.downloads import get_csv_byte_order_mark
 from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditRecord, AuditSearchCriteria
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.certificate import DELETE_AUDIT_ACTION
-from acme_manager.web.filters import parse_timestamp
 from acme_manager.web.page import (
     format_error_for_template,
     get_browser_time_zone,
-    get_csv_byte_order_mark,
     get_query_number,
     render_page,
     render_page_or_json,

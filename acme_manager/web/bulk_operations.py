@@ -22,6 +22,7 @@ from acme_manager.api.bulk_operations import (
     transfer_certificates_with_audit,
 )
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.bulk_operation import (
     BulkOperationFailure,
@@ -51,7 +52,7 @@ from acme_manager.web.filters import REVOCATION_REASON_TEXTS, format_absolute_ti
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.hosts import EnrolledMachine
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json, wait_for_replication
-from acme_manager.web.viewer import Viewer, require_admin_or_auditor
+from acme_manager.web.viewer import require_admin_or_auditor
 
 routes = Blueprint("ui_operations", __name__, url_prefix="/ui")
 

@@ -5,42 +5,51 @@ Everyone who may read a certificate can download it as PEM. Only its owner can d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request, current_services, record_certificate_fetch
+from acme_manager.api.downloads import make_certificate_download
+from acme_manager.api.endpoint import current_server_endpoint
+from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.approvals import list_visible_queued_requests
+from acme_manager.api.views.certificates import (
+    PEM_CONTENT_TYPE,
+    audit_and_require_scope,
+    can_download_private_key,
+    download_as_pkcs12,
+    download_pem_part,
+    fetch_certificate_for_download,
+    find_visible_certificate,
+    get_effective_challenge,
+    read_chain_and_versions,
+    require_private_key_access,
+)
 from acme_manager.domain.audit import AuditSearchCriteria, sanitize_audit_text
 from acme_manager.domain.certificate import (
     ADDITIONAL_FIELDS,
     Certificate,
     CertificateId,
-    StoredCertificate,
     certificate_to_json,
 )
 from acme_manager.domain.chain import (
-    ChainCertificate,
     PemBundle,
-    build_download_file_name,
-    export_stored_certificate_as_pkcs12,
 )
 from acme_manager.domain.condition import MAX_ATTEMPT_DURATION, attempt_from_json
 from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import format_approximate_duration, to_unix_milliseconds
+from acme_manager.domain.times import format_approximate_duration, parse_timestamp, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
-    AccessDenied,
-    AcmeManagerError,
     ApprovalPending,
     CertificateNotFound,
     InvalidRequest,
@@ -50,24 +59,19 @@ from acme_manager.errors import (
 from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
 from acme_manager.services.catalogue.views import CatalogueEntry, CertificateTimeline
-from acme_manager.services.certificate_store.versions import CertificateVersion, distinct_valid_versions
+from acme_manager.services.certificate_store.versions import distinct_valid_versions
 from acme_manager.storage.records import limit_storage_wait
-from acme_manager.util.concurrency import map_concurrently
-from acme_manager.web.approvals import build_approval_rows_for_queued_request, list_visible_queued_requests
+from acme_manager.web.approvals import build_approval_rows_for_queued_request
 from acme_manager.web.certificate_changes import (
-    audit_and_require_scope,
     build_retry_request_url,
-    find_visible_certificate,
     get_authorized_certificate,
     parse_certificate_id,
 )
-from acme_manager.web.certificates import get_effective_challenge
-from acme_manager.web.filters import parse_timestamp
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import build_installation_guides
-from acme_manager.web.host_access import current_server_endpoint, is_client_only_chain
+from acme_manager.web.host_access import is_client_only_chain
 from acme_manager.web.page import redirect_to, render_page, wait_for_replication, wants_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 
@@ -91,18 +95,6 @@ _OUTCOME_BADGES = {
 }
 
 DELETE_AUDIT_ACTION = "certificate.delete"
-
-
-class StoredChainAndVersions(msgspec.Struct, frozen=True, kw_only=True):
-    """A certificate's chain and versions from storage.
-
-    `read_error` says why some data is missing. `gone` is set if storage doesn't have the certificate.
-    """
-
-    chain: Sequence[ChainCertificate] = ()
-    versions: Sequence[CertificateVersion] = ()
-    read_error: str = ""
-    gone: bool = False
 
 
 @routes.get("/certificate")
@@ -167,16 +159,11 @@ def parse_and_audit_certificate_id(viewer: Viewer, args: Mapping[str, str]) -> C
     return certificate_id
 
 
-def can_download_private_key(viewer: Viewer, owner: str) -> bool:
-    """Return whether the viewer may download an owner's private keys: only the owner may, administrators can't."""
-    return not viewer.admin and viewer.owner == owner and Scope.READ in viewer.scope
-
-
 async def _render_existing_certificate(
     viewer: Viewer, entry: CatalogueEntry, attempts: Sequence[Mapping[str, Any]]
 ) -> Response:
     record = entry.certificate
-    stored_data = await _read_chain_and_versions(record.id)
+    stored_data = await read_chain_and_versions(record.id)
     renewal = current_services().plans.describe_renewal(record)
     hosts = current_services().hosts.list_deployments(record.id)
     dns, http = get_effective_challenge(record, current_services().issuers)
@@ -304,33 +291,6 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
     return {"news": "" if failed else _ISSUED_MESSAGE, "again": failed and flash_key == "renewing"}
 
 
-async def _read_chain_and_versions(certificate_id: CertificateId) -> StoredChainAndVersions:
-    """Read the chain and versions with a short timeout, because users often open this page during an outage."""
-    certificates = current_services().certificates
-    storage_error = current_services().health.latest.get("storage")
-    if storage_error:
-        return StoredChainAndVersions(read_error=storage_error)
-    errors: dict[str, None] = {}  # an ordered set
-
-    async def read_or_record_error(read: Callable[[CertificateId], Any]) -> Any:
-        try:
-            with limit_storage_wait():
-                return await read(certificate_id)
-        except CertificateNotFound:
-            raise
-        except AcmeManagerError as error:
-            errors[str(error)] = None
-        return None
-
-    try:
-        chain, versions = await map_concurrently(
-            read_or_record_error, (certificates.get_chain, certificates.list_versions)
-        )
-    except CertificateNotFound as error:
-        return StoredChainAndVersions(gone=True, read_error=str(error))
-    return StoredChainAndVersions(chain=chain or (), versions=versions or (), read_error="; ".join(errors))
-
-
 def _format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dict[str, Any]:
     """Return a stored attempt (services/activity/attempts.py) with the derived fields that templates need."""
     outcome = str(record.get("outcome", ""))
@@ -448,50 +408,25 @@ async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
     return redirect_to(build_certificate_page_url(stored.certificate, said="restored"))
 
 
-_PEM_END_LINE = "-----END CERTIFICATE-----\n"
-_PEM_CONTENT_TYPE = "application/x-pem-file"
-
-
-_PEM_DOWNLOADS: Mapping[str, tuple[str, Callable[[str], str]]] = {
-    "leaf": (".crt", lambda text: "".join(text.partition(_PEM_END_LINE)[:2])),
-    "fullchain": (".fullchain.pem", str),
-    "chain": (".chain.pem", lambda text: text.partition(_PEM_END_LINE)[2]),
-}
-"""The file extension of each download, and the function that extracts its content from the full chain."""
-
-
 @routes.get("/certificate-file")
 async def download_certificate_pem() -> Response:
     """Return the certificate, its chain, or both (`part`), as PEM."""
     viewer = await get_current_viewer()
     args = current_request().args
-    part = args.get("part", "")
-    if part not in _PEM_DOWNLOADS:
-        raise InvalidRequest(f"'part' must be one of {', '.join(_PEM_DOWNLOADS)}", "part")
-    extension, extract = _PEM_DOWNLOADS[part]
-    certificate_id = parse_and_audit_certificate_id(viewer, args)
-    viewer.require_scope(Scope.READ, certificate_id.owner, certificate_id.key)
-    stored = await _fetch_certificate_for_download(viewer, certificate_id)
-    try:
-        content = extract(PemBundle.from_stored_certificate(stored).fullchain)
-    except ValueError as error:
-        raise StorageUnavailable(
-            f"the certificate '{certificate_id.key}' can't be read from storage: {error}. Try renewing the certificate"
-        ) from error
-    return _make_download_response(stored, content.encode(), extension, _PEM_CONTENT_TYPE)
+    return await download_pem_part(viewer, parse_and_audit_certificate_id(viewer, args), args.get("part", ""))
 
 
 @form_handler(routes, "certificate-key", "key.download")
 async def download_private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
-    stored = await _fetch_certificate_for_download(viewer, _authorize_key_download(viewer, form))
+    stored = await fetch_certificate_for_download(viewer, _authorize_key_download(viewer, form))
     if not stored.private_key:
         raise InvalidRequest("the server does not have the private key: get it from the host that generated the CSR")
     if form.is_checked("combined"):
-        return _make_download_response(
-            stored, PemBundle.from_stored_certificate(stored).combined.encode(), ".combined.pem", _PEM_CONTENT_TYPE
+        return make_certificate_download(
+            stored, PemBundle.from_stored_certificate(stored).combined.encode(), ".combined.pem", PEM_CONTENT_TYPE
         )
-    return _make_download_response(stored, stored.private_key.encode(), ".key", _PEM_CONTENT_TYPE)
+    return make_certificate_download(stored, stored.private_key.encode(), ".key", PEM_CONTENT_TYPE)
 
 
 @form_page(routes, "certificate-pkcs12")
@@ -505,40 +440,16 @@ async def show_pkcs12_password_form(viewer: Viewer, form: Form, error: BaseExcep
 @show_pkcs12_password_form.on_submit("key.download")
 async def download_pkcs12(viewer: Viewer, form: Form) -> Response:
     """Return certificate, chain and private key in one password-protected file."""
-    stored = await _fetch_certificate_for_download(viewer, _authorize_key_download(viewer, form))
+    certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
     password = form.sent.get("password", "")  # not stripped: a password may begin or end with a space
-    return _make_download_response(
-        stored,
-        export_stored_certificate_as_pkcs12(stored, password, legacy=form.is_checked("old")),
-        ".p12",
-        "application/x-pkcs12",
-    )
+    return await download_as_pkcs12(viewer, certificate_id, password, legacy=form.is_checked("old"))
 
 
 def _authorize_key_download(viewer: Viewer, form: Form) -> CertificateId:
     """Return the form's certificate. Raises CertificateNotFound, and Denied if the viewer can't get its private key."""
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
-    if not can_download_private_key(viewer, certificate_id.owner):
-        raise AccessDenied(
-            "only the certificate's owner can download its private key; administrators can't. Log in with one of the "
-            "owner's tokens. The token needs the scope 'read'"
-        )
+    require_private_key_access(viewer, certificate_id.owner)
     return certificate_id
-
-
-async def _fetch_certificate_for_download(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
-    stored = await current_services().certificates.get(certificate_id, viewer.read_access)
-    record_certificate_fetch(stored.certificate.id, by=viewer.actor)
-    return stored
-
-
-def _make_download_response(stored: StoredCertificate, content: bytes, extension: str, content_type: str) -> Response:
-    name = build_download_file_name(stored.certificate, extension)
-    ascii_name = "".join(character if character.isascii() else "_" for character in name)
-    disposition = f'attachment; filename="{ascii_name}"'
-    if ascii_name != name:  # the ASCII name is the fallback for clients without RFC 6266
-        disposition += f"; filename*=UTF-8''{quote(name)}"
-    return Response(content, headers={"Content-Disposition": disposition}, content_type=content_type)
 
 
 TIMELINE_LENGTH = 1000  # the same for every lifetime, so that renewal windows can be compared

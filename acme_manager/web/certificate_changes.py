@@ -21,13 +21,20 @@ from acme_manager.api.bodies import decode_json_body
 from acme_manager.api.problems import build_problem_response
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.certificates import (
+    audit_and_require_scope,
+    check_owner_of_new_certificate,
+    find_visible_certificate,
+    get_effective_challenge,
+    get_last_requested_settings,
+)
 from acme_manager.domain.certificate import (
     ADDITIONAL_FIELDS,
     REQUEST_FIELDS,
     Certificate,
     CertificateId,
     CertificateParams,
-    certificate_from_json,
     certificate_to_json,
 )
 from acme_manager.domain.condition import ConditionRemedy
@@ -56,7 +63,6 @@ from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.certificates.choices import RequestFormChoices
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.web.approvals import parse_approval_purpose, queue_for_approval
-from acme_manager.web.certificates import get_effective_challenge
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.web.page import (
     format_error_for_template,
@@ -65,7 +71,6 @@ from acme_manager.web.page import (
     render_page_or_json,
     simplify_validation_message,
 )
-from acme_manager.web.viewer import Viewer
 
 FIELD_LABELS: Mapping[str, str] = {
     "owner": "Owner",
@@ -169,19 +174,7 @@ def build_certificate_baseline_form(certificate: Certificate, **extra_fields: st
 
 def build_form_from_last_attempt(certificate_id: CertificateId) -> Form:
     """Return the request form, filled in with the known parameters of the last attempt."""
-    attempt = next(iter(current_services().attempts.latest_attempts(certificate_id)), {})
-    try:
-        request = certificate_from_json(attempt.get("request") or {})
-    except ValueError:  # written by a node of another version
-        request = Certificate()
-    issuer = request.issuer or certificate_id.issuer or str(attempt.get("issuer", ""))
-    request = replace(
-        request,
-        owner=certificate_id.owner,
-        name=certificate_id.name,
-        issuer=issuer,
-        domain=request.domain or certificate_id.domain,
-    )
+    request = get_last_requested_settings(certificate_id)
     key_fields = {"key": ("csr",), "csr": (request.csr,)} if request.csr else {"key": ("",)}
     return Form({**certificate_to_form(request).fields, **key_fields})
 
@@ -201,14 +194,6 @@ def get_authorized_certificate(viewer: Viewer, form: Form, scope: Scope) -> Cert
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, scope)
     return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
-
-
-def audit_and_require_scope(viewer: Viewer, id: CertificateId, scope: Scope) -> None:
-    """Record certificate and owner for the audit log, and check the scope. Raises as Viewer.require_scope does."""
-    request = current_request()
-    request.audit_object = id.key
-    viewer.require_scope(scope, id.owner, id.key)
-    request.owner = id.owner
 
 
 def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases: Mapping[str, str]) -> dict[str, Any]:
@@ -289,14 +274,6 @@ async def find_certificates_covering_form_names(viewer: Viewer, form: Form) -> l
         if validity and validity.end > now:
             still_valid.append((certificate, (validity.end - now).total_seconds()))
     return sorted(still_valid, key=itemgetter(1), reverse=True)
-
-
-def find_visible_certificate(viewer: Viewer, certificate_id: CertificateId) -> Certificate | None:
-    """Return the certificate with that ID, if this node knows one that the viewer may see."""
-    try:
-        return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
-    except AcmeManagerError:
-        return None
 
 
 def _parse_challenge_fields(form: Form) -> tuple[str, str]:
@@ -387,12 +364,7 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
 async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
     owner = _authorize_requested_owner(viewer, form)
-    owners = current_services().owners
-    if owner not in owners.list_owners():
-        validation_error = describe_invalid_owner_name(owner)
-        if validation_error:
-            raise InvalidRequest(f"'owner' {validation_error}", "owner")
-    owners.check_new_owner_name(owner, "owner")
+    check_owner_of_new_certificate(owner)
     if _needs_dns_challenge(form):
         form = _preselect_sole_dns_challenge(form, await _get_request_form_choices(viewer, form))
     caller = viewer.get_acting_token(owner)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
-from operator import attrgetter
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 from werkzeug.datastructures import MultiDict
@@ -15,22 +13,23 @@ from werkzeug.datastructures import MultiDict
 from acme_manager.api.listing import encode_certificate_metadata
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_encoded_json_list
-from acme_manager.domain.certificate import ADDITIONAL_FIELDS, CERTIFICATE_FIELDS, Certificate
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.approvals import list_visible_queued_requests
+from acme_manager.api.views.certificate_table import COLUMNS, CertificateTableColumn, make_certificates_csv
+from acme_manager.api.views.certificates import get_effective_challenge
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.condition import CONDITION_CODES
 from acme_manager.domain.go_json import JsonFragments, append_json_members
 from acme_manager.domain.labels import parse_label_filter
-from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.row import FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
-from acme_manager.services.catalogue.views import CatalogueEntry, CatalogueQuery
-from acme_manager.services.issuers.issuers import IssuerRegistry
-from acme_manager.web.approvals import list_visible_queued_requests
+from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.web.bulk_operations import quote_owner_name
-from acme_manager.web.filters import count_conditions_by_label, parse_timestamp
+from acme_manager.web.filters import count_conditions_by_label
 from acme_manager.web.login import set_cookie
-from acme_manager.web.page import make_csv_download, render_page, wants_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.page import render_page, wants_json
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
 
@@ -55,7 +54,6 @@ _FILTERS = ("q", "condition", "issuer", "owner", "key_type", "challenge", "label
 _SELECTOR_FIELDS = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
 _REPORTED_FILTER_VALUES = {"yes": True, "no": False, "": None}
 _MAX_NUMBER_DIGITS = 9
-CellGetter = Callable[[CatalogueEntry], Any]
 
 
 @routes.get("/certificates")
@@ -130,8 +128,7 @@ async def export_certificates_csv() -> Response:
     viewer = await get_current_viewer()
     query = replace(parse_certificate_table_query(current_request().args), offset=0, limit=_UNLIMITED)
     result = await current_services().catalogue.query_page(viewer.read_access, query)
-    rows = ([column.text(entry) for column in _EXPORT_COLUMNS] for entry in result.rows)
-    return make_csv_download("certificates", [column.key for column in _EXPORT_COLUMNS], rows)
+    return make_certificates_csv(result.rows)
 
 
 def iter_legacy_certificate_records(certificates: Sequence[Certificate], viewer: Viewer) -> Iterator[JsonFragments]:
@@ -141,14 +138,6 @@ def iter_legacy_certificate_records(certificates: Sequence[Certificate], viewer:
     ):
         dns, http = get_effective_challenge(certificate, current_services().issuers)
         yield append_json_members(line, {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http})
-
-
-def get_effective_challenge(certificate: Certificate, issuers: IssuerRegistry) -> tuple[str, str]:
-    """Return the effective `dns_challenge` and `http_challenge`: its own, else its issuer's. At most one is set."""
-    try:
-        return issuers.resolve_challenges(certificate)
-    except InvalidRequest:  # the issuer is not configured, or has no default challenge
-        return "", ""
 
 
 def parse_certificate_table_query(args: MultiDict[str, str], *, max_limit: int = PAGE_SIZES[-1]) -> CatalogueQuery:
@@ -228,102 +217,6 @@ def _parse_int_parameter(args: MultiDict[str, str], name: str, default: int | No
     if not (text.isascii() and text.isdigit()) or len(text) > _MAX_NUMBER_DIGITS:
         raise InvalidRequest(f"'{name}' must be a whole number with at most {_MAX_NUMBER_DIGITS} digits", name)
     return int(text)
-
-
-class CertificateTableColumn(msgspec.Struct, frozen=True, kw_only=True):
-    """A column of the certificate table.
-
-    `sort` is a name in SORT_KEYS (catalogue/row.py), or empty if the column is not sortable. `text` returns the value
-    for exports.
-    """
-
-    key: str
-    label: str
-    text: CellGetter
-    sort: str = ""
-    chosen: bool = False  # shown by default
-    everybody: bool = True  # False hides the column from single owners, for whom it never varies
-
-
-def _make_field_getter(field: str) -> CellGetter:
-    read: Callable[[Certificate], Any] = attrgetter(field)
-    return lambda entry: read(entry.certificate)
-
-
-def _make_timestamp_getter(field: str) -> CellGetter:
-    def format_timestamp_cell(entry: CatalogueEntry) -> str:
-        value = getattr(entry.certificate, field)
-        timestamp = parse_timestamp(value)
-        return format_rfc3339(timestamp) if timestamp is not None else str(value or "")
-
-    return format_timestamp_cell
-
-
-_FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
-
-
-def _make_field_column(
-    name: str, getter: CellGetter | None = None, *, is_default: bool = False, offer_to_owners: bool = True
-) -> CertificateTableColumn:
-    get_value = getter or _make_field_getter(name)
-    return CertificateTableColumn(
-        key=name, label=_FIELD_LABELS[name], text=get_value, sort=name, chosen=is_default, everybody=offer_to_owners
-    )
-
-
-COLUMNS: Mapping[str, CertificateTableColumn] = {
-    column.key: column
-    for column in (
-        CertificateTableColumn(
-            key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True
-        ),
-        _make_field_column("domain", is_default=True),
-        _make_field_column("name"),
-        _make_field_column("san"),
-        _make_field_column("issuer", is_default=True),
-        _make_field_column("owner", is_default=True, offer_to_owners=False),
-        _make_field_column("expires", _make_timestamp_getter("expires"), is_default=True),
-        CertificateTableColumn(
-            key="due",
-            label="Next renewal",
-            text=lambda entry: format_rfc3339(entry.plan.due) if entry.plan else "",
-            sort="due",
-            chosen=True,
-        ),
-        _make_field_column("labels", is_default=True),
-        CertificateTableColumn(
-            key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"
-        ),
-        _make_field_column("key_type", lambda entry: entry.key_type),
-        _make_field_column("encryption"),
-        _make_field_column("profile"),
-        _make_field_column("serial"),
-        _make_field_column("bundle"),
-        _make_field_column("days"),
-        _make_field_column("renewal_days"),
-        _make_field_column("renewal_date", _make_timestamp_getter("renewal_date")),
-        _make_field_column("renewal_count"),
-        CertificateTableColumn(key="issued", label="Issued", text=_make_timestamp_getter("issued_at"), sort="issued"),
-        _make_field_column("updated_at", _make_timestamp_getter("updated_at")),
-        CertificateTableColumn(
-            key="hosts",
-            label="Hosts",
-            text=lambda entry: len(current_services().reports.hosts_with_certificate(entry.id)),
-        ),
-        _make_field_column("acme_client"),
-        *(_make_field_column(field.name) for field in ADDITIONAL_FIELDS),
-    )
-}
-
-_EXPORT_ONLY_COLUMNS = (
-    CertificateTableColumn(
-        key="reason", label="Reason for the next renewal", text=lambda entry: entry.plan.reason if entry.plan else ""
-    ),
-    CertificateTableColumn(key="sentence", label="Status details", text=lambda entry: entry.condition.sentence),
-    _make_field_column("fingerprint"),
-    _make_field_column("issued_by", lambda entry: entry.certificate.actual_issuer),
-)
-_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS)
 
 
 def list_available_columns(sees_all_owners: bool) -> Sequence[CertificateTableColumn]:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
-import msgspec
 import trio
 from quart import Blueprint, Response
 
@@ -14,13 +12,13 @@ from acme_manager.api.cluster import build_cluster_nodes_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes
 from acme_manager.api.system import WorkerRunResponse
-from acme_manager.domain.severity import Severity
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.cluster import ClusterMemberRow, ClusterStatusView
 from acme_manager.domain.sizes import truncate_text
 from acme_manager.errors import Conflict, NotFound
-from acme_manager.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_cluster", __name__, url_prefix="/ui")
 
@@ -31,12 +29,6 @@ _SHAPES_BY_STATE = {
     "missing": "square",
     "left": "dashed",
 }  # the others are circles
-_SEVERITIES_BY_STATE = {
-    "alive": Severity.GOOD,
-    "joining": Severity.BUSY,
-    "suspect": Severity.WARN,
-    "left": Severity.WARN,
-}
 _CONFIG_WORKER_NAME = "config watcher"
 _MAX_HORIZONTAL_LABELS = 12  # with more, names are rotated to point outwards
 _MAX_LABEL_LENGTH = 16  # the list next to the diagram has the full names
@@ -48,64 +40,6 @@ _NODE_SIZE = 15.0
 _CROWDED_NODE_SIZE = 7.0
 
 
-class ClusterMemberRow(msgspec.Struct, frozen=True, kw_only=True):
-    """A member, or a voter whose address is unknown (`missing`). `facts` is the member's entry in `/ring`."""
-
-    name: str
-    state: str  # alive, joining, suspect, dead, left, missing
-    voter: bool = True
-    leads: bool = False
-    configuration: str = ""
-    facts: Mapping[str, Any] = {}
-
-    @property
-    def tone(self) -> Severity:
-        """The severity of the member's state."""
-        return _SEVERITIES_BY_STATE.get(self.state, Severity.BAD)
-
-    @property
-    def gone(self) -> bool:
-        """Whether the member is down, and so can be removed from the cluster."""
-        return self.state in {"dead", "left", "missing"}
-
-
-class ClusterStatusView:
-    """The cluster as this node sees it now.
-
-    Of `votes` voters, `needed` are a majority, and `there` are alive. The attribute names are keys of the Overview
-    page's JSON.
-    """
-
-    def __init__(self) -> None:
-        cluster = current_services().cluster
-        watch = current_services().node_watch
-        members = cluster.describe_members()
-        statistics = cluster.get_statistics()
-        write_error = get_write_unavailable_error(cluster)
-        self.leader = cluster.get_leader_name()
-        self.why_not = "" if write_error is None else str(write_error)  # why nothing can be written
-        self.term = statistics.get("leader_term") or 0
-        self.since = (statistics.get("leader_since") or "") if self.leader else ""
-        voters = set(statistics.get("voters") or (member["name"] for member in members))
-        rows = [
-            ClusterMemberRow(
-                name=member["name"],
-                state=_derive_member_state(member),
-                voter=member["name"] in voters,
-                leads=member["name"] == self.leader,
-                configuration=watch.config_digest_of_member(member["name"]),
-                facts=member,
-            )
-            for member in members
-        ]
-        missing_voters = voters - {row.name for row in rows}
-        rows += [ClusterMemberRow(name=name, state="missing") for name in sorted(missing_voters)]
-        self.votes = len(voters)
-        self.there = sum(row.voter and row.state == "alive" for row in rows)
-        self.needed = len(voters) // 2 + 1
-        self.members = rows
-
-
 @routes.get("/cluster")
 async def show_cluster_page() -> Response:
     """Show the page, or return the data of `/ring` and this node's statistics as JSON."""
@@ -115,7 +49,6 @@ async def show_cluster_page() -> Response:
     statistics = app_services.cluster.get_statistics()
     worker_runs = app_services.worker_runs.latest_runs()
     now = app_services.clock.now()
-    configurations = {member.configuration for member in status.members if member.configuration and not member.gone}
     data = build_cluster_nodes_json() | {"statistics": statistics}
     if viewer.sees_all:
         data |= {
@@ -141,7 +74,7 @@ async def show_cluster_page() -> Response:
         parts=app_services.health.latest,
         settings=app_services.settings,
         configuration=app_services.node_watch.config_digest,
-        differ=len(configurations) > 1,
+        differ=status.configurations_differ,
         warned=data.get("warned"),
         read_at=next((run.ended for run in worker_runs if run.worker == _CONFIG_WORKER_NAME), None),
     )
@@ -188,14 +121,6 @@ async def submit_storage_resync(viewer: Viewer, _form: Form) -> Response:
     }
     changes = {title: sorted(keys) for title, keys in keys_by_change.items() if keys}
     return await render_page("cluster_resync.html", viewer, done=result, changes=changes)
-
-
-def _derive_member_state(member: Mapping[str, Any]) -> str:
-    """Return a member's state in one word: its status, or `joining` if it is alive but not ready."""
-    ring_state = member.get("state")
-    fallback = {"ACTIVE": "alive", "JOINING": "alive", "LEAVING": "left"}.get(str(ring_state), "dead")
-    status = member.get("status") or fallback
-    return "joining" if status == "alive" and ring_state == "JOINING" else str(status)
 
 
 class ClusterDiagram:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, tzinfo
+from datetime import datetime
 from typing import Any
 
 from markupsafe import Markup
@@ -15,13 +15,17 @@ from markupsafe import Markup
 from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificate import ADDITIONAL_FIELDS
 from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
 from acme_manager.domain.names import domain_to_unicode
 from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern
 from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import format_approximate_duration, format_rfc3339, from_unix_milliseconds, parse_go_time
+from acme_manager.domain.status_labels import CONDITION_BADGES, HOST_USE_LABELS, get_condition_label
+from acme_manager.domain.times import (
+    format_approximate_duration,
+    format_rfc3339,
+    parse_timestamp,
+)
 from acme_manager.domain.titles import (
     build_certificate_page_url,
     build_certificate_query_params,
@@ -33,44 +37,6 @@ from acme_manager.domain.titles import (
 from acme_manager.errors import InvalidRequest
 
 _LEADING_DOMAIN_OR_URL = re.compile(r"\S*[.:/]\S")
-
-CONDITION_BADGES: Mapping[ConditionCode, tuple[Severity, str]] = {
-    ConditionCode.EXPIRED: (Severity.BAD, "Expired"),
-    ConditionCode.REVOKED: (Severity.BAD, "Revoked"),
-    ConditionCode.FAILING: (Severity.BAD, "Renewal failed"),
-    ConditionCode.LATE: (Severity.BAD, "Renewal overdue"),
-    ConditionCode.KEY_DISCLOSED: (Severity.BAD, "Key exposed"),
-    ConditionCode.NO_ISSUER: (Severity.WARN, "Issuer missing"),
-    ConditionCode.NOT_SERVED: (Severity.WARN, "Not deployed"),
-    ConditionCode.OLD_SERVED: (Severity.WARN, "Outdated on host"),
-    ConditionCode.NOT_INSTALLED: (Severity.WARN, "Outdated on host"),
-    ConditionCode.REQUEST_FAILED: (Severity.WARN, "Request failed"),
-    ConditionCode.REMOVED: (Severity.WARN, "Removed from storage"),
-    ConditionCode.HELD: (Severity.WARN, "Renewal on hold"),
-    ConditionCode.UNKNOWN: (Severity.WARN, "Unknown expiry"),
-    ConditionCode.WAITING: (Severity.BUSY, "Renewal waiting"),
-    ConditionCode.DUE: (Severity.BUSY, "Renewal due"),
-    ConditionCode.RENEWING: (Severity.BUSY, "In progress"),
-    ConditionCode.ARRIVING: (Severity.BUSY, "Deploying"),
-    ConditionCode.ISSUED: (Severity.QUIET, "Issued"),
-    ConditionCode.UNSEEN: (Severity.QUIET, "Not verified"),
-    ConditionCode.FINE: (Severity.GOOD, "Deployed"),
-}
-"""The label of each condition, and its severity in summaries of many certificates."""
-
-HOST_USE_LABELS: Mapping[HostDeploymentStatus, str] = {
-    **dict.fromkeys(
-        (HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED),
-        "Outdated on host",
-    ),
-    HostDeploymentStatus.NOT_SERVED: "Not deployed",
-    HostDeploymentStatus.DELETED: "Deleted, still in use",
-    **dict.fromkeys((HostDeploymentStatus.UNSEEN, HostDeploymentStatus.INSTALLED), "Not verified"),
-    HostDeploymentStatus.ARRIVING: "Deploying",
-    HostDeploymentStatus.GONE: "Deleted",
-    HostDeploymentStatus.CURRENT: "Deployed",
-}
-"""The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
 
 
 OPERATION_STATE_BADGES: Mapping[BulkOperationState, tuple[Severity, str]] = {
@@ -133,31 +99,6 @@ def count_conditions_by_label(
         (codes, CONDITION_BADGES[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
         for label, codes in codes_by_label.items()
     ]
-
-
-def get_condition_label(code: ConditionCode) -> str:
-    """Return the label of a condition, one or two words."""
-    return CONDITION_BADGES[code][1]
-
-
-def parse_timestamp(value: datetime | str | int | float | None, zone: tzinfo = UTC) -> datetime | None:
-    """Convert an aware datetime, RFC 3339, Go's time format or Unix milliseconds to UTC; else return None.
-
-    `zone` applies to text without a time zone, such as a date.
-    """
-    if value is None or value in {"", 0}:
-        return None
-    if isinstance(value, datetime):
-        return value.astimezone(UTC)
-    if isinstance(value, int | float):
-        return from_unix_milliseconds(value)
-    for parse in (datetime.fromisoformat, parse_go_time):
-        try:
-            parsed = parse(value)
-            return (parsed if parsed.tzinfo else parsed.replace(tzinfo=zone)).astimezone(UTC)
-        except (ValueError, OverflowError):  # the latter if the year is out of range in UTC
-            continue
-    return None
 
 
 def format_absolute_time(value: Any, default: str = "-", *, seconds: bool = False) -> Markup:

@@ -9,9 +9,7 @@ from __future__ import annotations
 import functools
 import hmac
 import json
-import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
@@ -20,9 +18,10 @@ import attrs
 import trio
 from quart import Blueprint, Response, g
 
-from acme_manager.api.forward import serve_on_leader
+from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader, serve_on_leader_or_locally
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.sanitize import remove_private_keys
 from acme_manager.domain.titles import build_page_url
 from acme_manager.errors import (
@@ -37,16 +36,14 @@ from acme_manager.errors import (
     NotAuthenticated,
     NotFound,
     ReadOnlyRole,
-    Unavailable,
     ValidationError,
     raise_validation_errors,
 )
 from acme_manager.util.concurrency import run_in_thread_if
 from acme_manager.web.templates import IN_PROGRESS_FLASH_KEYS
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 CSRF_TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
-LEADER_TIMEOUT_SECONDS = 3.0  # for requests that this node can answer nearly as well
 _MAX_FIELDS = 2000
 _MAX_INLINE_PARSE_BYTES = 64 * 1024  # larger bodies are parsed in a thread
 _MAX_URL_LENGTH = 2500  # for a redirect's header; nginx allows 4 kB for all headers
@@ -251,21 +248,6 @@ def _build_prefilled_form_url(page: str, form: Form) -> str:
     """Return the URL of a form filled in with this input; empty if that would be too long."""
     url = build_page_url(page, **{name: values for name, values in form.fields.items() if name != CSRF_TOKEN_FIELD})
     return url if len(url) < _MAX_URL_LENGTH else ""
-
-
-async def serve_on_leader_or_locally(
-    handler: Callable[[], Awaitable[Response]], *, timeout_seconds: float = math.inf
-) -> Response:
-    """Serve a request on the leader, or on this node if there is no leader or it does not answer in time.
-
-    The leader is preferred because it has the audit log, knows what is in progress, and counts failures.
-    """
-    cluster = current_services().cluster
-    if cluster.is_leader() or cluster.get_leader_url() is None:
-        return await handler()
-    with trio.move_on_after(timeout_seconds), suppress(Unavailable):
-        return await serve_on_leader(handler)
-    return await handler()
 
 
 async def read_authenticated_form() -> tuple[Viewer, Form]:

@@ -12,14 +12,13 @@ import msgspec
 import yaml
 from markupsafe import Markup
 
+from acme_manager.api.endpoint import ServerEndpoint
 from acme_manager.domain.certificate import Certificate, is_server_certificate
 from acme_manager.domain.chain import build_download_file_name
 from acme_manager.domain.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     APACHE,
     CADDY,
-    CLIENT_CERT_FILE,
-    CLIENT_KEY_FILE,
     HAPROXY,
     NGINX,
     TOMCAT,
@@ -51,30 +50,6 @@ class SetupGuide(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     steps: Sequence[SetupStep]
     note: str = ""
-
-
-class ServerEndpoint(msgspec.Struct, frozen=True):
-    """How hosts reach this server. `pin` is the server's own key, or empty if a CA vouches for the server."""
-
-    url: str
-    pin: str = ""
-    requires_client_certificate: bool = False
-
-    @property
-    def curl_options(self) -> str:
-        """The options with which curl connects."""
-        trust = f"-fsSk --pinnedpubkey {shlex.quote(self.pin)}" if self.pin else "-fsS"
-        if self.requires_client_certificate:
-            return f"{trust} --cert {CLIENT_CERT_FILE} --key {CLIENT_KEY_FILE}"
-        return trust
-
-    @property
-    def agent_flags(self) -> Sequence[str]:
-        """The flags with which the agent connects."""
-        flags = [f"-client.tls-pinned-key={self.pin}"] if self.pin else []
-        if self.requires_client_certificate:
-            flags += [f"-client.tls-cert-file={CLIENT_CERT_FILE}", f"-client.tls-key-file={CLIENT_KEY_FILE}"]
-        return flags
 
 
 def build_installation_guides(

@@ -10,45 +10,49 @@ fetches a script (install_scripts.py), which runs the agent's `setup`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from datetime import datetime
 from functools import partial
 from glob import escape
-from itertools import islice
 from operator import itemgetter
 
-import msgspec
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager import __version__
+from acme_manager.api.endpoint import (
+    current_server_endpoint,
+    make_command_unattended,
+)
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_json_list
 from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.enrollment import create_enrollment, list_host_setup_statuses
+from acme_manager.api.views.hosts import (
+    build_upgrade_advice,
+    can_change_hosts,
+    dismiss_offline_hosts,
+    find_enrolled_machines,
+    request_redeployment,
+)
 from acme_manager.build import format_install_command, is_older_version
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build_agent_config_entry, get_entry_file_stem
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.domain.status_labels import HOST_USE_LABELS
 from acme_manager.domain.titles import format_certificate_title
-from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.enrollment import get_token_host_name, is_report_from_host_token
+from acme_manager.domain.token import Token
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.access.enrollment import get_token_host_name
 from acme_manager.services.access.tokens import compute_secret_version
-from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
 from acme_manager.services.alerts.grouping import OFFLINE_SEARCH_TERM
 from acme_manager.services.catalogue.hosts import HostStatus
-from acme_manager.web.filters import HOST_USE_LABELS
 from acme_manager.web.forms import Form, form_handler, form_page, read_authenticated_form
-from acme_manager.web.host_access import current_server_endpoint
-from acme_manager.web.install_scripts import build_install_command, build_upgrade_command, make_command_unattended
 from acme_manager.web.page import PAGE_SIZE, paginate, redirect_to, render_page, wants_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
@@ -79,8 +83,8 @@ async def show_hosts_page() -> Response:
         viewer,
         **paginate(matching_hosts),
         most=(_MAX_VISIBLE_CERTIFICATES, _MAX_EXPANDED_CERTIFICATES),
-        silent=sum(host.silent and host.gone and can_change_hosts(viewer, host.owner) for host in all_hosts),
-        may_change=lambda host: can_change_hosts(viewer, host.owner),
+        silent=sum(host.silent and host.gone and _can_submit_host_forms(viewer, host.owner) for host in all_hosts),
+        may_change=lambda host: _can_submit_host_forms(viewer, host.owner),
         machines_of=lambda host: sum(  # the machines that report as this host with a token of their own
             len(current_services().host_codes.find_host_tokens(report))
             for report in current_services().reports.reports_of_host(host.owner, host.name)
@@ -88,36 +92,12 @@ async def show_hosts_page() -> Response:
         unheard=_find_unreported_machines(viewer, words),
         is_outdated=is_outdated,
         endpoint=current_server_endpoint(),
-        upgrade=_build_upgrade_advice(
-            sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version
-        ),
+        upgrade=build_upgrade_advice(sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version),
     )
-
-
-class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
-    """The agent upgrade notice on the Hosts page. `command` is empty if this server can't offer an upgrade."""
-
-    outdated_hosts: int
-    version: str
-    command: str
-    packages_are_outdated: bool
 
 
 def _has_outdated_agent(current_version: str, host: HostStatus) -> bool:
     return is_older_version(host.version, current_version)
-
-
-def _build_upgrade_advice(outdated_hosts: int, offered_version: str) -> AgentUpgradeAdvice:
-    command = ""
-    if offered_version:
-        with suppress(InvalidRequest):  # there is no TLS
-            command = build_upgrade_command()
-    return AgentUpgradeAdvice(
-        outdated_hosts=outdated_hosts,
-        version=offered_version or __version__,
-        command=command,
-        packages_are_outdated=is_older_version(offered_version, __version__),
-    )
 
 
 def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
@@ -148,54 +128,21 @@ def _build_host_search_text(host: HostStatus, *, outdated: bool) -> str:
     return normalize_for_search(" ".join((*texts, *(certificate.title for certificate in host.certificates))))
 
 
-def can_change_hosts(viewer: Viewer, owner: str) -> bool:
-    """Return whether the viewer may change an owner's hosts, which requires access to all of its certificates."""
-    return (
-        viewer.session is not None and viewer.has_scope(Scope.UPDATE, owner) and not viewer.write_access.is_restricted
-    )
+def _can_submit_host_forms(viewer: Viewer, owner: str) -> bool:
+    return viewer.session is not None and can_change_hosts(viewer, owner)
 
 
 @form_handler(routes, "hosts-dismiss", "host.dismiss")
 async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
     """Remove one offline host from the list, or all offline hosts if the form names none."""
-    owner = form.sent.get("owner", "")
-    name = form.sent.get("host", "")
-    reports = current_services().reports
-    current_request().audit_object = f"{owner}/{name}" if name else "silent hosts"
-    if name and viewer.can_see_owner(owner):
-        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
-    host_reports = (
-        reports.reports_of_host(owner, name)
-        if name
-        else list(filter(current_services().hosts.can_dismiss_host, reports.offline_hosts()))
-    )
-    host_reports = [report for report in host_reports if can_change_hosts(viewer, report.owner)]
-    if not host_reports:
-        raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
-    if not all(map(current_services().hosts.can_dismiss_host, host_reports)):
-        raise InvalidRequest(
-            f"host '{name}' can't be removed from the list until it has been offline for 7 days, or its token has been"
-            " revoked",
-            "host",
-        )
-    await current_services().host_records.remove_hosts(host_reports)
+    await dismiss_offline_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
     return redirect_to("hosts", said="dismissed-host")
 
 
 @form_handler(routes, "hosts-redeliver", "host.redeliver")
 async def submit_redeploy_certificates(viewer: Viewer, form: Form) -> Response:
     """Make the agent redeploy a deployment target's certificates, regardless of any backoff."""
-    owner = form["owner"]
-    name = form["host"]
-    current_request().audit_object = f"{owner}/{name}"
-    if viewer.can_see_owner(owner):
-        viewer.require_scope(Scope.UPDATE, owner, current_request().audit_object)
-    reports = [report for report in current_services().reports.reports_of_host(owner, name) if report.report.redelivers]
-    if not (reports and can_change_hosts(viewer, owner)):
-        raise NotFound(
-            f"there is no deployment target '{name}' that you may redeploy to: check its name on the Hosts page"
-        )
-    current_services().reports.request_redelivery(*reports)
+    request_redeployment(viewer, form["owner"], form["host"])
     return redirect_to("hosts", said="redelivering")
 
 
@@ -227,22 +174,9 @@ class EnrolledMachine:
 @form_page(routes, "host-remove")
 async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before revoking the machines that report as a host, or the machine with a token ID."""
-    viewer.require_token_manager(viewer.owner)
     token_id = form["id"]
-    owner = form.sent.get("owner", "")
     host = form.sent.get("host", "")
-    tokens = (
-        [token for token in (current_services().tokens.get_token(token_id),) if get_token_host_name(token)]
-        if token_id
-        else []
-    )
-    for report in current_services().reports.reports_of_host(owner, host):
-        tokens += current_services().host_codes.find_host_tokens(report)
-    if not (tokens and viewer.can_manage_tokens(tokens[0].username)):
-        raise NotFound(
-            f"host '{host}' is unknown, or was not enrolled with the install command. To remove a host that was set "
-            "up manually, revoke its token on the Tokens page"
-        )
+    tokens = find_enrolled_machines(viewer, form.sent.get("owner", ""), host, token_id)
     return await render_page(
         "host_remove.html",
         viewer,
@@ -272,21 +206,6 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
 
 
 _MAX_CERTIFICATE_CHOICES = 500
-_MAX_SETUP_STATUSES = 10
-_RERUN_ADVICE = "Fix the problem, then run the same install command again."
-_CHECK_LOG_ADVICE = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
-_UNKNOWN_HOST_ADVICE = (
-    "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
-)
-
-
-class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of a host's setup, with advice if the setup is blocked."""
-
-    host: str
-    tone: Severity
-    state: str
-    advice: str = ""
 
 
 @routes.get("/host-add")
@@ -306,21 +225,14 @@ async def show_add_host_page() -> Response:
 @routes.post("/host-add")
 @with_audit_action("host.invite")
 async def submit_generate_install_command() -> Response:
-    """Create an enrollment token, and show the install command once.
-
-    Any node can do this, because the command contains that node's address and key pin.
-    """
+    """Create an enrollment token, and show the install command once."""
     viewer, form = await read_authenticated_form()
     viewer.require_token_manager(viewer.owner)
     form.reject_private_keys()
-    certificate = _find_visible_certificate(viewer, form.sent.get("certificate", ""))
-    current_request().audit_object = certificate.key
-    current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
-    code, expires = await current_services().host_codes.create_enrollment_code(
-        certificate, actor=viewer.actor, actor_purpose=viewer.purpose
+    enrollment = await create_enrollment(viewer, CertificateId.from_key(form.sent.get("certificate", "")))
+    return await _render_add_host_page(
+        viewer, enrollment.certificate, enrollment.command, enrollment.expires, enrollment_id=enrollment.code.host_id
     )
-    command = build_install_command(code)
-    return await _render_add_host_page(viewer, certificate, command, expires, enrollment_id=code.host_id)
 
 
 def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
@@ -336,12 +248,6 @@ async def _render_add_host_page(
     enrollment_id: str = "",
 ) -> Response:
     """Render the page. `id` identifies the last command's enrollment token, whose host may have reported an error."""
-    host, setup_error = (
-        await current_services().host_codes.get_enrollment_error(enrollment_id) if enrollment_id else ("", "")
-    )
-    blocked_hosts = (
-        [HostSetupStatus(host=host, tone=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)] if setup_error else []
-    )
     offered = (
         ()
         if certificate
@@ -368,53 +274,5 @@ async def _render_add_host_page(
         endpoint=current_server_endpoint(),
         with_key_on_host=0 if certificate else current_services().host_codes.count_with_key_on_host(viewer.read_access),
         id=enrollment_id,
-        arrivals=[*blocked_hosts, *islice(_iter_host_setup_statuses(certificate), _MAX_SETUP_STATUSES)]
-        if certificate
-        else (),
-    )
-
-
-def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupStatus]:
-    """Yield the status of each host that has the certificate or is about to get it, latest first."""
-    reports = current_services().reports.hosts_with_certificate(certificate.id)
-    for token in current_services().tokens.list_tokens():
-        is_enrolled_for_certificate = (
-            get_token_host_name(token)
-            and token.username == certificate.owner
-            and token.write_access.covers(certificate)
-        )
-        if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
-            advice = f"{_CHECK_LOG_ADVICE}. {_UNKNOWN_HOST_ADVICE}"
-            state = "agent installed, fetching the certificate"
-            yield HostSetupStatus(host=get_token_host_name(token), tone=Severity.BUSY, state=state, advice=advice)
-    online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
-    for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
-        status = _describe_host_setup(report.report.host, installed, certificate)
-        report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
-        if report_age > UNVERIFIED_AFTER:
-            state = (
-                f"last seen {format_approximate_duration(report_age.total_seconds())} ago: "
-                f"{status.state.removesuffix(' ✓')}"
-            )
-            status = replace(status, tone=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
-        yield status
-
-
-def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
-    served = installed.served
-    if installed.fingerprint != certificate.fingerprint:
-        return HostSetupStatus(
-            host=host, tone=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
-        )
-    if served is None:
-        advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
-        return HostSetupStatus(host=host, tone=Severity.QUIET, state="installed", advice=advice)
-    if served.ok:
-        port = installed.check.partition("/")[0].rpartition(":")[2]
-        return HostSetupStatus(host=host, tone=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
-    advice = (
-        "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
-    )
-    return HostSetupStatus(
-        host=host, tone=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+        arrivals=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
     )

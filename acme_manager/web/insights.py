@@ -9,24 +9,25 @@ from __future__ import annotations
 import math
 import struct
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_services
+from acme_manager.api.views.inventory import (
+    build_count_groups,
+    count_discovered_weaknesses,
+    make_inventory_csv,
+)
 from acme_manager.domain.forecast import NEVER
-from acme_manager.domain.http_challenge import CHALLENGE_LABELS
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import build_certificate_page_url
-from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES, WEAKNESSES, CatalogueRow
-from acme_manager.services.catalogue.views import CryptoInventory
-from acme_manager.services.catalogue.weaknesses import count_weaknesses
+from acme_manager.services.catalogue.row import WEAKNESSES, CatalogueRow
 from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.page import get_query_number, make_csv_download, redirect_to, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.page import get_query_number, redirect_to, render_page_or_json
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_fleet", __name__, url_prefix="/ui")
 
@@ -135,74 +136,13 @@ def _project_severity(row: CatalogueRow, timestamp: float) -> Severity:
     return Severity.GOOD if row.is_verified else Severity.QUIET
 
 
-_LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES}
-
-
-class CertificateCountGroup(msgspec.Struct, frozen=True, kw_only=True):
-    """Certificate counts by one property, such as the issuer.
-
-    `filter` names the matching filter of the table (certificates.py). `nothing` is the label of an empty value.
-    """
-
-    title: str
-    filter: str
-    counts: Mapping[str, int]
-    nothing: str = "None"
-    words: Mapping[str, str] = {}  # labels for values that are not self-explanatory
-
-    @property
-    def lines(self) -> list[tuple[str, int, Mapping[str, str]]]:
-        """The label, count and table filter of each value."""
-        return [
-            (self.words.get(value, value) or self.nothing, number, {self.filter: value or EMPTY_FILTER_VALUE})
-            for value, number in self.counts.items()
-        ]
-
-
-def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[CertificateCountGroup]:
-    """Return the non-empty groups of counts on the page, except the counts by label."""
-    issued_by = (
-        inventory.issued_by if inventory.issued_by != inventory.issuers else {}
-    )  # they differ only after a CA failover
-    groups = (
-        CertificateCountGroup(title="Issuers", filter="issuer", counts=inventory.issuers),
-        CertificateCountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),
-        CertificateCountGroup(title="Key types", filter="key_type", counts=inventory.key_types),
-        CertificateCountGroup(title="Lifetimes", filter="lifetime", counts=inventory.lifetimes, words=_LIFETIME_LABELS),
-        CertificateCountGroup(
-            title="Profiles", filter="profile", counts=inventory.profiles, nothing="Default of the CA"
-        ),
-        CertificateCountGroup(
-            title="Challenges",
-            filter="challenge",
-            counts=inventory.challenges,
-            nothing="Unknown",
-            words=CHALLENGE_LABELS,
-        ),
-        CertificateCountGroup(
-            title="Key created by",
-            filter="key",
-            counts=inventory.keys,
-            words={"host": "The host (CSR)", "server": "This server"},
-        ),
-        CertificateCountGroup(
-            title="Renewed by",
-            filter="client",
-            counts=inventory.clients if set(inventory.clients) - {""} else {},
-            nothing="This server",
-        ),
-        CertificateCountGroup(title="Owners", filter="owner", counts=inventory.owners if viewer.sees_all else {}),
-    )
-    return [group for group in groups if group.counts]
-
-
 @routes.get("/inventory")
 async def show_insights_page() -> Response:
     """Show the counts, with weaknesses at the top."""
     viewer = await get_current_viewer()
     crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
     groups = build_count_groups(crypto_inventory, viewer)
-    discovered = await _count_discovered_weaknesses(viewer)
+    discovered = await count_discovered_weaknesses(viewer)
     return await render_page_or_json(
         "inventory.html",
         viewer,
@@ -219,28 +159,4 @@ async def show_insights_page() -> Response:
 async def export_insights_csv() -> Response:
     """Return the figures as CSV, with the property, value and count on each line."""
     viewer = await get_current_viewer()
-    crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
-    discovered = [("discovered weakness", *entry) for entry in (await _count_discovered_weaknesses(viewer)).items()]
-    return make_csv_download(
-        "inventory", ("by", "value", "certificates"), [*_iter_inventory_csv_rows(crypto_inventory, viewer), *discovered]
-    )
-
-
-async def _count_discovered_weaknesses(viewer: Viewer) -> Mapping[str, int]:
-    """Count the weaknesses of the discovered certificates that the viewer may see. The public sees none."""
-    if viewer.public:
-        return {}
-    return await count_weaknesses(await current_services().discovery.list_visible_certificates(viewer.read_access))
-
-
-def _iter_inventory_csv_rows(inventory: CryptoInventory, viewer: Viewer) -> Iterator[tuple[str, str, int]]:
-    yield "all", "", inventory.total
-    yield "reported", "yes", inventory.reported
-    for weakness in inventory.weaknesses:
-        yield "weakness", weakness.code, weakness.count
-    for group in build_count_groups(inventory, viewer):
-        for value, number in group.counts.items():
-            yield group.filter, value, number
-    for name, values in inventory.labels.items():
-        for value, number in values.items():
-            yield f"label {name}", value, number
+    return await make_inventory_csv(viewer)

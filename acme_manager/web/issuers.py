@@ -15,10 +15,9 @@ from acme_manager.api.issuers import (
     make_issuer_filter,
 )
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.views.rate_limits import search_rate_limit_windows
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.http_challenge import to_display_challenge_name
-from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.web.page import render_page_or_json
@@ -72,12 +71,7 @@ async def show_rate_limits_page() -> Response:
     """Show the current rate limit windows, fullest first."""
     viewer = await get_current_viewer()
     now = current_services().clock.now()
-    words = parse_search_terms(current_request().args.get("q", ""))
-    current_windows = [usage for usage in current_services().rate_limits.list(viewer.read_access) if usage.end() > now]
-    matching_windows = [
-        usage for usage in current_windows if matches_search_terms(words, normalize_for_search(usage.id.key))
-    ]
-    matching_windows.sort(key=lambda usage: (-usage.request_count / max(1, usage.max_requests), usage.id.key))
+    matching_windows = search_rate_limit_windows(viewer, current_request().args.get("q", ""), now)
     return await render_page_or_json(
         "ratelimits.html",
         viewer,

@@ -13,6 +13,7 @@ from acme_manager.api.key_compromise import (
     start_key_replacement,
 )
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.certificate import certificate_to_json
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
@@ -21,7 +22,6 @@ from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.web.certificate_changes import FIELD_LABELS, get_authorized_certificate, render_certificate_form
 from acme_manager.web.forms import Form, form_page
 from acme_manager.web.page import redirect_to, render_page
-from acme_manager.web.viewer import Viewer
 
 routes = Blueprint("ui_emergencies", __name__, url_prefix="/ui")
 

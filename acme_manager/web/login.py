@@ -20,9 +20,12 @@ import trio
 from prometheus_client import CollectorRegistry, Counter
 from quart import Blueprint, Response, current_app
 
+from acme_manager.api.endpoint import TLS_EXTENSION, get_public_server_url, is_browser_using_tls
+from acme_manager.api.forward import serve_on_leader_or_locally
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.request import current_request, current_services, get_throttling_source
 from acme_manager.api.tls import ServerTlsManager
+from acme_manager.api.viewer import Viewer
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import LoginSession
 from acme_manager.domain.throttle import FailedAuthenticationThrottle
@@ -38,15 +41,9 @@ from acme_manager.errors import (
 )
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.oidc.attempt import OidcLoginAttempt, extract_authorization_code, generate_login_attempt
-from acme_manager.web.forms import (
-    Form,
-    check_csrf_token,
-    form_handler,
-    read_same_origin_form,
-    serve_on_leader_or_locally,
-)
-from acme_manager.web.page import TLS_EXTENSION, get_public_server_url, is_browser_using_tls, redirect_to, render_page
-from acme_manager.web.viewer import SESSION_COOKIE, Viewer
+from acme_manager.web.forms import Form, check_csrf_token, form_handler, read_same_origin_form
+from acme_manager.web.page import redirect_to, render_page
+from acme_manager.web.viewer import SESSION_COOKIE
 
 routes = Blueprint("ui_login", __name__, url_prefix="/ui")
 

@@ -7,14 +7,16 @@ from urllib.parse import parse_qs
 
 from quart import Blueprint, Response
 
+from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.config.model import NotificationReceiver
 from acme_manager.domain.service_snippets import SetupStep
 from acme_manager.services.notifications.notifier import NotificationAttempt
-from acme_manager.web.forms import LEADER_TIMEOUT_SECONDS, Form, form_handler, serve_on_leader_or_locally
+from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.guides import SetupGuide
 from acme_manager.web.page import render_page_or_json
-from acme_manager.web.viewer import Viewer, require_admin_or_auditor
+from acme_manager.web.viewer import require_admin_or_auditor
 
 routes = Blueprint("ui_notifications", __name__, url_prefix="/ui")
 

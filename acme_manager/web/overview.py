@@ -3,54 +3,51 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from itertools import takewhile
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.acme_server.api import get_accounts_awaiting_approval
-from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.api.request import current_services
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.certificates import audit_and_require_scope
+from acme_manager.api.views.cluster import ClusterStatusView
+from acme_manager.api.views.overview import (
+    MAX_GROUPED_CERTIFICATES,
+    FirstPredictedOutage,
+    collect_visible_alerts,
+    compute_overall_severity,
+    dismiss_failed_requests,
+    list_unfinished_operations,
+    retry_failed_certificates,
+)
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.forecast import NEVER, OutageForecast, PredictedOutage
+from acme_manager.domain.forecast import NEVER, OutageForecast
 from acme_manager.domain.severity import Severity
+from acme_manager.domain.status_labels import CONDITION_BADGES
+from acme_manager.domain.times import parse_timestamp
 from acme_manager.domain.token import Scope
-from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, NotFound, OperationInProgress
-from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
-    compute_host_alerts,
-    discovered_certificate_alerts,
     group_overview_problems,
-    worst_severity,
 )
-from acme_manager.services.alerts.system import compute_system_alerts
-from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.views import DashboardOverview, RenewalCalendarDay
-from acme_manager.services.limits.budgets import report_issuer_budgets
-from acme_manager.util.concurrency import map_concurrently
-from acme_manager.web.approvals import list_visible_approval_requests
 from acme_manager.web.certificate import build_issuance_progress_steps
 from acme_manager.web.certificate_changes import (
-    audit_and_require_scope,
-    build_form_from_last_attempt,
     build_retry_request_url,
-    parse_certificate_form,
     parse_certificate_id,
 )
-from acme_manager.web.cluster import ClusterStatusView
-from acme_manager.web.filters import CONDITION_BADGES, count_conditions_by_label, format_count, parse_timestamp
+from acme_manager.web.filters import count_conditions_by_label, format_count
 from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.insights import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
 from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_home", __name__, url_prefix="/ui")
 
@@ -58,7 +55,6 @@ _MAX_PROBLEM_GROUPS = 8
 _MAX_UPCOMING_RENEWALS = 12
 _MAX_RUNNING_ORDERS = 8
 _MAX_LOW_RATE_LIMITS = 3
-_MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
 _LOW_RATE_LIMIT_FRACTION = 0.2  # a rate limit is shown once no more than this remains
 _HISTOGRAM_DAYS = 30
 
@@ -77,53 +73,18 @@ async def show_overview_page() -> Response:
     overview = await app_services.catalogue.build_overview(
         viewer.read_access, upcoming_count=_MAX_UPCOMING_RENEWALS, days=_HISTOGRAM_DAYS, zone=get_browser_time_zone()
     )
-    budgets = report_issuer_budgets(app_services.budgets)
-    if not viewer.sees_all:  # the names may be other owners' domains
-        budgets = {name: budget.without_names() for name, budget in budgets.items()}
-    forecast = await app_services.forecasts.forecast_visible_certificates(viewer.read_access)
-    alerts = compute_system_alerts(
-        app_services.surroundings, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
-    )
+    visible = await collect_visible_alerts(viewer, overview)
+    alerts = visible.alerts
+    groups = visible.groups
+    forecast = visible.forecast
+    budgets = visible.budgets
     first_outage = forecast.first
-    alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
-    groups = [
-        group
-        for group in group_overview_problems(overview)
-        if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
-    ]
-    alerts = [replace(alert, by=forecast.find_first_outage_time([alert.key])) for alert in alerts]
-    alerts += app_services.shared_names.list_alerts(
-        lambda key: app_services.certificates.is_visible(viewer.read_access, key)
-    )
-    alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
-    owner_filter = None if viewer.sees_all else viewer.owner.__eq__
-    alerts += [
-        replace(alert, until=None)
-        for alert in discovered_certificate_alerts(app_services.discovery.get_notifications(owner_filter), overview.at)
-    ]
-    alerts += build_approval_alerts(
-        app_services.approvals, list_visible_approval_requests(viewer), owner_filter, overview.at
-    )
-    if viewer.oversees:
-        alerts += unrestricted_ca_alerts(app_services.alerts.deps)
-    with suppress(NotFound):  # there is no ACME server
-        pending_count = len(get_accounts_awaiting_approval()) if viewer.oversees else 0
-        if pending_count:
-            title = format_count(pending_count, "ACME client is pending approval", "ACME clients are pending approval")
-            alerts.append(
-                Alert(key="ACME clients", tone=Severity.WARN, title=title, page="acme-clients", action="View")
-            )
-    alerts += compute_host_alerts(await app_services.hosts.list_hosts_needing_attention(viewer.read_access), forecast)
-    operations = app_services.operations.list_operations() if viewer.sees_all else ()
     oidc = app_services.settings.config.ui.oidc
     may_own_personal_certificates = bool(oidc and oidc.own_username_scope) and viewer.owner not in {"", viewer.name}
-    deployment_severity = Severity.GOOD if overview.seen == overview.total else Severity.QUIET
     context: dict[str, Any] = {
         "overview": overview,
         "needs": len(groups) + len(alerts),
-        "tone": worst_severity(
-            [deployment_severity, *(group.condition.tone for group in groups), *(alert.tone for alert in alerts)]
-        ),
+        "tone": compute_overall_severity(overview, visible),
         "basis": _summarize_deployment_status(overview),
         "id_of": CertificateId.from_key,
         "states": count_conditions_by_label(overview.counts),
@@ -156,11 +117,7 @@ async def show_overview_page() -> Response:
             for work in overview.running[:_MAX_RUNNING_ORDERS]
         ],
         "more_running": max(0, len(overview.running) - _MAX_RUNNING_ORDERS),
-        "operations": [
-            (operation, await app_services.operations.get_progress(operation))
-            for operation in operations
-            if not operation.state.is_final
-        ],
+        "operations": await list_unfinished_operations(viewer),
         "may_create": viewer.has_scope(Scope.CREATE),
         "former": app_services.certificates.count_for_owner(viewer.name) if may_own_personal_certificates else 0,
         "storage": app_services.health.latest.get("storage"),
@@ -194,32 +151,7 @@ async def submit_retry_failed_certificates(viewer: Viewer, form: Form) -> Respon
     """Retry all renewals and first requests that failed for the same reason as the form's certificate."""
     audit_and_require_scope(viewer, parse_certificate_id(form.sent), Scope.UPDATE)
     cases = await _find_cases_with_same_cause(viewer, parse_certificate_id(form.sent))
-    certificates = current_services().certificates
-    request = current_request()
-    renewed = [case.id for case in cases if case.kept and viewer.can_change_certificate(Scope.UPDATE, case.id)]
-    certificates.retry_failed_renewals(renewed)
-    if renewed:
-        request.audit_object = renewed[0].key
-        request.set_audit_detail(
-            f"and {len(renewed) - 1:,} more that failed for the same reason" if renewed[1:] else ""
-        )
-    else:
-        request.audit_action = None
-    sender = build_audit_sender_fields(request, current_services().cluster)
-    for certificate_id in (case.id for case in cases if case.condition.code is ConditionCode.REQUEST_FAILED):
-        if viewer.can_change_certificate(Scope.CREATE, certificate_id):
-            with suppress(AcmeManagerError):  # it stays on the list
-                await certificates.begin_request(
-                    viewer.get_acting_token(certificate_id.owner),
-                    parse_certificate_form(build_form_from_last_attempt(certificate_id)),
-                )
-                current_services().audit.record_action(
-                    action="certificate.request",
-                    object=certificate_id.key,
-                    owner=certificate_id.owner,
-                    status=202,
-                    **sender,
-                )
+    await retry_failed_certificates(viewer, cases)
     return redirect_to("./", said="retrying")
 
 
@@ -228,24 +160,14 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
     """Dismiss all failed requests, or manually removed certificates, in the group of the form's certificate."""
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
-    cases = [
-        case
-        for case in await _find_cases_with_same_cause(viewer, certificate_id)
-        if viewer.can_change_certificate(Scope.CREATE, case.id)
-    ]
-
-    async def dismiss_case(case: CertificateProblem) -> None:
-        with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
-            await current_services().removal.dismiss_failed_request(case.id, viewer.write_access)
-
-    await map_concurrently(dismiss_case, [case for case in cases if not case.kept])
+    await dismiss_failed_requests(viewer, await _find_cases_with_same_cause(viewer, certificate_id))
     return redirect_to("./", said="dismissed")
 
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
     """Return all cases with the same problem as a certificate or failed request."""
     groups = group_overview_problems(
-        await current_services().catalogue.build_overview(viewer.read_access, max_problems=_MAX_GROUPED_CERTIFICATES)
+        await current_services().catalogue.build_overview(viewer.read_access, max_problems=MAX_GROUPED_CERTIFICATES)
     )
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
@@ -308,25 +230,6 @@ class OverviewProblem(msgspec.Struct, frozen=True, kw_only=True):
     def failure_details(self) -> CertificateFailureDetails | None:
         """The failure details of the group's first certificate."""
         return CertificateFailureDetails(self.group.first.id) if self.group else None
-
-
-class FirstPredictedOutage:
-    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
-
-    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
-    JSON.
-    """
-
-    def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
-        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
-        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
-        self.at = datetime.fromtimestamp(outage.at, UTC)
-        self.begun = outage.at <= forecast.at
-        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
-        self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
-        self.crl_issuer = outage.crl_issuer
-        self.host = outage.host
-        self.why = cause
 
 
 def sort_problems_by_urgency(

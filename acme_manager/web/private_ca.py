@@ -12,10 +12,10 @@ from acme_manager.api.private_ca import (
     revoke_private_ca_certificate,
 )
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.errors import NotFound
 from acme_manager.web.forms import Form, form_page
 from acme_manager.web.page import redirect_to, render_page
-from acme_manager.web.viewer import Viewer
 
 routes = Blueprint("ui_private_ca", __name__, url_prefix="/ui")
 

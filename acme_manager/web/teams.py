@@ -11,13 +11,14 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.teams import build_team_response
 from acme_manager.api.teams import change_team_with_audit as change_team
 from acme_manager.api.teams import delete_team_with_audit as delete_team
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.approvals import list_visible_approval_requests
 from acme_manager.domain.approval import ApprovalStatus
 from acme_manager.domain.team import Team
 from acme_manager.errors import AccessDenied, InvalidRequest
-from acme_manager.web.approvals import list_visible_approval_requests
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
 

@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.api.endpoint import current_server_endpoint
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import (
     add_token_owner_to_audit_entry,
@@ -19,12 +20,15 @@ from acme_manager.api.tokens import (
     filter_tokens_by_creator,
     token_to_json_without_hash,
 )
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.certificates import find_visible_certificate
+from acme_manager.api.views.tokens import token_matches_search
 from acme_manager.domain import formats
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
+from acme_manager.domain.search import parse_search_terms
+from acme_manager.domain.times import parse_timestamp
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.domain.token import (
     NEVER_EXPIRES,
@@ -39,13 +43,11 @@ from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS, get_token_host_name
 from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
-from acme_manager.web.certificate_changes import find_visible_certificate
-from acme_manager.web.filters import parse_timestamp
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import SetupGuide, build_installation_guides
-from acme_manager.web.host_access import current_server_endpoint, is_client_only_certificate
+from acme_manager.web.host_access import is_client_only_certificate
 from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
@@ -70,7 +72,7 @@ async def show_tokens_page() -> Response:
     matching_tokens = [
         token
         for token in filter_tokens_by_creator(visible, creator)
-        if _token_matches_search(token, words, sees_people=sees_people)
+        if token_matches_search(token, words, sees_people=sees_people)
     ]
     matching_tokens.sort(key=lambda token: (token.username, token.id))
     now = current_services().clock.now()
@@ -362,14 +364,6 @@ async def _render_new_secret_page(
         guides=setup_guides,
         endpoint=endpoint,
     )
-
-
-def _token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:
-    people = (token.purpose, token.creator) if sees_people else ()
-    text = normalize_for_search(
-        " ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers))
-    )
-    return matches_search_terms(words, text)
 
 
 def _get_token_expiry_status(token: Token, now: datetime) -> tuple[str, str]:

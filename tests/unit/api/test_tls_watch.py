@@ -9,11 +9,11 @@ import attrs
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.api.endpoint import TLS_EXTENSION
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.api.tls_order import TlsStatusMonitor
 from acme_manager.config.model import Flags, TlsConfig
 from acme_manager.services.alerts.system import compute_system_alerts
-from acme_manager.web.page import TLS_EXTENSION
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.test_tls import issue_server_certificate
 from tests.unit.api.world import open_api

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import attrs
 
+from acme_manager.api.viewer import Viewer
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.token import Scope, hash_secret
-from acme_manager.web.viewer import Viewer
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, administrator
 from tests.unit.web.planting import BOB, find_marker_words, open_planted

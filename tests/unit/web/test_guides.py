@@ -10,12 +10,13 @@ import yaml
 from msgspec.structs import replace
 
 from acme_manager.agent.config.load import load_agent_config
+from acme_manager.api.endpoint import ServerEndpoint
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER, Certificate, encode_quoted_text
 from acme_manager.domain.chain import ChainCertificate
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.domain.token import Scope
-from acme_manager.web.guides import ServerEndpoint, SetupGuide, build_installation_guides
+from acme_manager.web.guides import SetupGuide, build_installation_guides
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
 from tests.unit.services.certificates.test_actions import csr_for

@@ -12,6 +12,7 @@ from shutil import which
 
 import pytest
 
+from acme_manager.api.endpoint import TLS_EXTENSION
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.build import AgentPackageRepository
 from acme_manager.config.model import Flags, TlsConfig
@@ -19,7 +20,6 @@ from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.server_identity import ServerIdentity
-from acme_manager.web.page import TLS_EXTENSION
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import Page, administrator, owner

@@ -4,7 +4,8 @@ import math
 
 import pytest
 
-from acme_manager.web.cluster import ClusterDiagram, ClusterMemberRow, describe_cluster_diagram
+from acme_manager.api.views.cluster import ClusterMemberRow
+from acme_manager.web.cluster import ClusterDiagram, describe_cluster_diagram
 
 
 def some(number: int) -> list[ClusterMemberRow]:

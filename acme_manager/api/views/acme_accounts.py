@@ -1,0 +1,39 @@
+"""The ACME accounts that have obtained certificates with a token's EAB credentials."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+
+from acme_manager.api.request import current_services
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.token import Token
+
+_issued_at = attrgetter("issued_at")
+
+
+class AcmeAccountUsage:
+    """An ACME account, its certificates (latest first), and their `last` download."""
+
+    def __init__(self, account: str, certificates: Sequence[Certificate]) -> None:
+        self.account = account
+        self.certificates = sorted(certificates, key=_issued_at, reverse=True)
+        fetches = (
+            fetch for certificate in certificates for fetch in current_services().fetches.latest_fetches(certificate.id)
+        )
+        self.last = max(fetches, key=attrgetter("at"), default=None)
+
+
+def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
+    """Return the ACME accounts that got certificates with a token's permissions, latest first."""
+    accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
+    certificates_by_account = dict[str, list[Certificate]]()
+    for certificate in current_services().certificates.list(CertificateAccessFilter(token.username)):
+        if certificate.acme_account in accounts:
+            certificates_by_account.setdefault(certificate.acme_account, []).append(certificate)
+    usages = [
+        AcmeAccountUsage(account_id, account_certificates)
+        for account_id, account_certificates in certificates_by_account.items()
+    ]
+    return sorted(usages, key=lambda usage: _issued_at(usage.certificates[0]), reverse=True)

@@ -1,0 +1,119 @@
+"""The columns of the certificate table, and its export as CSV."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
+from typing import Any
+
+import msgspec
+from quart import Response
+
+from acme_manager.api.downloads import make_csv_download
+from acme_manager.api.request import current_services
+from acme_manager.domain.certificate import ADDITIONAL_FIELDS, CERTIFICATE_FIELDS, Certificate
+from acme_manager.domain.times import format_rfc3339, parse_timestamp
+from acme_manager.services.catalogue.views import CatalogueEntry
+
+CellGetter = Callable[[CatalogueEntry], Any]
+
+
+class CertificateTableColumn(msgspec.Struct, frozen=True, kw_only=True):
+    """A column of the certificate table.
+
+    `sort` is a name in SORT_KEYS (catalogue/row.py), or empty if the column is not sortable. `text` returns the value
+    for exports.
+    """
+
+    key: str
+    label: str
+    text: CellGetter
+    sort: str = ""
+    chosen: bool = False  # shown by default
+    everybody: bool = True  # False hides the column from single owners, for whom it never varies
+
+
+def _make_field_getter(field: str) -> CellGetter:
+    read: Callable[[Certificate], Any] = attrgetter(field)
+    return lambda entry: read(entry.certificate)
+
+
+def _make_timestamp_getter(field: str) -> CellGetter:
+    def format_timestamp_cell(entry: CatalogueEntry) -> str:
+        value = getattr(entry.certificate, field)
+        timestamp = parse_timestamp(value)
+        return format_rfc3339(timestamp) if timestamp is not None else str(value or "")
+
+    return format_timestamp_cell
+
+
+_FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
+
+
+def _make_field_column(
+    name: str, getter: CellGetter | None = None, *, is_default: bool = False, offer_to_owners: bool = True
+) -> CertificateTableColumn:
+    get_value = getter or _make_field_getter(name)
+    return CertificateTableColumn(
+        key=name, label=_FIELD_LABELS[name], text=get_value, sort=name, chosen=is_default, everybody=offer_to_owners
+    )
+
+
+COLUMNS: Mapping[str, CertificateTableColumn] = {
+    column.key: column
+    for column in (
+        CertificateTableColumn(
+            key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True
+        ),
+        _make_field_column("domain", is_default=True),
+        _make_field_column("name"),
+        _make_field_column("san"),
+        _make_field_column("issuer", is_default=True),
+        _make_field_column("owner", is_default=True, offer_to_owners=False),
+        _make_field_column("expires", _make_timestamp_getter("expires"), is_default=True),
+        CertificateTableColumn(
+            key="due",
+            label="Next renewal",
+            text=lambda entry: format_rfc3339(entry.plan.due) if entry.plan else "",
+            sort="due",
+            chosen=True,
+        ),
+        _make_field_column("labels", is_default=True),
+        CertificateTableColumn(
+            key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"
+        ),
+        _make_field_column("key_type", lambda entry: entry.key_type),
+        _make_field_column("encryption"),
+        _make_field_column("profile"),
+        _make_field_column("serial"),
+        _make_field_column("bundle"),
+        _make_field_column("days"),
+        _make_field_column("renewal_days"),
+        _make_field_column("renewal_date", _make_timestamp_getter("renewal_date")),
+        _make_field_column("renewal_count"),
+        CertificateTableColumn(key="issued", label="Issued", text=_make_timestamp_getter("issued_at"), sort="issued"),
+        _make_field_column("updated_at", _make_timestamp_getter("updated_at")),
+        CertificateTableColumn(
+            key="hosts",
+            label="Hosts",
+            text=lambda entry: len(current_services().reports.hosts_with_certificate(entry.id)),
+        ),
+        _make_field_column("acme_client"),
+        *(_make_field_column(field.name) for field in ADDITIONAL_FIELDS),
+    )
+}
+_EXPORT_ONLY_COLUMNS = (
+    CertificateTableColumn(
+        key="reason", label="Reason for the next renewal", text=lambda entry: entry.plan.reason if entry.plan else ""
+    ),
+    CertificateTableColumn(key="sentence", label="Status details", text=lambda entry: entry.condition.sentence),
+    _make_field_column("fingerprint"),
+    _make_field_column("issued_by", lambda entry: entry.certificate.actual_issuer),
+)
+_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS)
+
+
+def make_certificates_csv(entries: Iterable[CatalogueEntry]) -> Response:
+    """Return certificates as a CSV download with every column."""
+    rows = ([column.text(entry) for column in _EXPORT_COLUMNS] for entry in entries)
+    return make_csv_download("certificates", [column.key for column in _EXPORT_COLUMNS], rows)

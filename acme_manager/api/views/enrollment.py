@@ -1,0 +1,119 @@
+"""Creates the enrollment token with which a host installs a certificate, and reports the progress of the setup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.api.endpoint import (
+    build_install_command,
+)
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
+from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.services.access.enrollment import get_token_host_name, is_report_from_host_token
+from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
+
+_MAX_SETUP_STATUSES = 10
+_RERUN_ADVICE = "Fix the problem, then run the same install command again."
+_CHECK_LOG_ADVICE = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
+_UNKNOWN_HOST_ADVICE = (
+    "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
+)
+
+
+class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a host's setup, with advice if the setup is blocked."""
+
+    host: str
+    tone: Severity
+    state: str
+    advice: str = ""
+
+
+class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
+    """A new enrollment token, and the install command that contains it."""
+
+    certificate: Certificate
+    code: InvitationCode
+    command: str
+    expires: datetime
+
+
+async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> Enrollment:
+    """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
+
+    Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest.
+    """
+    viewer.require_token_manager(viewer.owner)
+    certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
+    current_request().audit_object = certificate.key
+    current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
+    code, expires = await current_services().host_codes.create_enrollment_code(
+        certificate, actor=viewer.actor, actor_purpose=viewer.purpose
+    )
+    return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+
+
+async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
+    """Return the progress of a certificate's latest hosts, led by the error that the enrolling host has reported."""
+    statuses = list(islice(_iter_host_setup_statuses(certificate), _MAX_SETUP_STATUSES))
+    if enrollment_id:
+        host, setup_error = await current_services().host_codes.get_enrollment_error(enrollment_id)
+        if setup_error:
+            statuses.insert(0, HostSetupStatus(host=host, tone=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE))
+    return statuses
+
+
+def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupStatus]:
+    """Yield the status of each host that has the certificate or is about to get it, latest first."""
+    reports = current_services().reports.hosts_with_certificate(certificate.id)
+    for token in current_services().tokens.list_tokens():
+        is_enrolled_for_certificate = (
+            get_token_host_name(token)
+            and token.username == certificate.owner
+            and token.write_access.covers(certificate)
+        )
+        if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
+            advice = f"{_CHECK_LOG_ADVICE}. {_UNKNOWN_HOST_ADVICE}"
+            state = "agent installed, fetching the certificate"
+            yield HostSetupStatus(host=get_token_host_name(token), tone=Severity.BUSY, state=state, advice=advice)
+    online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
+    for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
+        status = _describe_host_setup(report.report.host, installed, certificate)
+        report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
+        if report_age > UNVERIFIED_AFTER:
+            state = (
+                f"last seen {format_approximate_duration(report_age.total_seconds())} ago: "
+                f"{status.state.removesuffix(' ✓')}"
+            )
+            status = replace(status, tone=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
+        yield status
+
+
+def _describe_host_setup(host: str, installed: InstalledCertificate, certificate: Certificate) -> HostSetupStatus:
+    served = installed.served
+    if installed.fingerprint != certificate.fingerprint:
+        return HostSetupStatus(
+            host=host, tone=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
+        )
+    if served is None:
+        advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
+        return HostSetupStatus(host=host, tone=Severity.QUIET, state="installed", advice=advice)
+    if served.ok:
+        port = installed.check.partition("/")[0].rpartition(":")[2]
+        return HostSetupStatus(host=host, tone=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
+    advice = (
+        "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
+    )
+    return HostSetupStatus(
+        host=host, tone=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+    )

@@ -1,0 +1,178 @@
+"""Collects the alerts that a viewer may see, and carries out the actions that they offer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.approvals import list_visible_approval_requests
+from acme_manager.api.views.certificates import get_last_requested_settings
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.bulk_operation import BulkOperation
+from acme_manager.domain.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
+from acme_manager.domain.condition import ConditionCode
+from acme_manager.domain.forecast import OutageForecast, PredictedOutage
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.token import Scope
+from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
+from acme_manager.services.access.approval_alerts import build_approval_alerts
+from acme_manager.services.alerts.grouping import (
+    CertificateProblem,
+    CertificateProblemGroup,
+    compute_host_alerts,
+    discovered_certificate_alerts,
+    group_overview_problems,
+    worst_severity,
+)
+from acme_manager.services.alerts.system import compute_system_alerts
+from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
+from acme_manager.services.bulk_operations.progress import BulkOperationProgress
+from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
+from acme_manager.util.concurrency import map_concurrently
+
+MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
+
+
+class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
+    """All that needs a viewer's attention: `alerts`, and `groups` of certificates that fail for the same reason."""
+
+    alerts: Sequence[Alert]
+    groups: Sequence[CertificateProblemGroup]
+    forecast: OutageForecast
+    budgets: Mapping[str, IssuerBudget]
+
+
+async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) -> VisibleAlerts:
+    """Return the alerts that the viewer may see. `overview` has the viewer's certificates."""
+    app_services = current_services()
+    budgets = report_issuer_budgets(app_services.budgets)
+    if not viewer.sees_all:  # the names may be other owners' domains
+        budgets = {name: budget.without_names() for name, budget in budgets.items()}
+    forecast = await app_services.forecasts.forecast_visible_certificates(viewer.read_access)
+    alerts = compute_system_alerts(
+        app_services.surroundings, budgets, sees_all=viewer.sees_all, is_admin=viewer.oversees
+    )
+    alert_keys = {alert.key for alert in alerts}  # the server's own certificates already have system alerts
+    groups = [
+        group
+        for group in group_overview_problems(overview)
+        if not (group.of_server and f"certificate {group.first.domain}" in alert_keys)
+    ]
+    alerts = [replace(alert, by=forecast.find_first_outage_time([alert.key])) for alert in alerts]
+    alerts += app_services.shared_names.list_alerts(
+        lambda key: app_services.certificates.is_visible(viewer.read_access, key)
+    )
+    alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
+    owner_filter = None if viewer.sees_all else viewer.owner.__eq__
+    alerts += [
+        replace(alert, until=None)
+        for alert in discovered_certificate_alerts(app_services.discovery.get_notifications(owner_filter), overview.at)
+    ]
+    alerts += build_approval_alerts(
+        app_services.approvals, list_visible_approval_requests(viewer), owner_filter, overview.at
+    )
+    if viewer.oversees:
+        alerts += unrestricted_ca_alerts(app_services.alerts.deps)
+        alerts += _build_pending_acme_client_alerts()
+    alerts += compute_host_alerts(await app_services.hosts.list_hosts_needing_attention(viewer.read_access), forecast)
+    return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
+
+
+def _build_pending_acme_client_alerts() -> list[Alert]:
+    count = current_services().acme_clients.count_accounts_awaiting_approval()
+    if not count:
+        return []
+    title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
+    return [Alert(key="ACME clients", tone=Severity.WARN, title=title, page="acme-clients", action="View")]
+
+
+def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:
+    """Return the worst severity. Without alerts, it is GOOD only if all deployments are verified."""
+    deployment_severity = Severity.GOOD if overview.seen == overview.total else Severity.QUIET
+    group_severities = (group.condition.tone for group in visible.groups)
+    return worst_severity([deployment_severity, *group_severities, *(alert.tone for alert in visible.alerts)])
+
+
+async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation, BulkOperationProgress]]:
+    """Return the running and paused bulk operations with their progress; none for a single owner."""
+    service = current_services().operations
+    operations = service.list_operations() if viewer.sees_all else ()
+    return [
+        (operation, await service.get_progress(operation)) for operation in operations if not operation.state.is_final
+    ]
+
+
+async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
+    """Retry the failed renewals and requests that the viewer may change, and return how many were retried."""
+    request = current_request()
+    renewed = [case.id for case in cases if case.kept and viewer.can_change_certificate(Scope.UPDATE, case.id)]
+    current_services().certificates.retry_failed_renewals(renewed)
+    if renewed:
+        request.audit_object = renewed[0].key
+        request.set_audit_detail(
+            f"and {len(renewed) - 1:,} more that failed for the same reason" if renewed[1:] else ""
+        )
+    else:
+        request.audit_action = None
+    retried = set(renewed)
+    for case in cases:
+        if case.condition.code is ConditionCode.REQUEST_FAILED and viewer.can_change_certificate(Scope.CREATE, case.id):
+            with suppress(AcmeManagerError):  # it stays on the list
+                await _repeat_failed_request(viewer, case.id)
+                retried.add(case.id)
+    return len(retried)
+
+
+async def _repeat_failed_request(viewer: Viewer, certificate_id: CertificateId) -> None:
+    settings = get_last_requested_settings(certificate_id)
+    fields = {name: getattr(settings, name) for name in REQUEST_FIELDS}
+    if settings.csr:
+        fields |= {"csr": settings.csr, "key_type": ""}
+    caller = viewer.get_acting_token(certificate_id.owner)
+    await current_services().certificates.begin_request(caller, CertificateParams(**fields))
+    current_services().audit.record_action(
+        action="certificate.request",
+        object=certificate_id.key,
+        owner=certificate_id.owner,
+        status=202,
+        **build_audit_sender_fields(current_request(), current_services().cluster),
+    )
+
+
+async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
+    """Dismiss the failed requests and removed certificates that the viewer may change, and return their number."""
+
+    async def dismiss_case(case: CertificateProblem) -> bool:
+        with suppress(CertificateExists, CertificateNotFound, OperationInProgress):  # its state has changed meanwhile
+            await current_services().removal.dismiss_failed_request(case.id, viewer.write_access)
+            return True
+        return False
+
+    allowed = [case for case in cases if not case.kept and viewer.can_change_certificate(Scope.CREATE, case.id)]
+    return sum(await map_concurrently(dismiss_case, allowed))
+
+
+class FirstPredictedOutage:
+    """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
+
+    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
+    JSON.
+    """
+
+    def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
+        outage_times = (*forecast.obstacles.values(), *forecast.certificates.values())
+        next_outage_time = min((at for at in outage_times if at > forecast.at), default=None)
+        self.at = datetime.fromtimestamp(outage.at, UTC)
+        self.begun = outage.at <= forecast.at
+        self.following = None if next_outage_time is None else datetime.fromtimestamp(next_outage_time, UTC)
+        self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
+        self.crl_issuer = outage.crl_issuer
+        self.host = outage.host
+        self.why = cause
