@@ -40,6 +40,7 @@ from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.errors import ValidationError
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls_files import check_ca_file
+from acme_manager.sandbox.masking import is_location_variable
 
 _TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"  # double, angle and single ones
 _PLACEHOLDER = re.compile(r"\S*\$\{\w[^}\s]*\}\S*|\{\{.+\}\}")
@@ -224,16 +225,18 @@ def find_world_readable_secret_files(
 def has_secrets(value: Any, name: str = "") -> bool:
     """Return whether a part of a configuration has the values of secrets, and not only says where they are."""
     if isinstance(value, dict):
-        if name == "env":  # whatever their names are
-            return any(
-                variable_value and not _SECRET_REFERENCE_PATTERN.match(str(variable_value))
-                for variable_value in value.values()
-            )
+        if name == "env":
+            return any(_may_be_secret_variable(str(key), str(item or "")) for key, item in value.items())
         return any(has_secrets(item, str(key)) for key, item in value.items())
     if isinstance(value, list):
         return any(has_secrets(item, name) for item in value)
     is_secret_key = _SECRET_KEY_PATTERN.search(name) and not _NON_SECRET_SUFFIX_PATTERN.search(name)
     return bool(is_secret_key and value and isinstance(value, str) and not _SECRET_REFERENCE_PATTERN.match(value))
+
+
+def _may_be_secret_variable(name: str, value: str) -> bool:
+    """Return True for any environment variable with a value, unless the value only says where something is."""
+    return bool(value) and not _SECRET_REFERENCE_PATTERN.match(value) and not is_location_variable(name, value)
 
 
 def _format_permission_fix(file: Path, service_group: str) -> str:

@@ -18,7 +18,15 @@ _MIN_SECRET_LENGTH = 4  # masking shorter values would blank out much of the out
 _SECRET_VARIABLE_NAME = re.compile("TOKEN|SECRET|PASS|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
 _FILE_SUFFIX = "_FILE"  # such a variable has the path of a file that contains the value
 _PATH_SUFFIX = "_PATH"  # such a variable has only a path: KEY_PATH is not a key
-_KUBERNETES_NAME_VARIABLES = {"SECRET_NAME", "SECRET_NAMESPACE"}  # they name an object, and are not secret
+# Settings of the `kubernetes` destination. They say where a Secret or a login is, and are not secret themselves.
+_KUBERNETES_VARIABLES = {
+    "SECRET_NAME",
+    "SECRET_NAMESPACE",
+    "KUBECONFIG",
+    "KUBERNETES_SERVICE_HOST",
+    "KUBERNETES_SERVICE_PORT",
+    "TAKE_OVER",
+}
 _PUBLIC_SUFFIXES = ("_PROVIDER", "_REGION")  # variables with identifiers such as route53 or eu-west-1
 _IDENTIFIER = re.compile(r"[a-z][a-z0-9_-]{1,31}")
 _HARMLESS_VALUE = re.compile(
@@ -62,13 +70,18 @@ class SecretMasker:
         return [self.mask_json(item) for item in value] if isinstance(value, list) else value
 
 
+def is_location_variable(name: str, value: str) -> bool:
+    """Return True if an environment variable only locates a file or an object, and therefore can't be a secret."""
+    return name in _KUBERNETES_VARIABLES or (name.endswith((_PATH_SUFFIX, _FILE_SUFFIX)) and value.startswith("/"))
+
+
 def _list_possible_secrets(env: Mapping[str, str]) -> Iterator[str]:
     """Yield the values that may be secret, also those in files."""
     for name, value in env.items():
         if name.endswith(_FILE_SUFFIX):
             with suppress(ValueError):  # only the program can read it
                 yield read_single_value_file(value)
-        elif name in _KUBERNETES_NAME_VARIABLES or (name.endswith(_PATH_SUFFIX) and value.startswith("/")):
+        elif is_location_variable(name, value):
             continue
         elif _SECRET_VARIABLE_NAME.search(name) or not (
             _is_harmless_value(value) or _is_public_identifier(name, value)

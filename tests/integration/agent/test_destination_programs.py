@@ -7,7 +7,6 @@ import os
 import pwd
 import ssl
 import sys
-from base64 import b64decode
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
@@ -213,45 +212,6 @@ async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Pat
     for inventory in ({}, {"INVENTORY": "/dev/null"}):
         answer = await ask(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory)
         assert "Could not match supplied host pattern" in answer["error"]
-
-
-async def test_a_secret_in_kubernetes_is_written_without_a_copy_of_the_key(tmp_path: Path) -> None:
-    """Uses a fake API server that stores requests, and rejects the requests that the real one would."""
-    kubectl, secret_file, arguments = tmp_path / "kubectl", tmp_path / "secret.json", tmp_path / "arguments"
-    kind = tmp_path / "type"
-    kind.touch()
-    kubectl.write_text(
-        f"""#!/bin/sh
-        echo "$@" >>{arguments}
-        case "$KUBECONFIG $*" in
-            wrong*) echo "error: You must be logged in to the server (Unauthorized)" >&2; exit 1 ;;
-            away*) echo "The connection to the server 10.9.8.7:6443 was refused - did you specify it?" >&2; exit 1 ;;
-            *--dry-run=server*) cat >/dev/null ;;
-            *" apply "*--server-side*) cat >{secret_file} ;;
-            *" get secret www-tls --namespace=web --ignore-not-found --output=jsonpath="*) cat {kind} ;;
-            *" get secret www-tls --namespace=web"*) cat {secret_file} ;;
-            *) exit 9 ;;
-        esac
-        """
-    )
-    kubectl.chmod(0o755)
-    env = {"PATH": f"{tmp_path}:{PATH}", "SECRET_NAME": "www-tls", "SECRET_NAMESPACE": "web", "KUBECONFIG": "right"}
-    first, second = certificate("www.example.test"), certificate("www.example.test")
-    assert "secret web/www-tls" in (await ask(tmp_path, "kubernetes", "preview", first, **env))["would"]
-    assert not secret_file.exists()
-    assert await ask(tmp_path, "kubernetes", "deploy", first, **env) == {}
-    assert await ask(tmp_path, "kubernetes", "verify", first, **env) == {}
-    assert "a different certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
-    for config, cause in (("wrong", "credentials"), ("away", "unavailable")):
-        answer = await ask(tmp_path, "kubernetes", "deploy", second, **{**env, "KUBECONFIG": config})
-        assert answer["cause"] == cause
-    secret = json.loads(secret_file.read_text())
-    assert b64decode(secret["data"]["tls.key"]).decode() == first["key"]
-    assert secret["type"] == "kubernetes.io/tls"
-    kind.write_text("Opaque")  # an existing secret keeps its type
-    assert await ask(tmp_path, "kubernetes", "deploy", second, **env) == {}
-    assert json.loads(secret_file.read_text())["type"] == "Opaque"
-    assert "PRIVATE KEY" not in arguments.read_text()
 
 
 ACME_SH = """

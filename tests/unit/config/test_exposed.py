@@ -74,6 +74,8 @@ def test_after_the_remedy_only_the_server_can_read_the_file(folder: Path, monkey
         ("destinations: [{name: nas, env: {NAS_TOKEN: 'file:/x'}}]", False),
         ("common: {notifications: [{to: 'vault:a#b', signing_secret: 'file:/x'}]}", False),
         ("common: {notifications: [{to: 'slack://a/b'}]}", True),
+        ("destinations: [{env: {KUBECONFIG: /etc/kubeconfig, SECRET_NAME: tls, KEY_PATH: /etc/key}}]", False),
+        ("destinations: [{env: {SECRET_NAME: tls, TOKEN_PATH: abc}}]", True),
         ("dns_credentials: {a: {env_from: {API_TOKEN: 'file:/x'}}}", False),
         ("issuer: {le: {hmac: abc}}", True),
         ("certificate: [{format_password: abc, key_type: rsa2048}]", True),

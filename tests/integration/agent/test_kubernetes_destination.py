@@ -1,0 +1,155 @@
+"""The `kubernetes` destination against mocks of kubectl and the API server.
+
+`scripts/release --check kubernetes` delivers to a real cluster.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from base64 import b64decode
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+from tests.integration.agent.test_destination_programs import ask, certificate
+from tests.parts.program import PATH
+from tests.parts.tls import authority, server_context
+
+SECRET_PATH = "/api/v1/namespaces/web/secrets/www-tls"
+MANAGED_BY = "app.kubernetes.io/managed-by"
+WRITTEN_BY_AGENT = [{"manager": "acme-manager", "fieldsV1": {"f:data": {"f:tls.crt": {}}}}]
+CERT_MANAGER = {"cert-manager.io/certificate-name": "other"}
+
+
+class SecretHandler(BaseHTTPRequestHandler):
+    """Serves one Secret, `server.secret`, to the token "right"."""
+
+    def do_GET(self):
+        if self.is_authorized():
+            self.respond(200 if self.server.secret else 404, self.server.secret or {"message": "not found"})
+
+    def do_PATCH(self):
+        secret = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.is_authorized():
+            if "dryRun=All" not in self.path:
+                self.server.applied = secret
+                metadata = {**secret["metadata"], "resourceVersion": "2", "managedFields": WRITTEN_BY_AGENT}
+                self.server.secret = {**secret, "metadata": metadata}
+            self.respond(200, secret)
+
+    def is_authorized(self):
+        if self.headers["Authorization"] == "Bearer right" and self.path.partition("?")[0] == SECRET_PATH:
+            return True
+        self.respond(403, {"message": "secrets is forbidden"})
+        return False
+
+    def respond(self, status, document):
+        body = json.dumps(document).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@contextmanager
+def open_pod(folder):
+    """Yield a mock API server, and the environment of a pod whose service account may write the Secret."""
+    (folder / "token").write_text("right\n")
+    (folder / "namespace").write_text("web")
+    (folder / "ca.crt").write_bytes(authority().cert_pem.bytes())
+    with HTTPServer(("127.0.0.1", 0), SecretHandler) as server:
+        server.socket = server_context().wrap_socket(server.socket, server_side=True)
+        server.secret = None
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        env = {
+            "SECRET_NAME": "www-tls",
+            "SERVICE_ACCOUNT_PATH": str(folder),
+            "KUBERNETES_SERVICE_HOST": "127.0.0.1",
+            "KUBERNETES_SERVICE_PORT": str(server.server_port),
+        }
+        try:
+            yield server, env
+        finally:
+            server.shutdown()
+            thread.join()
+
+
+async def test_pod_delivers_a_labelled_secret_with_its_service_account(tmp_path):
+    first, second = certificate("www.example.test"), certificate("www.example.test")
+    with open_pod(tmp_path) as (server, env):
+        assert "Secret web/www-tls" in (await ask(tmp_path, "kubernetes", "preview", first, **env))["would"]
+        missing = await ask(tmp_path, "kubernetes", "verify", first, **env)
+        assert missing == {"error": "the Secret web/www-tls does not exist", "cause": ""}
+
+        assert await ask(tmp_path, "kubernetes", "deploy", first, **env) == {}
+        assert b64decode(server.secret["data"]["tls.key"]).decode() == first["key"]
+        assert server.secret["type"] == "kubernetes.io/tls"
+        assert server.secret["metadata"]["labels"] == {MANAGED_BY: "acme-manager"}
+        assert server.secret["metadata"]["annotations"] == {"acme-manager/certificate": first["name"]}
+        assert await ask(tmp_path, "kubernetes", "verify", first, **env) == {}
+        assert "a different certificate" in (await ask(tmp_path, "kubernetes", "verify", second, **env))["error"]
+
+        (tmp_path / "token").write_text("expired")
+        assert (await ask(tmp_path, "kubernetes", "verify", first, **env))["cause"] == "credentials"
+    assert (await ask(tmp_path, "kubernetes", "deploy", first, **env))["cause"] == "unavailable"
+
+
+async def test_secret_of_another_controller_is_overwritten_only_on_request(tmp_path):
+    request = certificate("www.example.test")
+    with open_pod(tmp_path) as (server, env):
+
+        async def deploy_over(metadata, **more_env):
+            server.applied = None
+            server.secret = {"type": "Opaque", "metadata": {"resourceVersion": "1", **metadata}}
+            return await ask(tmp_path, "kubernetes", "deploy", request, **env, **more_env)
+
+        assert "cert-manager's Certificate other" in (await deploy_over({"annotations": CERT_MANAGER}))["error"]
+        owned = {"ownerReferences": [{"kind": "SealedSecret", "name": "www"}]}
+        assert "SealedSecret www" in (await deploy_over(owned))["error"]
+        assert server.applied is None
+
+        assert await deploy_over({**owned, "labels": {MANAGED_BY: "Helm"}}, TAKE_OVER="1") == {}
+        assert server.applied["type"] == "Opaque"
+        assert server.applied["metadata"]["resourceVersion"] == "1"
+        assert "labels" not in server.applied["metadata"]
+        # Renewals continue for a Secret that an earlier release or TAKE_OVER has overwritten.
+        assert await deploy_over({"annotations": CERT_MANAGER, "managedFields": WRITTEN_BY_AGENT}) == {}
+
+
+async def test_kubeconfig_delivers_through_kubectl_without_a_key_in_the_arguments(tmp_path):
+    kubectl, secret_file, arguments = tmp_path / "kubectl", tmp_path / "secret.json", tmp_path / "arguments"
+    secret_file.touch()
+    kubectl.write_text(
+        f"""#!/bin/sh
+        echo "$@" >>{arguments}
+        case "$KUBECONFIG $*" in
+            wrong*)
+                echo "E1225 18:46:04.000000 7 memcache.go:265] couldn't get current server API group list" >&2
+                echo "error: You must be logged in to the server (Unauthorized)" >&2; exit 1 ;;
+            away*) echo "The connection to the server 10.9.8.7:6443 was refused - did you specify it?" >&2; exit 1 ;;
+            *--dry-run=server*) cat >/dev/null ;;
+            *" apply "*--server-side*) cat >{secret_file} ;;
+            *" get secret www-tls --namespace=web --ignore-not-found"*) cat {secret_file} ;;
+            *) exit 9 ;;
+        esac
+        """
+    )
+    kubectl.chmod(0o755)
+    env = {"PATH": f"{tmp_path}:{PATH}", "SECRET_NAME": "www-tls", "SECRET_NAMESPACE": "web"}
+    request = certificate("www.example.test")
+
+    async def run(action, kubeconfig="right"):
+        return await ask(tmp_path, "kubernetes", action, request, KUBECONFIG=kubeconfig, **env)
+
+    assert "Secret web/www-tls" in (await run("preview"))["would"]
+    assert not secret_file.read_text()
+    assert await run("deploy") == {}
+    assert await run("verify") == {}
+    assert b64decode(json.loads(secret_file.read_text())["data"]["tls.key"]).decode() == request["key"]
+    assert await run("deploy", "wrong") == {
+        "error": "error: You must be logged in to the server (Unauthorized)",
+        "cause": "credentials",
+    }
+    assert (await run("deploy", "away"))["cause"] == "unavailable"
+    assert "PRIVATE KEY" not in arguments.read_text()
