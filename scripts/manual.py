@@ -30,8 +30,8 @@ class Block(NamedTuple):
 
 def pages() -> dict[str, Path]:
     """Return all pages, by their path in the repository."""
-    found = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
-    return {str(page.relative_to(ROOT)): page for page in sorted(found)}
+    paths = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
+    return {str(page.relative_to(ROOT)): page for page in sorted(paths)}
 
 
 def blocks(page: str) -> Iterator[Block]:
@@ -49,10 +49,10 @@ def with_tables(text: str, tables: Mapping[str, Table]) -> str:
     """Return the text of a page with tables as they should be, by the headings above them."""
     for heading, table in tables.items():
         above, title, below = text.partition(f"# {heading}\n")
-        found = _TABLE.search(below)
-        assert found is not None, f"there is no table below '{heading}'"
-        present = [_cells(line) for line in found[0].splitlines() if not line.startswith("|--")]
-        text = above + title + below[: found.start()] + markdown_table(table(present)) + "\n" + below[found.end() :]
+        match = _TABLE.search(below)
+        assert match is not None, f"there is no table below '{heading}'"
+        present = [_cells(line) for line in match[0].splitlines() if not line.startswith("|--")]
+        text = above + title + below[: match.start()] + markdown_table(table(present)) + "\n" + below[match.end() :]
     return text
 
 

@@ -80,7 +80,7 @@ def _make_config_table_builder(section: type[attrs.AttrsInstance]) -> Table:
     return build_rows
 
 
-def _format_default_value(field: attrs.Attribute[Any], shown: str) -> str:
+def _format_default_value(field: attrs.Attribute[Any], documented_default: str) -> str:
     match field.default:
         case attrs.NOTHING:
             return "required"
@@ -88,12 +88,14 @@ def _format_default_value(field: attrs.Attribute[Any], shown: str) -> str:
             return str(value).lower()
         case int() | float() as value:
             return (
-                format_flag_value(FlagType.DURATION, value) if _DURATION.fullmatch(shown.strip("`")) else f"{value:g}"
+                format_flag_value(FlagType.DURATION, value)
+                if _DURATION.fullmatch(documented_default.strip("`"))
+                else f"{value:g}"
             )
         case str() | Path() as value if value not in {"", "none"}:
             return f"`{value}`"
         case _:
-            return "" if shown == MISSING_DESCRIPTION else shown
+            return "" if documented_default == MISSING_DESCRIPTION else documented_default
 
 
 def _build_error_rows(_present: Rows) -> Rows:

@@ -87,7 +87,7 @@ class Run:
     """A pytest process and the file that receives its output."""
 
     process: subprocess.Popen[bytes]
-    said: IO[bytes]
+    output_file: IO[bytes]
     vault: str = ""  # the program that it uses instead of OpenBao
     _printed_bytes: int = 0
 
@@ -100,7 +100,7 @@ class Run:
     def show(self) -> None:
         """Print the output that is new since the last call."""
         while text := os.pread(
-            self.said.fileno(), 1 << 16, self._printed_bytes
+            self.output_file.fileno(), 1 << 16, self._printed_bytes
         ):  # a seek would move the writer's position
             self._printed_bytes += len(text)
             sys.stdout.buffer.write(text)
@@ -108,16 +108,16 @@ class Run:
 
     def lacks(self) -> Iterator[tuple[int, str, str]]:
         """Yield the number of skipped tests, the missing program, and how to install the program."""
-        self.said.seek(0)
-        for line in self.said.read().decode().splitlines():
+        self.output_file.seek(0)
+        for line in self.output_file.read().decode().splitlines():
             if skipped := _SKIPPED.match(line):
                 for program, how in _NOT_INSTALLED_PATTERN.findall(line):
                     yield int(skipped[1]), program, how
 
     def read_summary_line(self) -> str:
         """Return pytest's final summary line."""
-        self.said.seek(0)
-        return next((line.decode() for line in reversed(self.said.readlines()) if b"===" in line), "")
+        self.output_file.seek(0)
+        return next((line.decode() for line in reversed(self.output_file.readlines()) if b"===" in line), "")
 
 
 def main() -> int:

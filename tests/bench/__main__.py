@@ -82,8 +82,8 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def _missing(what: str, contenders: Iterable[str]) -> Iterator[str]:
-    selected = set(_BENCHES) if what == "all" else {what}
+def _missing(bench_name: str, contenders: Iterable[str]) -> Iterator[str]:
+    selected = set(_BENCHES) if bench_name == "all" else {bench_name}
     if "issue" in selected:
         selected.update(contenders)
     for program, (package, users) in _PROGRAMS.items():

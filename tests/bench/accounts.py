@@ -62,7 +62,7 @@ async def cost_of_accounts(
         memory = memory_of(server.program.pid)[0]
         clients = [new() for _ in range(_CLIENTS)]
         costs = []
-        for step in (register, _sign, AcmeClient.look_up):
+        for step in (register, _sign, AcmeClient.find_account):
             before = cpu_of(server.program.pid)
             await map_concurrently(step, clients, max_concurrency=_MAX_CONCURRENCY)
             costs.append(f"{1000 * (cpu_of(server.program.pid) - before) / _CLIENTS:.1f}")

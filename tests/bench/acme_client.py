@@ -55,7 +55,7 @@ class AcmeClient:
         response = await self.post(self.directory["newAccount"], payload)
         self.account = response.headers["location"]
 
-    async def look_up(self) -> None:
+    async def find_account(self) -> None:
         """Look up the account by its key."""
         self.account = None
         response = await self.post(self.directory["newAccount"], {"onlyReturnExisting": True})
@@ -74,11 +74,11 @@ class AcmeClient:
         self._nonces.append(response.headers["replay-nonce"])
         return response.raise_for_status()
 
-    async def until(self, url: str, *wanted: str) -> dict[str, Any]:
+    async def until(self, url: str, *statuses: str) -> dict[str, Any]:
         """Poll an order until it has one of the states."""
         while True:
             order: dict[str, Any] = (await self.post(url)).json()
-            if order["status"] in wanted:
+            if order["status"] in statuses:
                 return order
             if order["status"] == "invalid":
                 raise RuntimeError(f"order refused: {order}")

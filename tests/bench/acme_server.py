@@ -42,7 +42,7 @@ _SERVER = "server"
 
 
 @attrs.frozen(kw_only=True)
-class House:
+class AcmeBenchServer:
     """The server and its dependencies. `eab` holds a token's EAB credentials."""
 
     server: Node
@@ -70,7 +70,7 @@ class House:
 
 
 @asynccontextmanager
-async def open_environment(folder: Path) -> AsyncIterator[House]:
+async def open_environment(folder: Path) -> AsyncIterator[AcmeBenchServer]:
     """Start the server and its dependencies as in a real installation."""
     http_port = steady_port("bench")
     acme_port = steady_port("acme server")
@@ -93,7 +93,7 @@ async def open_environment(folder: Path) -> AsyncIterator[House]:
                 token = (await client.post("/api/v1/token", json=token_request)).raise_for_status().json()["id"]
                 eab = (await client.post(f"/api/v1/token/{token}/acme-key")).raise_for_status().json()
                 await eventually(partial(_has_certificate, client))
-            yield House(server=server, ca=ca, bao=bao, dns=dns, folder=folder, eab=eab)
+            yield AcmeBenchServer(server=server, ca=ca, bao=bao, dns=dns, folder=folder, eab=eab)
 
 
 async def _has_certificate(client: httpx.AsyncClient) -> bool:
@@ -145,11 +145,13 @@ async def bench_acme_server(rounds: int, count: int = 50, alone: int = 20) -> No
     say(f"{_CROWD} clients that connect at once are all served within {crowd:.0f} s\n\n{accounts}")
 
 
-async def _cpu(environment: House, client: AcmeClient | None, wanted: Sequence[str], others: list[float]) -> float:
+async def _cpu(
+    environment: AcmeBenchServer, client: AcmeClient | None, domains: Sequence[str], others: list[float]
+) -> float:
     """Return the server's CPU ms for each certificate; without a client, they are requested by the API."""
     certificates: dict[str, str] = {}
-    waiting = list(wanted)
-    async with _ways(environment, client, wanted) as get:
+    waiting = list(domains)
+    async with _ways(environment, client, domains) as get:
 
         async def work() -> None:
             while waiting:
@@ -160,13 +162,13 @@ async def _cpu(environment: House, client: AcmeClient | None, wanted: Sequence[s
             async with trio.open_nursery() as nursery:
                 for _ in range(_IN_FLIGHT):  # each worker keeps its connection open
                     nursery.start_soon(work)
-    check_certificates(certificates, wanted, "ACME client" if client else "API")
-    await check_clean(environment.dns, wanted, "the server")
+    check_certificates(certificates, domains, "ACME client" if client else "API")
+    await check_clean(environment.dns, domains, "the server")
     others.append(cost.others / cost.wall)
-    return 1000 * cost.parts[_SERVER] / len(wanted)
+    return 1000 * cost.parts[_SERVER] / len(domains)
 
 
-async def _crowd(environment: House) -> float:
+async def _crowd(environment: AcmeBenchServer) -> float:
     """Return how many seconds it takes until many new connections have been served, each with the directory."""
     trust = ssl.create_default_context(cafile=str(environment.folder / "root.pem"))
     limits = httpx.Limits(max_connections=_CROWD)
@@ -182,7 +184,7 @@ async def _crowd(environment: House) -> float:
         return time.perf_counter() - began
 
 
-async def _time(environment: House, client: AcmeClient | None, name: str) -> float:
+async def _time(environment: AcmeBenchServer, client: AcmeClient | None, name: str) -> float:
     """Return the milliseconds needed to obtain one certificate."""
     async with _ways(environment, client, [name]) as get:
         began = time.perf_counter()
@@ -192,11 +194,11 @@ async def _time(environment: House, client: AcmeClient | None, name: str) -> flo
 
 @asynccontextmanager
 async def _ways(
-    environment: House, client: AcmeClient | None, wanted: Sequence[str]
+    environment: AcmeBenchServer, client: AcmeClient | None, domains: Sequence[str]
 ) -> AsyncIterator[Callable[[str], Awaitable[str]]]:
     """Yield a function that obtains a certificate through the ACME client, or else the API. CSRs are prebuilt."""
-    csrs = {name: signing_request(name) for name in wanted}
-    bodies = {name: {"issuer": "pebble", "domain": name, "csr": csr_text(name)} for name in wanted}
+    csrs = {name: signing_request(name) for name in domains}
+    bodies = {name: {"issuer": "pebble", "domain": name, "csr": csr_text(name)} for name in domains}
     async with environment.server.client() as api:
 
         async def get(name: str) -> str:

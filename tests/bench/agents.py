@@ -115,10 +115,10 @@ async def bench_agents(agents: int, singles: int, followers: int) -> None:
     say(f"  load average after: {machine.load()}")
 
 
-def _rows(what: str, took: Sequence[Took]) -> list[tuple[str, ...]]:
+def _rows(label: str, took: Sequence[Took]) -> list[tuple[str, ...]]:
     rows = {"installed": [timing.installed for timing in took], "served": [timing.served for timing in took]}
     return [
-        (f"{what}: {step}", str(len(took)), *(f"{seconds:.2f}" for seconds in _summary(values)))
+        (f"{label}: {step}", str(len(took)), *(f"{seconds:.2f}" for seconds in _summary(values)))
         for step, values in rows.items()
     ]
 

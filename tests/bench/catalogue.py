@@ -133,26 +133,26 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
 
 async def _add_others(base: NodeDeps, number: int, rounds: int, rows: Rows) -> int:
     """Measure page queries for as many discovered certificates, and return the bytes that each occupies."""
-    sightings = DiscoveryInventory(base)
+    discovery = DiscoveryInventory(base)
     (before, _) = memory_of(os.getpid())
-    with sightings.watch_shared_map():
+    with discovery.watch_shared_map():
         for start in range(number):
             discovered = _SEEN | {
                 "names": f"host{start}.example.com",
                 "serial": f"{start:032x}",
                 "place": f"host{start}:443",
             }
-            sighting = DiscoveredCertificate(certificate=f"{start:012}", **discovered)
-            base.ring.put(f"sighting/{sighting.key}", msgspec.json.encode(sighting))
-        await sightings.refresh_notifications()
+            record = DiscoveredCertificate(certificate=f"{start:012}", **discovered)
+            base.ring.put(f"sighting/{record.key}", msgspec.json.encode(record))
+        await discovery.refresh_notifications()
         size = round((memory_of(os.getpid())[0] - before) * 2**20 / number)
 
         async def change() -> None:
-            base.ring.put(f"sighting/{sighting.key}", msgspec.json.encode(sighting))
-            await sightings.list_visible_certificates(ALL_CERTIFICATES)
+            base.ring.put(f"sighting/{record.key}", msgspec.json.encode(record))
+            await discovery.list_visible_certificates(ALL_CERTIFICATES)
 
         rows.append(await _measured("others' certificates, one of them new", rounds, change))
-        rows.append(await _measured("what is news about them", 1, sightings.refresh_notifications))
+        rows.append(await _measured("what is news about them", 1, discovery.refresh_notifications))
     return size
 
 
@@ -170,7 +170,7 @@ def _finds(catalogue: CertificateCatalogue, text: str) -> Callable[[], Awaitable
     return find
 
 
-async def _measured(what: str, rounds: int, ask: Callable[[], Awaitable[object]]) -> tuple[str, str, str]:
+async def _measured(label: str, rounds: int, ask: Callable[[], Awaitable[object]]) -> tuple[str, str, str]:
     """Measure a query, excluding garbage collection, and return its table row."""
     spent = []
     holds = Holds()
@@ -182,7 +182,7 @@ async def _measured(what: str, rounds: int, ask: Callable[[], Awaitable[object]]
         spent.append((time.process_time() - before) * 1000)
     trio.lowlevel.remove_instrument(holds)
     gc.enable()
-    return what, spread(spent, 1), f"{holds.longest * 1000:.1f}"
+    return label, spread(spent, 1), f"{holds.max_seconds * 1000:.1f}"
 
 
 def _add(state: ClusterState, number: int, share: float) -> None:

@@ -150,7 +150,7 @@ async def _in_parallel(
     who: str,
     folder: Path,
     parts: Parts,
-    wanted: Sequence[str],
+    domains: Sequence[str],
     in_flight: int,
     account: Callable[[Path, str], Awaitable[None]],
     obtain_certificate: Callable[[Path, str], Awaitable[str]],
@@ -159,7 +159,7 @@ async def _in_parallel(
     account.
     """
     certificates: dict[str, str] = {}
-    waiting = list(wanted)
+    waiting = list(domains)
     states = [folder / f"state{number}" for number in range(in_flight)]
 
     async def work(state: Path) -> None:
@@ -174,9 +174,9 @@ async def _in_parallel(
         async with trio.open_nursery() as nursery:
             for state in states:
                 nursery.start_soon(work, state)
-    check_certificates(certificates, wanted, who)
-    await check_clean(parts.dns, wanted, who)
-    return Run(certificates=len(wanted), cost=cost, cpu=cost.children)
+    check_certificates(certificates, domains, who)
+    await check_clean(parts.dns, domains, who)
+    return Run(certificates=len(domains), cost=cost, cpu=cost.children)
 
 
 CONTENDERS: Mapping[str, Contender] = {OURS: ours, BARE: bare, LEGO: lego, CERTBOT: certbot}

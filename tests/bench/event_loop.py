@@ -146,9 +146,9 @@ class Watch:
         self.seen: dict[str, Holds] = {}
 
     @contextmanager
-    def during(self, what: str) -> Iterator[None]:
+    def during(self, action: str) -> Iterator[None]:
         """Watch the event loop during a block."""
-        holds = self.seen[what] = Holds()
+        holds = self.seen[action] = Holds()
         trio.lowlevel.add_instrument(holds)
         try:
             yield
@@ -156,7 +156,7 @@ class Watch:
             trio.lowlevel.remove_instrument(holds)
 
 
-async def longest_steps(number: int) -> dict[str, Holds]:
+async def measure_event_loop_stalls(number: int) -> dict[str, Holds]:
     """Run two nodes with the given number of certificates, and run every action that touches all certificates."""
     watch = Watch()
     store = Store(SystemClock())
@@ -306,8 +306,8 @@ async def bench_event_loop(number: int) -> None:
     say(f"event loop: two nodes with {number} certificates; the longest time in which one does nothing else")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")
-    seen = await longest_steps(number)
-    rows = [(label, f"{holds.longest * 1000:.1f}", holds.task.rpartition(".")[2]) for label, holds in seen.items()]
+    seen = await measure_event_loop_stalls(number)
+    rows = [(label, f"{holds.max_seconds * 1000:.1f}", holds.task.rpartition(".")[2]) for label, holds in seen.items()]
     say(table([("what", "CPU ms", "task"), *rows]))
 
 

@@ -28,7 +28,7 @@ class Steps:
     """Seconds from the kill until each step; `attempts` and `candidacies` are counts."""
 
     run_out: float  # both other nodes consider the old lease expired
-    looked: float  # the winner has begun to read the fence record: it is its turn
+    fence_read_started: float  # the winner has begun to read the fence record: it is its turn
     voted: float  # it has begun to write the record: it has a majority
     fenced: float  # the record is written: it leads
     answered: float  # the client has its answer
@@ -72,7 +72,7 @@ class Recorder:
         self._writes.noted.clear()
         self._date, self._began = SystemClock().now(), trio.current_time()
 
-    def end(self, asked: Node, attempts: int) -> Steps:
+    def end(self, contacted_node: Node, attempts: int) -> Steps:
         """Return the steps up to the response that a client just received. Raises BenchFailed if a step is missing."""
         answered = trio.current_time()
         write = next((request for request in self._writes.noted if request[2]), None)
@@ -82,9 +82,9 @@ class Recorder:
             raise BenchFailed("a write succeeded after the leader's death, and nobody has taken over")
         since = [max(run_out), reads[-1] - self._began, write[0] - self._began, write[1] - self._began]
         return Steps(
-            **dict(zip(("run_out", "looked", "voted", "fenced"), since, strict=True)),
+            **dict(zip(("run_out", "fence_read_started", "voted", "fenced"), since, strict=True)),
             answered=answered - self._began,
-            passed_on=self._logged(asked, _LEADS) is None,
+            passed_on=self._logged(contacted_node, _LEADS) is None,
             attempts=attempts,
             candidacies=len(reads),
         )
@@ -95,18 +95,20 @@ class Recorder:
         return next(((date - self._date).total_seconds() for date in dates if date > self._date), None)
 
 
-def steps_table(found: Sequence[Steps]) -> str:
+def steps_table(failovers: Sequence[Steps]) -> str:
     """Return a table with the duration of each step."""
     steps = {
-        "the old lease has run out with both others": [failover.run_out for failover in found],
-        "the winner's turn has come": [failover.looked - failover.run_out for failover in found],
-        "fence record read, trial and vote won": [failover.voted - failover.looked for failover in found],
-        "fence record written": [failover.fenced - failover.voted for failover in found],
+        "the old lease has run out with both others": [failover.run_out for failover in failovers],
+        "the winner's turn has come": [failover.fence_read_started - failover.run_out for failover in failovers],
+        "fence record read, trial and vote won": [
+            failover.voted - failover.fence_read_started for failover in failovers
+        ],
+        "fence record written": [failover.fenced - failover.voted for failover in failovers],
         "client answered by the winner": [
-            failover.answered - failover.fenced for failover in found if not failover.passed_on
+            failover.answered - failover.fenced for failover in failovers if not failover.passed_on
         ],
         "client answered by the other": [
-            failover.answered - failover.fenced for failover in found if failover.passed_on
+            failover.answered - failover.fenced for failover in failovers if failover.passed_on
         ],
     }
     rows = [(name, str(len(values)), spread(values, 3)) for name, values in steps.items() if values]

@@ -41,25 +41,25 @@ _CERTIFICATE_REQUEST = {"domain": "example.com", "issuer": "test"}
 class Holds(trio.abc.Instrument):
     """The longest CPU time between two checkpoints, less what a hypervisor took: some of that is counted as ours."""
 
-    longest: float = 0.0
+    max_seconds: float = 0.0
     task: str = ""
     began: float = attrs.field(factory=time.thread_time)
     stolen: float = attrs.field(factory=machine.stolen)
-    looked_at: float = attrs.field(factory=time.perf_counter)
+    sampled_at: float = attrs.field(factory=time.perf_counter)
 
     def before_task_step(self, task: trio.lowlevel.Task) -> None:
         """Start timing a task's step."""
-        if time.perf_counter() > self.looked_at + _SAMPLE_INTERVAL_SECONDS:
-            self.stolen, self.looked_at = machine.stolen(), time.perf_counter()
+        if time.perf_counter() > self.sampled_at + _SAMPLE_INTERVAL_SECONDS:
+            self.stolen, self.sampled_at = machine.stolen(), time.perf_counter()
         self.began = time.thread_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Stop timing a task's step."""
         took = time.thread_time() - self.began
-        if took > self.longest:
+        if took > self.max_seconds:
             took -= machine.stolen() - self.stolen
-        if took > self.longest:
-            self.longest = took
+        if took > self.max_seconds:
+            self.max_seconds = took
             self.task = task.name
 
 
@@ -67,7 +67,7 @@ class Holds(trio.abc.Instrument):
 class BenchRequest:
     """A request, with a label that says what makes it large."""
 
-    what: str
+    label: str
     method: str
     path: str
     headers: dict[str, str] = attrs.field(factory=dict)
@@ -81,7 +81,7 @@ def large(api: Api) -> Iterator[BenchRequest]:
     domains = tuple(f"*.c{number}.example" for number in range(MAX_LIST_ELEMENTS - 1))
     listed = api.token(Scope.CREATE, Scope.READ, username="team02", domains=(*domains, "*"))
     names = [f"h{number}.customer{number % 97}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
-    longest = MAX_NAMES_BYTES // MAX_NAMES_PER_CERTIFICATE - 1
+    max_name_length = MAX_NAMES_BYTES // MAX_NAMES_PER_CERTIFICATE - 1
     umlauts = [f"hü{number}.example.com" for number in range(MAX_NAMES_PER_CERTIFICATE)]
     path = "/api/v1/certificate"
 
@@ -98,7 +98,8 @@ def large(api: Api) -> Iterator[BenchRequest]:
     yield certificate("refused: a body of `!`", ["!"] * (MAX_BODY_BYTES // 2 - 100))
     yield certificate("refused: a domain of 100,000 letters", [], domain="ü" * 100_000)
     yield certificate(
-        "refused: many wrong names", [f"{secrets.token_hex(longest)[:20]}!" for _ in range(MAX_NAMES_PER_CERTIFICATE)]
+        "refused: many wrong names",
+        [f"{secrets.token_hex(max_name_length)[:20]}!" for _ in range(MAX_NAMES_PER_CERTIFICATE)],
     )
     yield BenchRequest(
         "refused: 60,000 unknown fields", "POST", path, caller, {f"k{number}": 1 for number in range(60_000)}
@@ -173,11 +174,18 @@ async def bench_requests(certificates: int) -> None:
     say(table(rows))
 
 
-async def _measured(url: str, asked: BenchRequest) -> tuple[str, str, str, str, str]:
+async def _measured(url: str, bench_request: BenchRequest) -> tuple[str, str, str, str, str]:
     def ask() -> httpx.Response:
-        body_options = {"json": asked.json} if asked.content is None else {"content": asked.content}
+        body_options = (
+            {"json": bench_request.json} if bench_request.content is None else {"content": bench_request.content}
+        )
         return httpx.request(
-            asked.method, url + asked.path, headers=asked.headers, timeout=120, trust_env=False, **body_options
+            bench_request.method,
+            url + bench_request.path,
+            headers=bench_request.headers,
+            timeout=120,
+            trust_env=False,
+            **body_options,
         )
 
     holds = Holds()
@@ -187,10 +195,10 @@ async def _measured(url: str, asked: BenchRequest) -> tuple[str, str, str, str, 
     trio.lowlevel.remove_instrument(holds)
     took = time.thread_time() - before
     return (
-        asked.what,
+        bench_request.label,
         str(response.status_code),
         str(len(response.content) // 1000),
-        f"{holds.longest * 1000:5.1f}  {holds.task.rpartition('.')[2]}",
+        f"{holds.max_seconds * 1000:5.1f}  {holds.task.rpartition('.')[2]}",
         f"{took * 1000:.0f}",
     )
 

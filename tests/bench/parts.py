@@ -83,12 +83,12 @@ def csr_text(name: str) -> str:
     return base64.b64encode(signing_request(name).public_bytes(Encoding.PEM)).decode()
 
 
-def check_certificates(found: Mapping[str, str], wanted: Sequence[str], who: str) -> None:
+def check_certificates(pem_by_name: Mapping[str, str], domains: Sequence[str], who: str) -> None:
     """Raise BenchFailed unless there is a certificate (PEM) for each name, and for that name only."""
-    for name in wanted:
-        if name not in found:
+    for name in domains:
+        if name not in pem_by_name:
             raise BenchFailed(f"{who} has no certificate for {name}")
-        leaf = x509.load_pem_x509_certificate(found[name].encode())
+        leaf = x509.load_pem_x509_certificate(pem_by_name[name].encode())
         extension = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         if extension.get_values_for_type(x509.DNSName) != [name]:
             raise BenchFailed(f"{who} has a wrong certificate for {name}")
@@ -96,9 +96,9 @@ def check_certificates(found: Mapping[str, str], wanted: Sequence[str], who: str
             raise BenchFailed(f"{who} has a certificate with another kind of key for {name}")
 
 
-async def check_clean(dns: DnsServer, wanted: Sequence[str], who: str) -> None:
+async def check_clean(dns: DnsServer, domains: Sequence[str], who: str) -> None:
     """Raise BenchFailed if a TXT record was left behind: cleaning up is a part of the work."""
-    left = [name for name in wanted if await dns.txt(f"_acme-challenge.{name}")]
+    left = [name for name in domains if await dns.txt(f"_acme-challenge.{name}")]
     if left:
         raise BenchFailed(f"{who} left {len(left)} TXT records behind, such as that of {left[0]}")
 

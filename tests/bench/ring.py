@@ -38,16 +38,16 @@ def _simulate() -> None:
     say(table([*rows, *(_row(measure(size)) for size in _SIZES)]))
 
 
-def _row(found: Figures) -> tuple[str, ...]:
+def _row(figures: Figures) -> tuple[str, ...]:
     return (
-        str(found.members),
-        _seconds(found.told_all),
-        _seconds(found.told_all_formula),
-        _seconds(found.suspected),
-        _seconds(found.dead_everywhere),
-        "{:.1f} - {:.1f}".format(*found.dead_formula),
-        f"{found.packets_per_second:.1f}",
-        f"{found.bytes_per_second:.0f}",
+        str(figures.members),
+        _seconds(figures.spread_seconds),
+        _seconds(figures.predicted_spread_seconds),
+        _seconds(figures.suspected),
+        _seconds(figures.dead_everywhere),
+        "{:.1f} - {:.1f}".format(*figures.dead_formula),
+        f"{figures.packets_per_second:.1f}",
+        f"{figures.bytes_per_second:.0f}",
     )
 
 

@@ -54,10 +54,10 @@ async def bench_cold_start(certificates: int, rounds: int) -> None:
             empty, node = (new_node(folder, bao=bao, issuers=_ISSUER) for bao in (nothing, full))
             await _started(empty)
             await _started(node)  # storage has to know that no older release leads
-            for one in (empty, node):
-                await one.start()
-                one.token = await one.new_token("team-00")
-                await one.program.stop()
+            for server in (empty, node):
+                await server.start()
+                server.token = await server.new_token("team-00")
+                await server.program.stop()
             began = time.perf_counter()
             await fill(full, certificates)
             say(f"  storage was filled in {time.perf_counter() - began:.1f} s")

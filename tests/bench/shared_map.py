@@ -43,12 +43,12 @@ def _full_load(count: int) -> tuple[str, ...]:
     return _measured("sync of an empty node", ReplicatedMap(), filled(count))
 
 
-def _measured(what: str, source: ReplicatedMap, other: ReplicatedMap) -> tuple[str, ...]:
+def _measured(label: str, source: ReplicatedMap, other: ReplicatedMap) -> tuple[str, ...]:
     started = time.perf_counter()
     traffic = sync(source, other)
     took = _since(started)
     assert_equal(source, other)
-    return what, str(len(source)), str(traffic.requests), _kilo(traffic.moved), _kilo(traffic.largest), took
+    return label, str(len(source)), str(traffic.requests), _kilo(traffic.moved), _kilo(traffic.largest), took
 
 
 def _memory(count: int) -> float:

@@ -61,11 +61,11 @@ async def _measure(cluster: Embedded, network: Network, rounds: int, round_trip:
     cuts = []
     for _ in range(rounds):
         leader = await _whole(cluster)
-        kills.append(await _longest_pause(cluster, leader, partial(_kill, cluster)))
+        kills.append(await _measure_write_outage(cluster, leader, partial(_kill, cluster)))
         leader.program.start()
         await leader.answering()
         leader = await _whole(cluster)
-        cuts.append(await _longest_pause(cluster, leader, lambda node: network.cut_off(node.program.place)))
+        cuts.append(await _measure_write_outage(cluster, leader, lambda node: network.cut_off(node.program.place)))
         await network.heal()
         await network.delay(round_trip / 2)
     return [f"{statistics.median(near):.2f}", f"{statistics.median(far):.2f}", spread(kills), spread(cuts)]
@@ -97,7 +97,7 @@ async def _write_times(node: Node) -> list[float]:
     return times
 
 
-async def _longest_pause(cluster: Embedded, leader: Node, fail: Callable[[Node], Awaitable[None]]) -> float:
+async def _measure_write_outage(cluster: Embedded, leader: Node, fail: Callable[[Node], Awaitable[None]]) -> float:
     """Measure how long writes fail at another site when the leader fails."""
     written = [trio.current_time()]
     entry_node = next(node for node in cluster.nodes if node is not leader)

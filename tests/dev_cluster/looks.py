@@ -54,32 +54,34 @@ async def fetch_all_statuses(nodes: Sequence[Node]) -> list[NodeStatus]:
     return [statuses[node.name] for node in nodes]
 
 
-def find_leader(looks: Sequence[NodeStatus]) -> NodeStatus | None:
+def find_leader(statuses: Sequence[NodeStatus]) -> NodeStatus | None:
     """Return the status of the node that holds a term. At most one does; a process that has just died holds none."""
-    return next((status for status in looks if status.answer and status.answer["statistics"]["term"] is not None), None)
+    return next(
+        (status for status in statuses if status.answer and status.answer["statistics"]["term"] is not None), None
+    )
 
 
-def describe(looks: Sequence[NodeStatus]) -> str:
+def describe(statuses: Sequence[NodeStatus]) -> str:
     """Return a table with a row for each node.
 
     Member states and voters come from the leader or, without a leader, from the first node that responds. Health, term
     and the number of certificates come from each node itself.
     """
-    reporter = find_leader(looks) or next((status for status in looks if status.answer), None)
+    reporter = find_leader(statuses) or next((status for status in statuses if status.answer), None)
     members = {member["name"]: member for member in reporter.answer["members"]} if reporter and reporter.answer else {}
     voters = reporter.answer["statistics"]["voters"] if reporter and reporter.answer else []
-    return table([_HEAD, *(_row(status, members.get(status.name), status.name in voters) for status in looks)])
+    return table([_HEAD, *(_row(status, members.get(status.name), status.name in voters) for status in statuses)])
 
 
-def _row(look: NodeStatus, member: Answer | None, voter: bool) -> tuple[str, ...]:
-    pid = "ended" if look.pid is None else str(look.pid)
+def _row(node_status: NodeStatus, member: Answer | None, voter: bool) -> tuple[str, ...]:
+    pid = "ended" if node_status.pid is None else str(node_status.pid)
     state = _NOTHING if member is None else f"{member['state']} ({member['status']})"
-    if look.answer is None:
-        return (look.name, look.url, pid, state, "", _yes(voter), _NOTHING, _NOTHING, _NOTHING)
-    own = look.answer["statistics"]
+    if node_status.answer is None:
+        return (node_status.name, node_status.url, pid, state, "", _yes(voter), _NOTHING, _NOTHING, _NOTHING)
+    own = node_status.answer["statistics"]
     return (
-        look.name,
-        look.url,
+        node_status.name,
+        node_status.url,
         pid,
         state,
         _yes(own["term"] is not None),

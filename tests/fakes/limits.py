@@ -131,24 +131,24 @@ class LetsEncrypt:
         for name in _strip_wildcards(name_set):
             self._buckets.pop(("in a row", name), None)
 
-    def _enforce_limits(self, wanted: frozenset[str], at: datetime) -> None:
-        if wanted not in self._issued:
+    def _enforce_limits(self, name_set: frozenset[str], at: datetime) -> None:
+        if name_set not in self._issued:
             missing = self._bucket("orders", "", 300, 3 * HOUR, at).missing(at)
             if missing:
                 self._refuse("too many new orders (300) from this account in the last 3h0m0s", missing)
-            for domain in sorted({self._registered(name) for name in wanted}):
+            for domain in sorted({self._registered(name) for name in name_set}):
                 missing = self._bucket("domain", domain, 50, 7 * DAY, at).missing(at)
                 if missing:
                     self._refuse(
                         f'too many certificates (50) already issued for "{domain}" in the last 168h0m0s', missing
                     )
-        missing = self._bucket("set", wanted, 5, 7 * DAY, at).missing(at)
+        missing = self._bucket("set", name_set, 5, 7 * DAY, at).missing(at)
         if missing:
             self._refuse(
                 "too many certificates (5) already issued for this exact set of identifiers in the last 168h0m0s",
                 missing,
             )
-        for name in sorted(_strip_wildcards(wanted)):
+        for name in sorted(_strip_wildcards(name_set)):
             missing = self._bucket("failures", name, 5, HOUR, at).missing(at)
             if missing:
                 self._refuse(f'too many failed authorizations (5) for "{name}" in the last 1h0m0s', missing)

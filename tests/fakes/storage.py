@@ -32,7 +32,7 @@ class MemoryStorage:
 
     def __init__(self, clock: Clock, kept: int = 10) -> None:
         self._clock = clock
-        self._kept = kept
+        self._retained_versions = kept
         self._histories: dict[str, list[_Version]] = {}  # all versions; only the newest are readable
         self.fail_next: list[Exception] = []
         self.down: Exception | None = None
@@ -41,7 +41,7 @@ class MemoryStorage:
     async def get(self, key: str, version: int | None = None) -> VersionedValue:
         history = await self._history(key)
         number = version or len(history) - (key in self.behind)  # in Vault, 0 means the newest version
-        if not max(1, len(history) - self._kept + 1) <= number <= len(history):
+        if not max(1, len(history) - self._retained_versions + 1) <= number <= len(history):
             return VersionedValue(None, 0)
         entry = history[number - 1]
         return VersionedValue(None if entry.info.deleted else copy.deepcopy(entry.value), number)
@@ -77,7 +77,7 @@ class MemoryStorage:
 
     async def list_versions(self, key: str) -> Sequence[SecretVersionInfo]:
         history = await self._history(key)
-        return [version.info for version in history[: len(history) - (key in self.behind)][-self._kept :]]
+        return [version.info for version in history[: len(history) - (key in self.behind)][-self._retained_versions :]]
 
     async def destroy_versions(self, key: str, versions: Sequence[int]) -> None:
         for version in await self._history(key):

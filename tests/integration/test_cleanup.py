@@ -18,7 +18,7 @@ from tests.parts.openbao import POLICY, OpenBao, openbao
 from tests.parts.pebble import Pebble, pebble
 
 NOW = datetime.now(UTC)  # noqa: TID251 the program under test has no other clock either
-WEB, GO, GONE = "certificates/alice/long/www.example.com", "certificates/alice/go", "certificates/alice/gone"
+WEB, GO, DELETED = "certificates/alice/long/www.example.com", "certificates/alice/go", "certificates/alice/gone"
 NOTES, BACKUP = "certificates/alice/notes", "certificates/alice/long/backup.example.com"
 
 
@@ -38,8 +38,8 @@ async def fill(bao: OpenBao) -> None:
         renewal = f"{NOW + 30 * DAY:%Y-%m-%d %H:%M:%S} +0100 CET"
         named = {"issuer": "long", "domain": "go.example.com", "renewal_date": renewal}
         await bao.write(GO, secret(days, now=NOW, name="go", **named))
-        await bao.write(GONE, secret(days, now=NOW, name="gone"))
-    await bao.api("DELETE", f"secret/data/{GONE}")
+        await bao.write(DELETED, secret(days, now=NOW, name="gone"))
+    await bao.api("DELETE", f"secret/data/{DELETED}")
     for text in ("mine", "still mine"):
         await bao.write(NOTES, {"text": text})
     await bao.write(BACKUP, secret(-30, now=NOW, issuer="long", domain="backup.example.com"))
@@ -47,7 +47,7 @@ async def fill(bao: OpenBao) -> None:
 
 
 async def all_of(bao: OpenBao) -> dict[str, list[str]]:
-    return {key: await history(bao, key) for key in (WEB, GO, GONE, NOTES, BACKUP)}
+    return {key: await history(bao, key) for key in (WEB, GO, DELETED, NOTES, BACKUP)}
 
 
 async def dry_run(running: Node) -> str:
@@ -131,7 +131,7 @@ async def test_cleanup_removes_expired_versions_and_keeps_foreign_data(tmp_path:
             after = {
                 WEB: ["destroyed", "destroyed", "there"],
                 GO: ["destroyed", "destroyed", "there"],
-                GONE: ["destroyed", "destroyed", "deleted"],
+                DELETED: ["destroyed", "destroyed", "deleted"],
                 NOTES: ["there", "there"],
                 BACKUP: ["there", "there"],
             }

@@ -37,16 +37,16 @@ class AdminConsole:
         await self.write(self.file, yaml.safe_dump(config), becomes)
 
     async def write(self, file: Path, text: str, becomes: str = "reload") -> None:
-        before = await self.shown(f"config_{becomes}")
+        before = await self.metric_value(f"config_{becomes}")
         await trio.Path(file).write_text(text)
         self.site.node.program.send(signal.SIGHUP)
 
         async def metric_has_changed() -> bool:
-            return await self.shown(f"config_{becomes}") != before
+            return await self.metric_value(f"config_{becomes}") != before
 
         await eventually(metric_has_changed)
 
-    async def shown(self, name: str) -> float | None:
+    async def metric_value(self, name: str) -> float | None:
         """The value of one metric."""
         text = (await self.client.get("/metrics")).text
         match = re.search(rf"^acme_manager_{re.escape(name)} (\S+)$", text, re.MULTILINE)
@@ -112,20 +112,20 @@ async def test_issuers_come_and_go_without_a_restart(tmp_path: Path) -> None:
         health = 'issuer_config_error{issuer="second"}'
 
         async def healthy() -> bool:
-            return await console.shown(health) == 0
+            return await console.metric_value(health) == 0
 
         await eventually(healthy)
         away = {**pebble, "ca_dir_url": "https://127.0.0.1:1/dir"}
         await console.change(lambda config: config["issuer"].update(second=away))
 
         async def unhealthy() -> bool:
-            return await console.shown(health) == 1
+            return await console.metric_value(health) == 1
 
         await eventually(unhealthy)
         ready = (await console.client.get("/ready")).text
         assert "127.0.0.1:1" in ready
         await console.change(lambda config: config["issuer"].pop("second"))
-        assert await console.shown(health) is None
+        assert await console.metric_value(health) is None
         refused = await console.request("late", "second")
         assert (refused.status_code, "must be one of [pebble web]" in refused.text) == (400, True)
         stored = await console.client.get("/api/v1/certificate/second/new.example.test")
@@ -136,12 +136,12 @@ async def test_issuers_come_and_go_without_a_restart(tmp_path: Path) -> None:
 
 async def test_invalid_configuration_changes_nothing_until_fixed(tmp_path: Path) -> None:
     async with open_admin_console(tmp_path) as console:
-        good, hash_ = console.file.read_text(), await console.shown("config_hash")
+        good, hash_ = console.file.read_text(), await console.metric_value("config_hash")
         await console.write(console.file, good.replace("issuer:", "issuer: ["), "error")
-        assert await console.shown("config_error") == 1
+        assert await console.metric_value("config_error") == 1
         assert (await console.request("a")).status_code == 201
         await console.write(console.file, good, "error")
-        assert await console.shown("config_error") == 0
+        assert await console.metric_value("config_error") == 0
 
         def half_wrong(config: dict[str, Any]) -> None:
             """Combine a valid new API key with an invalid storage login."""
@@ -158,9 +158,9 @@ async def test_invalid_configuration_changes_nothing_until_fixed(tmp_path: Path)
             config["storage"]["vault"]["certificate_prefix"] = "elsewhere"
 
         await console.change(moved, "restart_required")
-        assert await console.shown("config_restart_required") == 1
+        assert await console.metric_value("config_restart_required") == 1
         assert (await console.request("b")).status_code == 201
-        assert (await console.shown("config_hash"), await console.shown("config_reload")) == (hash_, 0)
+        assert (await console.metric_value("config_hash"), await console.metric_value("config_reload")) == (hash_, 0)
         log = console.site.node.program.log()
         assert "storage.vault.certificate_prefix: certificates -> elsewhere" in log
         assert "Check role_id, secret_id" in log

@@ -38,8 +38,8 @@ class Direct:
         return answer
 
 
-async def statuses(site: Site, *found: x509.Certificate) -> list[str]:
-    return [await site.ca.status(certificate.serial_number) for certificate in found]
+async def statuses(site: Site, *certificates: x509.Certificate) -> list[str]:
+    return [await site.ca.status(certificate.serial_number) for certificate in certificates]
 
 
 async def test_ca_revokes_the_named_certificate_or_all_versions(tmp_path: Path) -> None:

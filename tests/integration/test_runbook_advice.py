@@ -43,20 +43,20 @@ class Operator:
     client: httpx.AsyncClient
 
     @asynccontextmanager
-    async def told(self, trouble: str, *names: str) -> AsyncIterator[RunbookEntry]:
+    async def expect_alert(self, alert_key: str, *names: str) -> AsyncIterator[RunbookEntry]:
         """Wait until every interface shows an alert and its advice; after the block, wait until none does."""
-        runbook = get_runbook_entry(trouble)
+        runbook = get_runbook_entry(alert_key)
 
         async def alert_by_interface() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()
             visible = {"home": any(alert["title"] == runbook.format_title(*names) for alert in home["troubles"])}
             if visible["home"]:
                 assert any(runbook.alert_advice in alert["detail"] for alert in home["troubles"])
-            if trouble in ALERTS_IN_READINESS_PROBE:
-                readiness = (await self.client.get("/ready")).json()["parts"].get(trouble, "ok")
+            if alert_key in ALERTS_IN_READINESS_PROBE:
+                readiness = (await self.client.get("/ready")).json()["parts"].get(alert_key, "ok")
                 visible["ready"] = runbook.alert_advice in readiness
                 metrics = (await self.client.get("/metrics")).text
-                visible["metric"] = f'acme_manager_dependency_error{{part="{trouble}"}} 1.0' in metrics
+                visible["metric"] = f'acme_manager_dependency_error{{part="{alert_key}"}} 1.0' in metrics
             return visible
 
         async def everywhere() -> bool:
@@ -68,7 +68,7 @@ class Operator:
         assert await nowhere()
         self.reload()
         await eventually(everywhere)
-        assert trouble not in ALERTS_IN_READINESS_PROBE or runbook.advice in self.site.node.program.log()
+        assert alert_key not in ALERTS_IN_READINESS_PROBE or runbook.advice in self.site.node.program.log()
         yield runbook
         self.reload()
         await eventually(nowhere)
@@ -116,7 +116,7 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
         with case("tokens with few uses"):
             await site.bao.api("POST", ROLE, {"token_num_uses": 100})
             await end_logins(site)
-            async with operator.told("token uses") as runbook:
+            async with operator.expect_alert("token uses") as runbook:
                 assert (await operator.run(runbook.advice))[0] == 0
                 await end_logins(site)  # or wait until these requests are used up
 
@@ -124,7 +124,7 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
             few = {"secret_id": "few", "num_uses": 10}
             await site.bao.api("POST", f"{ROLE}/custom-secret-id", few)
             operator.edit(lambda config: config["storage"]["vault"].update(secret_id="few"))
-            async with operator.told("secret id") as runbook:
+            async with operator.expect_alert("secret id") as runbook:
                 made = re.search(r"^secret_id +(\S+)", (await operator.run(runbook.advice))[1], re.MULTILINE)
                 assert made
                 operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
@@ -136,20 +136,20 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
             await site.bao.api("POST", "sys/policies/acl/acme-manager", {"policy": policy})
             refused = await operator.request("denied")
             assert (refused.status_code, refused.json()["type"]) == (503, "/problems/storage-denied")
-            async with operator.told("rights") as runbook:
+            async with operator.expect_alert("rights") as runbook:
                 assert runbook.combined_advice in (await client.get("/problems/storage-denied")).text
                 assert (await operator.run(runbook.advice))[0] == 0
             assert (await operator.request("denied")).status_code == 201
 
         with case("a CA that has closed"):
             site.to_ca.plan(Answer(410), times=float("inf"))
-            async with operator.told("ca_unavailable", "pebble"):
+            async with operator.expect_alert("ca_unavailable", "pebble"):
                 operator.edit(lambda config: config["issuer"]["pebble"].update(ca_dir_url=site.ca.directory))
             assert (await operator.request("moved")).status_code == 201
 
         with case("a wrong config.yml"):
             operator.edit(lambda config: config["common"].update(cert_timeout="soon"))
-            async with operator.told("config.yml") as runbook:
+            async with operator.expect_alert("config.yml") as runbook:
                 code, output = await operator.run(runbook.advice)
                 assert (code, "cert_timeout" in output) == (1, True)
                 operator.edit(lambda config: config["common"].pop("cert_timeout"))
@@ -157,13 +157,13 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
 
         with case("Vault is sealed"):
             await site.bao.seal()
-            async with operator.told("storage") as runbook:
+            async with operator.expect_alert("storage") as runbook:
                 assert runbook.combined_advice in (await client.get("/problems/storage-unavailable")).text
                 assert (await operator.run(runbook.advice))[0] == 0
 
         with case("a setting that needs a restart"):
             operator.edit(lambda config: config["storage"]["vault"].update(url=site.bao.url))
-            async with operator.told("restart"):
+            async with operator.expect_alert("restart"):
                 await site.node.program.stop()
                 await site.node.start()
 
@@ -250,7 +250,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
         with case("a value that the server takes, and that does not do what it says"):
             operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
             message = "configuration is in use, but has a value that -config-check rejects"
-            async with operator.told("log", "node", message):
+            async with operator.expect_alert("log", "node", message):
                 operator.edit(lambda config: config["issuer"]["web"].pop("description"))
 
         with case("a setting of an agent without effect"):

@@ -75,12 +75,12 @@ def test_the_timer_is_for_the_backup(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("unit", [UNIT], indirect=True)
 @pytest.mark.parametrize(
-    ("right", "wrong"),
+    ("right", "broken"),
     [("ProtectHome=", "ProtectHom="), ("UMask=0", "UMask=all"), ("/acme-manager-", "/no-such-program-")],
 )
-def test_systemd_verification_detects_broken_units(unit: Path, right: str, wrong: str) -> None:
+def test_systemd_verification_detects_broken_units(unit: Path, right: str, broken: str) -> None:
     """Its exit code alone says nothing of unknown keys and wrong values."""
-    unit.write_text(unit.read_text().replace(right, wrong))
+    unit.write_text(unit.read_text().replace(right, broken))
     assert analyze("verify", unit).stderr != ""
 
 

@@ -93,7 +93,7 @@ def test_missing_or_truncated_segment_is_detected(chain: Chain, data: st.DataObj
 @given(chains(), st.data())
 def test_reordered_segments_are_detected(chain: Chain, data: st.DataObject) -> None:
     end = hash_audit_segment(chain[-1])
-    other = data.draw(st.permutations(chain).filter(lambda found: found != chain))
+    other = data.draw(st.permutations(chain).filter(lambda permutation: permutation != chain))
     assert breaks(other, end)
 
 

@@ -32,7 +32,7 @@ limits = st.builds(
     st.one_of(st.sampled_from([1.0, 3600.0, 10800.0, 604800.0]), st.floats(0.5, 10**8)),
 )
 small_limits = st.builds(TokenBucketLimit, st.integers(1, 4), st.just(3600.0))
-pauses = st.lists(st.tuples(st.floats(0, 2), st.floats(0, 1)), max_size=60)  # in intervals; in lags
+delays = st.lists(st.tuples(st.floats(0, 2), st.floats(0, 1)), max_size=60)  # in intervals; in lags
 
 
 def window(limit: TokenBucketLimit) -> timedelta:
@@ -58,14 +58,14 @@ def test_token_is_available_exactly_when_wait_is_zero(limit: TokenBucketLimit, d
     assert (limit.count_available_tokens(full_at, START) > 0) == (limit.compute_wait_for_tokens(full_at, START) == NONE)
 
 
-@given(limits, pauses)
+@given(limits, delays)
 def test_waiting_client_is_never_refused_by_ca_within_lag(
-    limit: TokenBucketLimit, pauses: list[tuple[float, float]]
+    limit: TokenBucketLimit, delays: list[tuple[float, float]]
 ) -> None:
     now = full_at = START
     ca = TokenBucket(limit.count, timedelta(seconds=limit.period), START)
     due: list[datetime] = []
-    for pause, lag in pauses:
+    for pause, lag in delays:
         now += limit.interval * pause
         now += limit.compute_wait_for_tokens(full_at, now)
         for counted in sorted(at for at in due if at <= now):
@@ -76,13 +76,13 @@ def test_waiting_client_is_never_refused_by_ca_within_lag(
         due.append(now + limit.lag * lag)
 
 
-@given(limits, pauses)
+@given(limits, delays)
 def test_no_period_exceeds_bucket_capacity_plus_refill(
-    limit: TokenBucketLimit, pauses: list[tuple[float, float]]
+    limit: TokenBucketLimit, delays: list[tuple[float, float]]
 ) -> None:
     now = full_at = START
     spent: list[datetime] = []
-    for pause, _ in pauses:
+    for pause, _ in delays:
         now += limit.interval * pause
         now += limit.compute_wait_for_tokens(full_at, now)
         full_at = limit.spend_token(full_at, now)
@@ -92,10 +92,10 @@ def test_no_period_exceeds_bucket_capacity_plus_refill(
             assert last - first + 1 <= limit.count + (spent[last] - begin) / limit.interval
 
 
-@given(limits, pauses)
-def test_unchecked_spending_at_most_empties_bucket(limit: TokenBucketLimit, pauses: list[tuple[float, float]]) -> None:
+@given(limits, delays)
+def test_unchecked_spending_at_most_empties_bucket(limit: TokenBucketLimit, delays: list[tuple[float, float]]) -> None:
     now = full_at = START
-    for pause, _ in pauses:
+    for pause, _ in delays:
         now += limit.interval * pause
         before, full_at = full_at, limit.spend_token(full_at, now)
         assert full_at >= before
@@ -127,16 +127,16 @@ def test_refunding_failed_orders_causes_no_refusal(
     limit: TokenBucketLimit, orders: list[tuple[float, bool, float]]
 ) -> None:
     at_the_ca = CaRateLimits(preset="none", certificates_per_set=limit)
-    wanted = PlannedOrder(identifiers=(parse_identifier("a.example"),))
-    key = next(iter(charge_order(at_the_ca, {}, wanted, START)))
-    buckets = list_refundable_buckets(at_the_ca, {}, wanted, START)
+    planned_order = PlannedOrder(identifiers=(parse_identifier("a.example"),))
+    key = next(iter(charge_order(at_the_ca, {}, planned_order, START)))
+    buckets = list_refundable_buckets(at_the_ca, {}, planned_order, START)
     assert [RateLimitBucket.from_key(key)] == buckets == [RateLimitBucket(RateLimitKind.SET, key.partition("/")[2])]
     ca, now, full_at = TokenBucket(limit.count, timedelta(seconds=limit.period), START), START, START
     ends: list[tuple[datetime, datetime, bool]] = []  # of an order, its placement, whether it got a certificate
 
     def settle(until: datetime) -> None:
         nonlocal full_at
-        for end, placed, issued in sorted(one for one in ends if one[0] <= until):
+        for end, placed, issued in sorted(entry for entry in ends if entry[0] <= until):
             ends.remove((end, placed, issued))
             if issued:
                 ca.take(end)
@@ -150,7 +150,7 @@ def test_refunding_failed_orders_causes_no_refusal(
             settle(now + wait)
             now += wait
         assert ca.missing(now) == NONE
-        full_at = charge_order(at_the_ca, {key: full_at}, wanted, now)[key]
+        full_at = charge_order(at_the_ca, {key: full_at}, planned_order, now)[key]
         # A certificate is there within the lag, or not at all; a failure may take longer.
         ends.append((now + (limit.lag * min(length, 1) if issued else limit.interval * length), now, issued))
 
@@ -158,7 +158,7 @@ def test_refunding_failed_orders_causes_no_refusal(
 names = st.lists(st.sampled_from(["a.test", "b.a.test", "c.test", "2001:db8::1"]), min_size=1, max_size=3, unique=True)
 wanted_orders = st.builds(
     PlannedOrder,
-    identifiers=names.map(lambda found: tuple(map(parse_identifier, found))),
+    identifiers=names.map(lambda domains: tuple(map(parse_identifier, domains))),
     renewal=st.booleans(),
     ari=st.booleans(),
     can_wait=st.just(True),
@@ -175,34 +175,34 @@ cas = st.builds(
 
 @given(cas, st.lists(wanted_orders, max_size=9), wanted_orders)
 def test_next_order_waits_as_long_as_batch_estimate_predicts(
-    ca: CaRateLimits, placed: list[PlannedOrder], wanted: PlannedOrder
+    ca: CaRateLimits, placed: list[PlannedOrder], planned_order: PlannedOrder
 ) -> None:
     ledger: dict[str, datetime] = {}
     for placed_order in placed:
         ledger |= charge_order(ca, ledger, placed_order, START)
-    required_buckets = list_required_buckets(ca, wanted)
-    assert compute_order_delay(ca, ledger, wanted, START) == compute_batch_delay(
+    required_buckets = list_required_buckets(ca, planned_order)
+    assert compute_order_delay(ca, ledger, planned_order, START) == compute_batch_delay(
         ca, ledger, dict.fromkeys(required_buckets, 1), START
     )
     assert (ACCOUNT_BUCKET in required_buckets) == (
         ca.renewals_exempt is RenewalExemption.NONE
-        or not (wanted.ari or (wanted.renewal and ca.renewals_exempt is RenewalExemption.ALL))
+        or not (planned_order.ari or (planned_order.renewal and ca.renewals_exempt is RenewalExemption.ALL))
     )
 
 
 @given(cas, wanted_orders)
-def test_failed_order_refunds_everything_but_its_order_token(ca: CaRateLimits, wanted: PlannedOrder) -> None:
-    taken = charge_order(ca, {}, wanted, START)
-    back = list_refundable_buckets(ca, {}, wanted, START)
-    assert {one.key for one in back} == taken.keys() - {ACCOUNT_BUCKET.key}
+def test_failed_order_refunds_everything_but_its_order_token(ca: CaRateLimits, planned_order: PlannedOrder) -> None:
+    taken = charge_order(ca, {}, planned_order, START)
+    back = list_refundable_buckets(ca, {}, planned_order, START)
+    assert {bucket.key for bucket in back} == taken.keys() - {ACCOUNT_BUCKET.key}
     given = refund_failed_order(ca, taken, back, START, START)
-    assert all(charge_order(ca, given, wanted, START)[key] == taken[key] for key in given), (
+    assert all(charge_order(ca, given, planned_order, START)[key] == taken[key] for key in given), (
         "as if it had never been placed"
     )
     for _ in range(4):
-        taken |= charge_order(ca, taken, wanted, START)
-    waits = ca.renewals_exempt is RenewalExemption.NONE or not wanted.ari
-    assert list_refundable_buckets(ca, taken, wanted, START) == (back if waits else []), (
+        taken |= charge_order(ca, taken, planned_order, START)
+    waits = ca.renewals_exempt is RenewalExemption.NONE or not planned_order.ari
+    assert list_refundable_buckets(ca, taken, planned_order, START) == (back if waits else []), (
         "who does not wait takes nothing then"
     )
     assert (

@@ -19,7 +19,9 @@ records = st.builds(
     tag=st.sampled_from(["issue", "issuewild", "ISSUE", "iodef", "issuemail", "tbs"]),
     value=st.one_of(st.sampled_from(["", ";", "ca.test", "ca.test; accounturi=x", "other.test"]), octets),
 )
-sets = st.lists(records, max_size=5).map(lambda found: CaaRecordSet(at="example.com", records=tuple(found)))
+sets = st.lists(records, max_size=5).map(
+    lambda drawn_records: CaaRecordSet(at="example.com", records=tuple(drawn_records))
+)
 ASKER = CaIdentity(identities=("ca.test",), account="https://ca.test/1", method="dns-01")
 
 
@@ -43,34 +45,34 @@ def test_values_generated_from_grammar_round_trip(
 
 
 @given(sets, st.booleans())
-def test_verdict_for_unnamed_ca_never_contradicts_named_ca(found: CaaRecordSet, wildcard: bool) -> None:
-    nameless = evaluate_caa(found, CaIdentity(identities=()), wildcard=wildcard).allowed
-    assert nameless is None or nameless == evaluate_caa(found, ASKER, wildcard=wildcard).allowed
+def test_verdict_for_unnamed_ca_never_contradicts_named_ca(record_set: CaaRecordSet, wildcard: bool) -> None:
+    nameless = evaluate_caa(record_set, CaIdentity(identities=()), wildcard=wildcard).allowed
+    assert nameless is None or nameless == evaluate_caa(record_set, ASKER, wildcard=wildcard).allowed
 
 
 @given(sets, st.sampled_from([ASKER, CaIdentity(identities=())]), st.booleans())
-def test_denial_has_reason_and_remedy(found: CaaRecordSet, asker: CaIdentity, wildcard: bool) -> None:
-    verdict = evaluate_caa(found, asker, wildcard=wildcard)
+def test_denial_has_reason_and_remedy(record_set: CaaRecordSet, asker: CaIdentity, wildcard: bool) -> None:
+    verdict = evaluate_caa(record_set, asker, wildcard=wildcard)
     assert verdict.reason
     assert verdict.allowed or verdict.remedy
 
 
 @given(sets, st.booleans())
-def test_following_the_remedy_allows_issuance(found: CaaRecordSet, wildcard: bool) -> None:
-    verdict = evaluate_caa(found, ASKER, wildcard=wildcard)
+def test_following_the_remedy_allows_issuance(record_set: CaaRecordSet, wildcard: bool) -> None:
+    verdict = evaluate_caa(record_set, ASKER, wildcard=wildcard)
     _, add, line = verdict.remedy.partition("add the record: example.com. CAA ")
     if add:
         assert verdict.record == f"example.com. CAA {line}"
         flags, tag, value = line.split(" ", 2)
         more = CaaRecord(flags=int(flags), tag=tag, value=value.strip('"'))
-        cured = CaaRecordSet(at=found.at, records=(*found.records, more))
+        cured = CaaRecordSet(at=record_set.at, records=(*record_set.records, more))
         assert evaluate_caa(cured, ASKER, wildcard=wildcard).allowed is True
 
 
 @given(sets, st.booleans())
-def test_the_order_of_records_does_not_matter(found: CaaRecordSet, wildcard: bool) -> None:
-    backwards = CaaRecordSet(at=found.at, records=found.records[::-1])
+def test_the_order_of_records_does_not_matter(record_set: CaaRecordSet, wildcard: bool) -> None:
+    backwards = CaaRecordSet(at=record_set.at, records=record_set.records[::-1])
     assert (
-        evaluate_caa(found, ASKER, wildcard=wildcard).allowed
+        evaluate_caa(record_set, ASKER, wildcard=wildcard).allowed
         == evaluate_caa(backwards, ASKER, wildcard=wildcard).allowed
     )

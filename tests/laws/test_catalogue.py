@@ -31,11 +31,11 @@ _changes = st.tuples(
 )
 
 
-async def _change(shelf: CatalogueSetup, what: str, domain: str, owner: str, number: float) -> None:
+async def _change(shelf: CatalogueSetup, action: str, domain: str, owner: str, number: float) -> None:
     made = certificate(domain, owner, age=number, issuer="other" if number > 50 else "le", labels=f"n={number:.0f}")
     there = shelf.state.certificates.get(made.id.key)
     some = dict(list(shelf.settings.issuers.items())[: 1 + (number > 50)])
-    match what:
+    match action:
         case "keep":
             shelf.keep(made)
         case "remove":
@@ -45,7 +45,7 @@ async def _change(shelf: CatalogueSetup, what: str, domain: str, owner: str, num
         case "fail" if there is not None:
             shelf.fail(there)
         case "running" | "failed" | "issued":
-            shelf.attempt(made.id.key, what)
+            shelf.attempt(made.id.key, action)
         case "report":
             shelf.report(owner, "host", InstalledCertificate(issuer="le", domain=domain, fingerprint="old"))
         case "configure":
@@ -75,13 +75,13 @@ def test_incremental_catalogue_equals_rebuilt_catalogue(
                 await _change(shelf, *change)
             incremental, another = await _seen(shelf.catalogue, owner, sort), shelf.another()
             with another.watch_state():
-                anew = await _seen(another, owner, sort)
+                rebuilt = await _seen(another, owner, sort)
             for seen in (
                 incremental,
-                anew,
+                rebuilt,
             ):  # what failed before a certificate was removed is known to who has seen it only
                 seen["overview"] = replace(seen["overview"], requests=[])
-            assert incremental == anew
+            assert incremental == rebuilt
             page, overview = incremental["page"], incremental["overview"]
             assert sum(page.counts.values()) == page.total == overview.total == incremental["inventory"].total
             assert overview.counts == page.counts == _counted(page.rows)

@@ -102,11 +102,11 @@ def test_current_version_is_untouched_with_flag_until_overdue(history: list[Trut
 
 @given(histories(), rules, st.lists(st.integers(0, 40), min_size=4, max_size=8))
 def test_valid_version_is_destroyed_only_after_earlier_cycle_revoked_it(
-    history: list[Truth], rules: CleanupRules, pauses: list[int]
+    history: list[Truth], rules: CleanupRules, delays: list[int]
 ) -> None:
     truth = {version.version.number: version.content for version in history}
     versions, at, revoked = [version.version for version in history], NOW, frozenset[str]()
-    for pause in pauses:
+    for pause in delays:
         decided = plan_version_cleanup(versions, rules, at, revoked_serials=revoked)
         destroyed = {decision.version for decision in decided if decision.action is CleanupAction.DESTROY}
         for number in destroyed:
@@ -125,15 +125,15 @@ def test_valid_version_is_destroyed_only_after_earlier_cycle_revoked_it(
 def test_four_cycles_complete_cleanup(history: list[Truth], rules: CleanupRules) -> None:
     versions, revoked, purged = [version.version for version in history], frozenset[str](), False
     for cycle in range(5):
-        wanted = plan_version_cleanup([] if purged else versions, rules, NOW, revoked_serials=revoked)
-        wanted = [version for version in wanted if version.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
+        planned = plan_version_cleanup([] if purged else versions, rules, NOW, revoked_serials=revoked)
+        planned = [version for version in planned if version.action not in {CleanupAction.KEEP, CleanupAction.SKIP}]
         if cycle == 4:
-            assert wanted == []
-        gone = {version.version for version in wanted if version.action is CleanupAction.DESTROY}
-        purged = purged or any(version.action is CleanupAction.PURGE for version in wanted)
-        revoked |= {version.serial for version in wanted if version.action is CleanupAction.REVOKE}
+            assert planned == []
+        destroyed = {version.version for version in planned if version.action is CleanupAction.DESTROY}
+        purged = purged or any(version.action is CleanupAction.PURGE for version in planned)
+        revoked |= {version.serial for version in planned if version.action is CleanupAction.REVOKE}
         versions = [
-            replace(version, destroyed=True, content=None) if version.number in gone else version
+            replace(version, destroyed=True, content=None) if version.number in destroyed else version
             for version in versions
         ]
 

@@ -48,7 +48,7 @@ commons = st.builds(
     delay_before_delete=st.sampled_from([0.0, 50.0]),
     cert_days=st.sampled_from([0, 90]),
 )
-wanted = st.builds(
+configured_certificates = st.builds(
     ConfiguredCertificate,
     domain=st.sampled_from(NAMES),
     issuer=st.sampled_from(ISSUERS),
@@ -106,8 +106,8 @@ entries = st.builds(
 )
 
 
-def _identity(one: Certificate | CertificateStateEntry) -> str:
-    return one.name or f"{one.issuer}/{one.domain}"
+def _identity(entry: Certificate | CertificateStateEntry) -> str:
+    return entry.name or f"{entry.issuer}/{entry.domain}"
 
 
 @st.composite
@@ -115,7 +115,9 @@ def situations(draw: st.DrawFn) -> PlanInput:
     config = AgentConfig(
         common=draw(commons),
         certificates=tuple(
-            {configured.identity: configured for configured in draw(st.lists(wanted, max_size=4))}.values()
+            {
+                configured.identity: configured for configured in draw(st.lists(configured_certificates, max_size=4))
+            }.values()
         ),
     )
     listed = {_identity(certificate): certificate for certificate in draw(st.lists(certificates, max_size=5))}
@@ -158,18 +160,18 @@ def test_configured_and_foreign_certificates_are_never_deleted(situation: PlanIn
 @given(situations())
 def test_possible_mistake_deletes_nothing(situation: PlanInput) -> None:
     steps = {step.identity: step.action for step in plan_steps(situation)}
-    gone = {
+    removed = {
         identity
         for identity, action in steps.items()
         if action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}
     }
-    assert not gone & {identity for one in situation.other_configs for identity in one.identities}
+    assert not removed & {identity for other_config in situation.other_configs for identity in other_config.identities}
     assert not any(steps.get(identity) in {StepAction.DELETE, StepAction.REMOVE} for identity in situation.in_use)
     assert not any(
         others and steps.get(identity) is StepAction.DELETE for identity, others in situation.other_hosts.items()
     )
-    assert not (gone and (situation.config_doubt or not situation.config.certificates))
-    if gone:  # something of what was listed before is still there
+    assert not (removed and (situation.config_doubt or not situation.config.certificates))
+    if removed:  # something of what was listed before is still there
         assert situation.config.certificates_by_identity.keys() & (
             situation.previously_configured or situation.record.keys()
         )
@@ -246,17 +248,17 @@ def _after(situation: PlanInput, step: PlannedStep) -> PlanInput:
     return replace(situation, server=server, disk=disk, record=record, now=situation.now)
 
 
-def _made(common: CommonSection, one: ConfiguredCertificate) -> Certificate:
+def _made(common: CommonSection, configured: ConfiguredCertificate) -> Certificate:
     return Certificate(
-        domain=one.domain,
-        issuer=one.issuer,
-        name=one.name,
-        san=one.san,
-        bundle=one.bundle,
-        days=one.days or common.cert_days,
-        renewal_days=one.renewal_days,
-        labels=one.labels,
-        key_type=(one.key_type or DEFAULT_KEY_TYPE),
+        domain=configured.domain,
+        issuer=configured.issuer,
+        name=configured.name,
+        san=configured.san,
+        bundle=configured.bundle,
+        days=configured.days or common.cert_days,
+        renewal_days=configured.renewal_days,
+        labels=configured.labels,
+        key_type=(configured.key_type or DEFAULT_KEY_TYPE),
         fingerprint="f-new",
         quoted_csr=encode_quoted_text("csr"),
     )

@@ -64,9 +64,9 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
 
 @given(facts(), st.floats(0, 1, exclude_max=True))
 def test_a_condition_stays_the_same_until_the_instant_that_it_names(
-    known: tuple[ConditionInputs, datetime], share: float
+    inputs_and_time: tuple[ConditionInputs, datetime], share: float
 ) -> None:
-    all_known, now = known[0], known[1] - timedelta(days=800)
+    all_known, now = inputs_and_time[0], inputs_and_time[1] - timedelta(days=800)
     condition: CertificateCondition | None = evaluate_condition(all_known, now)
     while condition is not None:  # from before it was issued until nothing changes any more
         end = condition.until or now + timedelta(days=4000)
@@ -77,21 +77,22 @@ def test_a_condition_stays_the_same_until_the_instant_that_it_names(
 
 
 @given(facts())
-def test_unhealthy_condition_has_explanation_and_advice(known: tuple[ConditionInputs, datetime]) -> None:
-    condition = evaluate_condition(*known)
+def test_unhealthy_condition_has_explanation_and_advice(inputs_and_time: tuple[ConditionInputs, datetime]) -> None:
+    condition = evaluate_condition(*inputs_and_time)
     assert condition.sentence
     assert condition.advice or condition.remedy is ConditionRemedy.NONE
     assert (condition.code is ConditionCode.EXPIRED) == (
-        known[0].validity is not None and known[0].validity.end <= known[1]
+        inputs_and_time[0].validity is not None and inputs_and_time[0].validity.end <= inputs_and_time[1]
     )
     assert condition.code is not ConditionCode.FINE or (
-        known[0].is_deployment_verified and not condition.tone.needs_attention
+        inputs_and_time[0].is_deployment_verified and not condition.tone.needs_attention
     )
 
 
 def test_urgency_is_a_total_order_with_severity_first() -> None:
     ranked = [
-        CertificateCondition(code=code, tone=tone, sentence="") for tone, code in product(SEVERITIES, CONDITION_CODES)
+        CertificateCondition(code=code, tone=severity, sentence="")
+        for severity, code in product(SEVERITIES, CONDITION_CODES)
     ]
     assert all(first.urgency < second.urgency for first, second in pairwise(ranked))
     assert all(first.rank < second.rank for first, second in pairwise(SEVERITIES))
@@ -99,9 +100,9 @@ def test_urgency_is_a_total_order_with_severity_first() -> None:
 
 @given(facts())
 def test_places_on_a_timeline_lie_between_0_and_1_and_keep_the_order_of_their_instants(
-    known: tuple[ConditionInputs, datetime],
+    inputs_and_time: tuple[ConditionInputs, datetime],
 ) -> None:
-    all_known, now = known
+    all_known, now = inputs_and_time
     if all_known.validity is None:
         return
     line = build_timeline(all_known.validity, all_known.plan, now)

@@ -74,10 +74,12 @@ def test_within_goes_by_whole_labels(name: str, zone: str) -> None:
 
 
 @given(values, values)
-def test_observation_is_complete_exactly_when_no_expected_value_is_missing(shown: set[str], wanted: set[str]) -> None:
+def test_observation_is_complete_exactly_when_no_expected_value_is_missing(
+    published: set[str], expected: set[str]
+) -> None:
     message = dns.message.make_response(dns.message.make_query("a.test", "TXT"))
-    if shown:
+    if published:
         message.answer.append(
-            dns.rrset.from_text("a.test.", 5, "IN", "TXT", *(f'"{value}"' for value in sorted(shown)))
+            dns.rrset.from_text("a.test.", 5, "IN", "TXT", *(f'"{value}"' for value in sorted(published)))
         )
-    assert evaluate_txt_response(message, wanted).has_all_values == (wanted <= shown)
+    assert evaluate_txt_response(message, expected).has_all_values == (expected <= published)

@@ -23,34 +23,34 @@ SETS = st.lists(
         owners=st.lists(st.sampled_from(["alice", "b*"]), max_size=1).map(tuple),
     ),
     max_size=4,
-    unique_by=lambda one: one.name,
-).map(lambda found: {one.name: one for one in found})
+    unique_by=lambda entry: entry.name,
+).map(lambda drawn: {entry.name: entry for entry in drawn})
 
 
 @given(SETS, st.sampled_from([AUTO, "p", "q"]), NAMES, OWNERS)
 def test_selected_credentials_have_longest_matching_zone(
-    sets: dict[str, DnsCredentials], wanted: str, name: str, owner: str
+    sets: dict[str, DnsCredentials], provider: str, name: str, owner: str
 ) -> None:
-    def fits(one: DnsCredentials) -> int:
+    def fits(candidate: DnsCredentials) -> int:
         """The length of its longest zone that the name is in, 0 where it must not be chosen."""
-        if wanted not in {AUTO, one.provider} or not can_owner_use_credentials(one, owner):
+        if provider not in {AUTO, candidate.provider} or not can_owner_use_credentials(candidate, owner):
             return 0
-        return max((len(zone) for zone in one.zones if is_within_zone(name, zone)), default=0)
+        return max((len(zone) for zone in candidate.zones if is_within_zone(name, zone)), default=0)
 
     best = max(map(fits, sets.values()), default=0)
     try:
-        chosen, *others = select_provider_bindings(sets, wanted, name, owner)
+        chosen, *others = select_provider_bindings(sets, provider, name, owner)
     except DnsFailed:
-        assert (wanted, best) == (AUTO, 0)
+        assert (provider, best) == (AUTO, 0)
         return
     if not best:
-        assert chosen == DnsProviderBinding(wanted)
+        assert chosen == DnsProviderBinding(provider)
         return
     for credentials in (chosen, *others):
         assert fits(sets[credentials.credentials]) == best
         assert credentials.provider == sets[credentials.credentials].provider
     shuffled = dict(reversed(sets.items()))
-    assert select_provider_bindings(shuffled, wanted, name, owner) == [chosen, *others]
+    assert select_provider_bindings(shuffled, provider, name, owner) == [chosen, *others]
 
 
 @given(SETS, NAMES, OWNERS)
@@ -69,5 +69,5 @@ def test_named_credentials_are_used_only_in_their_zones(sets: dict[str, DnsCrede
 @given(st.lists(NAMES, max_size=4, unique=True), NAMES)
 def test_longest_matching_zone_decides(zones: list[str], name: str) -> None:
     config = DnsConfig(zones={zone: DnsZone(name=zone, timeout=float(len(zone))) for zone in zones})
-    longest = max((len(zone) for zone in zones if is_within_zone(name, zone)), default=0)
-    assert ZoneQuerySettingsTable(config).get_settings_for_name(name).timeout == longest
+    max_zone_length = max((len(zone) for zone in zones if is_within_zone(name, zone)), default=0)
+    assert ZoneQuerySettingsTable(config).get_settings_for_name(name).timeout == max_zone_length

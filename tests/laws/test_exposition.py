@@ -24,8 +24,8 @@ def test_one_certificate_is_one_sample_with_its_own_identity(issuer: str, name: 
         f"{family.name}{{{format_prometheus_labels(merge_user_labels({'issuer': issuer, 'name': name}, labels))}}} 1\n"
     )
     text = family.format_header(openmetrics=False) + line
-    (found,) = text_string_to_metric_families(text.encode(errors="replace").decode())
-    (sample,) = found.samples
+    (parsed_family,) = text_string_to_metric_families(text.encode(errors="replace").decode())
+    (sample,) = parsed_family.samples
     assert sample.value == 1
     for label, value in (("issuer", issuer), ("name", name)):
         if value.isprintable():

@@ -16,11 +16,11 @@ _OBJECTS = st.dictionaries(_TEXTS, _TEXTS | st.integers(-9, 9), min_size=1, max_
 
 @given(st.lists(st.tuples(_OBJECTS, _OBJECTS), max_size=3), st.integers(1, 99))
 def test_a_list_of_extended_objects_is_what_python_reads_in_the_form_that_go_writes(
-    found: list[tuple[dict[str, Any], dict[str, Any]]], times: int
+    objects: list[tuple[dict[str, Any], dict[str, Any]]], times: int
 ) -> None:
-    lines = [append_json_members((encode_go_json(item)[:1], encode_go_json(item)[1:]), more) for item, more in found]
+    lines = [append_json_members((encode_go_json(item)[:1], encode_go_json(item)[1:]), more) for item, more in objects]
     text = b"".join(stream_json_array(lines * times))
-    assert json.loads(text) == [item | more for item, more in found] * times
+    assert json.loads(text) == [item | more for item, more in objects] * times
     assert not {"<", ">", "&", "\u2028", "\u2029"} & set(text.decode())
 
 

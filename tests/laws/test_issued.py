@@ -41,9 +41,11 @@ class Host:
     account: str
     names: frozenset[str]
     key: str
-    tells: bool  # whether its client sends `replaces`
+    sends_replaces: bool  # whether its client sends `replaces`
     serves: str = ""
-    said: set[str] = attrs.field(factory=set)  # what it has said to be replaced, perhaps without getting the answer
+    claimed_serials: set[str] = attrs.field(
+        factory=set
+    )  # what it has said to be replaced, perhaps without getting the answer
 
 
 @attrs.define
@@ -64,14 +66,16 @@ class Server:
         )
 
     def order(self, host: Host, replaces: str, now: int) -> str:
-        wanted = AcmeClientOrderIdentity(account=host.account, names=host.names, key=host.key, replaces=replaces)
+        order_identity = AcmeClientOrderIdentity(
+            account=host.account, names=host.names, key=host.key, replaces=replaces
+        )
         certificates = [stored_record.certificate for stored_record in self.records.values()]
         same = [
             certificate
             for certificate in certificates
             if collect_certificate_names(certificate.domain, certificate.san) == host.names
         ]
-        renewed_record = find_record_renewed_by_order(wanted, same, self.find(replaces), now)
+        renewed_record = find_record_renewed_by_order(order_identity, same, self.find(replaces), now)
         name, serial = renewed_record.name if renewed_record else f"n{len(self.issued)}", f"{len(self.issued) + 1:x}"
         new = Certificate(
             name=name,
@@ -86,7 +90,9 @@ class Server:
         )
         before = self.records.get(name)
         others = [*parse_stored_previous_certificates(before), self.issued[before.certificate.serial]] if before else []
-        valid = [one for one in others if one.expires_at > now and one.serial not in self.revoked]
+        valid = [
+            candidate for candidate in others if candidate.expires_at > now and candidate.serial not in self.revoked
+        ]
         self.records[name], left = attach_previous_certificates(StoredCertificate(certificate=new), valid)
         assert not left
         self.index[serial] = name
@@ -104,9 +110,9 @@ class Server:
 
     def must_renew(self, serial: str, began: int) -> bool:
         """What renewal information says: after a revocation, or if an operation wants another certificate."""
-        found = self.find(serial)
+        existing = self.find(serial)
         return serial in self.revoked or (
-            found is not None and get_metadata_for_serial(found, serial).issued_at < began
+            existing is not None and get_metadata_for_serial(existing, serial).issued_at < began
         )
 
 
@@ -120,21 +126,25 @@ class World:
     leaked: set[str] = attrs.field(factory=set)
     bulk: set[str] = attrs.field(factory=set)  # what the operation has revoked
     began: int = 0
-    most: int = 0  # certificates in one record
+    max_serials: int = 0  # certificates in one record
 
     def happens(self, chance: float) -> bool:
         return self.chance.random() < chance
 
     def renew(self, host: Host, now: int, *, arrives: bool = True, replaces: str | None = None) -> None:
-        claimed_serial = (host.serves if host.tells else "") if replaces is None else replaces
-        host.said.add(claimed_serial)
+        claimed_serial = (host.serves if host.sends_replaces else "") if replaces is None else replaces
+        host.claimed_serials.add(claimed_serial)
         new = self.server.order(host, claimed_serial, now)
         host.serves = new if arrives else host.serves
 
     def act(self, host: Host, now: int) -> None:
         """Let a host do what it does on a day: mostly nothing."""
         served = self.server.issued.get(host.serves)
-        strangers = [it.serves for it in self.hosts if it.account == host.account and not it.names & host.names]
+        strangers = [
+            other_host.serves
+            for other_host in self.hosts
+            if other_host.account == host.account and not other_host.names & host.names
+        ]
         if served is None or served.expires_at - now < 30 * DAY or self.server.must_renew(host.serves, self.began):
             wrong_serial = self.chance.choice(strangers) if strangers and self.happens(0.1) else None
             self.renew(host, now, arrives=self.happens(0.95), replaces=wrong_serial)  # otherwise again tomorrow
@@ -143,9 +153,9 @@ class World:
         elif self.happens(0.01):
             host.names = self.chance.choice(NAMES)  # adds or drops a name
             self.renew(host, now)
-        elif host.tells and len(host.names) > 1 and len(self.hosts) < 8 and self.happens(0.01):  # splits it
+        elif host.sends_replaces and len(host.names) > 1 and len(self.hosts) < 8 and self.happens(0.01):  # splits it
             host.names = NAMES[0]
-            self.hosts.append(attrs.evolve(host, names=NAMES[2], said=set()))
+            self.hosts.append(attrs.evolve(host, names=NAMES[2], claimed_serials=set()))
             self.renew(self.hosts[-1], now)
             self.renew(host, now)
         elif now < 190 * DAY and self.happens(0.005):  # its key has leaked: it revokes what it serves
@@ -154,7 +164,7 @@ class World:
 
     def revoke_replaced(self) -> None:
         for record in self.server.records.values():
-            self.most = max(self.most, len(list_current_and_previous_serials(record.certificate)))
+            self.max_serials = max(self.max_serials, len(list_current_and_previous_serials(record.certificate)))
             previous_serials = {
                 previous.serial
                 for previous in iter_previous_certificates(record.certificate)
@@ -165,7 +175,7 @@ class World:
 
     def check(self, host: Host) -> None:
         if host.serves in self.server.revoked:
-            assert host.serves in self.leaked | host.said, "revoked in use, by mistake"
+            assert host.serves in self.leaked | host.claimed_serials, "revoked in use, by mistake"
             return
         its = self.server.find(host.serves)
         assert its, "renewal information would be missing"
@@ -178,7 +188,7 @@ def live(chance: random.Random) -> World:
     world = World(chance)
     for _ in range(4):
         account, names, key = chance.choice("ab"), chance.choice(NAMES), chance.choice(["RSA", "ECDSA"])
-        world.hosts.append(Host(account=account, names=names, key=key, tells=chance.random() < 0.6))
+        world.hosts.append(Host(account=account, names=names, key=key, sends_replaces=chance.random() < 0.6))
     for day in range(200):
         world.began = 100 * DAY if day >= 100 else 0
         for host in tuple(world.hosts):
@@ -196,8 +206,8 @@ def live(chance: random.Random) -> World:
 def test_certificate_in_use_is_never_revoked_by_guess_unknown_or_mislabelled(seed: int) -> None:
     chance = random.Random(seed)
     lives = [live(chance) for _ in range(6)]
-    assert sum(len(one.bulk) for one in lives) > 5
-    assert max(one.most for one in lives) > 2
+    assert sum(len(life.bulk) for life in lives) > 5
+    assert max(life.max_serials for life in lives) > 2
 
 
 def test_record_keeps_only_dates_of_superseded_certificate() -> None:

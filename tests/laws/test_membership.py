@@ -108,9 +108,9 @@ class Walk:
         return walk
 
     def take(self, step: tuple[str, Any, Any]) -> list[Effect]:
-        what, value, more = step
+        action, value, more = step
         core, now = self.core, self.now
-        match what:
+        match action:
             case "packet":
                 return core.handle_message(value, more, now)
             case "merge":

@@ -122,18 +122,18 @@ def test_each_filter_only_narrows_selection(
 
 @given(st.lists(operations, max_size=3), certificates, states)
 def test_nothing_is_both_renewed_and_held_and_inactive_operations_renew_nothing(
-    found: list[BulkOperation], certificate: Certificate, state: RenewalState
+    bulk_operations: list[BulkOperation], certificate: Certificate, state: RenewalState
 ) -> None:
-    requirements = compute_bulk_requirements(found, certificate, state)
+    requirements = compute_bulk_requirements(bulk_operations, certificate, state)
     assert not (requirements.force_reason and requirements.hold_reason)
     if requirements.force_reason:
         assert any(
             operation.state is BulkOperationState.RUNNING and operation.is_pending_for(certificate, state)
-            for operation in found
+            for operation in bulk_operations
         )
     assert (
         compute_bulk_requirements(
-            [operation for operation in found if not operation.state.is_final], certificate, state
+            [operation for operation in bulk_operations if not operation.state.is_final], certificate, state
         )
         == requirements
     )
@@ -278,7 +278,9 @@ def test_moved_certificate_is_scheduled_within_available_time() -> None:
     ), "so it is calm"
     assert not operation.is_pending_for(Certificate(issuer="zero"), RenewalState()), "it is there already"
     new = Certificate(issuer="le")
-    assert [compute_effective_issue_time([operation], new, RenewalState(), end, heeded) for heeded in ((), ("7",))] == [
+    assert [
+        compute_effective_issue_time([operation], new, RenewalState(), end, handled_ids) for handled_ids in ((), ("7",))
+    ] == [
         BEGAN - 1,
         end,
     ]

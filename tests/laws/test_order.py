@@ -49,11 +49,11 @@ def test_an_order_goes_from_its_challenges_to_its_certificate() -> None:
 
 @given(orders, times)
 def test_wait_is_in_future_and_respects_retry_after(order: CaOrder, now: float) -> None:
-    what = choose_next_order_step(order, now)
-    if isinstance(what, WaitForOrderStep):
-        assert what.at > now
-        assert what.at >= order.retry_at
-        assert what.at <= max(order.retry_at, now + POLL_BACKOFF.max_delay)
+    next_step = choose_next_order_step(order, now)
+    if isinstance(next_step, WaitForOrderStep):
+        assert next_step.at > now
+        assert next_step.at >= order.retry_at
+        assert next_step.at <= max(order.retry_at, now + POLL_BACKOFF.max_delay)
 
 
 @given(orders, times)
@@ -88,8 +88,8 @@ def test_no_ca_response_erases_progress_or_causes_busy_polling(answers: list[CaO
     order = replace(answers[0], answered=False, finalized=False, poll_count=0)
     counts = {AnswerChallengesStep: 0, FinalizeOrderStep: 0}
     for answer in answers:
-        what = choose_next_order_step(order, now)
-        match what:
+        next_step = choose_next_order_step(order, now)
+        match next_step:
             case WaitForOrderStep(at):
                 now = at
                 order = merge_order_response(order, answer)
@@ -116,19 +116,19 @@ def test_slow_ca_is_polled_with_backoff(status: AcmeStatus, seconds: int) -> Non
     answer, now, poll_count = CaOrder(url="", status=status), 0.0, 0
     order = replace(answer, answered=True)
     while now < seconds:
-        what = choose_next_order_step(order, now)
-        assert isinstance(what, WaitForOrderStep)
-        order, now, poll_count = merge_order_response(order, answer), what.at, poll_count + 1
+        next_step = choose_next_order_step(order, now)
+        assert isinstance(next_step, WaitForOrderStep)
+        order, now, poll_count = merge_order_response(order, answer), next_step.at, poll_count + 1
     assert seconds / POLL_BACKOFF.max_delay <= poll_count <= seconds / POLL_BACKOFF.max_delay + 12
 
 
 def test_a_ca_is_asked_at_once_and_then_after_a_tenth_of_a_second() -> None:
-    assert [compute_poll_delay(looks) for looks in range(3)] == [0.01, 0.1, pytest.approx(0.15)]
+    assert [compute_poll_delay(polls) for polls in range(3)] == [0.01, 0.1, pytest.approx(0.15)]
 
 
 @given(st.integers(0, 10_000))
-def test_backoff_never_shrinks_or_exceeds_maximum(looks: int) -> None:
-    assert 0 < compute_poll_delay(looks) <= compute_poll_delay(looks + 1) <= POLL_BACKOFF.max_delay
+def test_backoff_never_shrinks_or_exceeds_maximum(polls: int) -> None:
+    assert 0 < compute_poll_delay(polls) <= compute_poll_delay(polls + 1) <= POLL_BACKOFF.max_delay
 
 
 @given(st.text())
@@ -152,8 +152,8 @@ def test_requests_per_second_never_exceed_burst_plus_rate(rate: int, gaps: list[
 
 
 @given(st.floats(1, 1000), st.lists(st.tuples(st.floats(0, 5), st.booleans(), st.floats(0, 10**6)), max_size=100))
-def test_requests_continue_after_any_ca_response(most: float, answers: list[tuple[float, bool, float]]) -> None:
-    pace, now = AdaptiveRateLimiter(rate=min(18, most), max_rate=most), 0.0
+def test_requests_continue_after_any_ca_response(max_rate: float, answers: list[tuple[float, bool, float]]) -> None:
+    pace, now = AdaptiveRateLimiter(rate=min(18, max_rate), max_rate=max_rate), 0.0
     for gap, busy, wait in answers:
         now += gap
         while pause := pace.try_acquire(now):
@@ -163,4 +163,4 @@ def test_requests_continue_after_any_ca_response(most: float, answers: list[tupl
             pace.record_overload(now, wait)
         else:
             pace.record_success(now, requests_queued=True)
-        assert 1 <= pace.rate <= most
+        assert 1 <= pace.rate <= max_rate

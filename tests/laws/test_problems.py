@@ -63,7 +63,7 @@ def test_subproblem_list_is_truncated() -> None:
     deep: dict[str, object] = {"type": "x"}
     for _ in range(50):
         deep = {"type": "x", "subproblems": [deep]}
-    found = parse_problem(deep)
-    assert found is not None
-    assert found.subproblems[0].subproblems[0].subproblems[0].subproblems == ()
+    parsed = parse_problem(deep)
+    assert parsed is not None
+    assert parsed.subproblems[0].subproblems[0].subproblems[0].subproblems == ()
     assert parse_error_body(b'{"type":' * 100_000, 400) is None

@@ -13,14 +13,14 @@ ID = CertificateId("alice", "test", "example.com")
 START = datetime(2026, 11, 24, 12, tzinfo=UTC)
 
 limits = st.builds(RequestLimit, st.floats(0.5, 10_000), st.integers(1, 5))
-pauses = st.lists(st.integers(0, 3_000_000), max_size=40)  # milliseconds
+delays = st.lists(st.integers(0, 3_000_000), max_size=40)  # milliseconds
 
 
-@given(limits, pauses)
-def test_no_window_exceeds_limit_and_waiting_as_advised_gets_a_slot(limit: RequestLimit, pauses: list[int]) -> None:
+@given(limits, delays)
+def test_no_window_exceeds_limit_and_waiting_as_advised_gets_a_slot(limit: RequestLimit, delays: list[int]) -> None:
     usage: Usage | None = None
     at, taken = START, list[datetime]()
-    for pause in pauses:
+    for pause in delays:
         at += timedelta(milliseconds=pause)
         try:
             usage = count_order(usage, ID, limit, at)
@@ -36,11 +36,11 @@ def test_no_window_exceeds_limit_and_waiting_as_advised_gets_a_slot(limit: Reque
             )
 
 
-@given(limits, pauses)
-def test_released_slot_is_fully_restored(limit: RequestLimit, pauses: list[int]) -> None:
+@given(limits, delays)
+def test_released_slot_is_fully_restored(limit: RequestLimit, delays: list[int]) -> None:
     usage: Usage | None = None
     at = START
-    for pause in pauses:
+    for pause in delays:
         at += timedelta(milliseconds=pause)
         try:
             spent = count_order(usage, ID, limit, at)

@@ -33,7 +33,7 @@ def test_renewal_time_is_in_window_and_on_nearest_weekday(start: datetime, days:
     fit = [
         candidate for candidate in near if 20 <= (end - candidate) / timedelta(days=1) <= 30 and candidate.weekday() < 5
     ]
-    assert renewal_time.at == min(fit, key=lambda one: abs(one - renewal_time.drawn))
+    assert renewal_time.at == min(fit, key=lambda candidate: abs(candidate - renewal_time.drawn))
 
 
 @given(instants, st.integers(1, 29), st.text(max_size=20))

@@ -39,23 +39,23 @@ _sources: st.SearchStrategy[Address | None] = st.none() | st.tuples(_hosts, st.i
 _vsn = st.binary(min_size=6, max_size=6)
 _meta = st.binary(max_size=512)
 
-_asked = {"sequence": _u32, "node": _texts, "source": _sources, "source_node": _texts}
+_probe_fields = {"sequence": _u32, "node": _texts, "source": _sources, "source_node": _texts}
 _claimed = {"incarnation": _u32, "node": _names, "by": _texts}
-_known = {"incarnation": _u32, "address": _addresses, "meta": _meta, "vsn": _vsn}
+_member_fields = {"incarnation": _u32, "address": _addresses, "meta": _meta, "vsn": _vsn}
 
-_pings = st.builds(Ping, **_asked)
+_pings = st.builds(Ping, **_probe_fields)
 _acks = st.builds(Ack, sequence=_u32, payload=st.binary(max_size=300))
 _mapped: st.SearchStrategy[MsgpackMessage] = st.one_of(
     _pings,
     _acks,
-    st.builds(IndirectPing, target=_addresses, nack=st.booleans(), **_asked),
+    st.builds(IndirectPing, target=_addresses, nack=st.booleans(), **_probe_fields),
     st.builds(Nack, sequence=_u32),
     st.builds(SuspectMessage, **_claimed),
     st.builds(DeadMessage, **_claimed),
-    st.builds(AliveMessage, node=_names, **_known),
+    st.builds(AliveMessage, node=_names, **_member_fields),
 )
 _messages: st.SearchStrategy[MsgpackMessage | User] = _mapped | st.builds(User, st.binary(max_size=300))
-_nodes = st.builds(PushPullNodeState, name=_names, status=st.sampled_from(MemberStatus), **_known)
+_nodes = st.builds(PushPullNodeState, name=_names, status=st.sampled_from(MemberStatus), **_member_fields)
 _streams: st.SearchStrategy[StreamMessage] = st.one_of(
     st.builds(PushPull, st.lists(_nodes, max_size=5), st.binary(max_size=100), st.booleans()),
     st.builds(User, st.binary(max_size=300)),

@@ -35,29 +35,29 @@ class Machine:
 
     domain: str
     installed: Certificate
-    shown: Certificate | None  # None: the service does not answer
+    presented: Certificate | None  # None: the service does not answer
     ahead: timedelta  # its clock
     silent: bool = False
     reported: datetime = NOW
 
     def fails(self, now: datetime) -> bool:
         """Whether a visitor sees an error."""
-        return self.shown is None or _end(self.shown) <= now
+        return self.presented is None or _end(self.presented) <= now
 
     def report(self, now: datetime) -> InstalledCertificate:
         """What its agent says."""
         served = ServedCertificateProbe(why="no answer", at=format_rfc3339(now + self.ahead))
-        if (shown := self.shown) is not None:
-            served = attrs.evolve(served, ok=shown == self.installed, why="", serial=shown.serial)
-            served = attrs.evolve(served, not_after=format_rfc3339(_end(shown)))
+        if (presented := self.presented) is not None:
+            served = attrs.evolve(served, ok=presented == self.installed, why="", serial=presented.serial)
+            served = attrs.evolve(served, not_after=format_rfc3339(_end(presented)))
         has = self.installed
         return InstalledCertificate(
             issuer="le", domain=self.domain, fingerprint=has.fingerprint, serial=has.serial, check="x:1", served=served
         )
 
 
-def _end(one: Certificate) -> datetime:
-    life = get_validity_period(one)
+def _end(certificate: Certificate) -> datetime:
+    life = get_validity_period(certificate)
     assert life is not None
     return life.end
 
@@ -89,7 +89,7 @@ async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
     hosts_by_name = {host.name: host for host in await hosts.list_hosts(ALL_CERTIFICATES)}
     for name, machine in machines.items():
         stored = shelf.state.certificates.get(machine.installed.key)
-        retired = stored is None and machine.shown is None
+        retired = stored is None and machine.presented is None
         if machine.fails(now) and not retired and (not machine.silent or now - machine.reported > DAY):
             assert not (served and not overview.wrong_total), "the home page says that all are served"
             assert hosts_by_name[name].tone is not Severity.GOOD
@@ -108,19 +108,19 @@ def test_certificate_is_never_shown_as_deployed_during_detectable_error(
                 first = _issued(shelf, f"{name}.example", number)
                 shelf.keep(first)
                 machines[name] = Machine(first.domain, first, first, timedelta(hours=ahead))
-            for number, (what, name, hours) in enumerate(steps, len(_HOSTS)):
+            for number, (action, name, hours) in enumerate(steps, len(_HOSTS)):
                 machine = machines[name]
-                match what:
+                match action:
                     case "renew":
                         shelf.keep(_issued(shelf, machine.domain, number))
                     case "delete":
                         shelf.state.unpublish_certificate(machine.installed.key)
                     case "reload":
-                        machine.shown = machine.installed
+                        machine.presented = machine.installed
                     case "stop":
-                        machine.shown = None
+                        machine.presented = None
                     case "silence" | "revive":
-                        machine.silent = what == "silence"
+                        machine.silent = action == "silence"
                     case _:
                         shelf.clock.at += timedelta(hours=hours)
                 _agents_run(shelf, machines)

@@ -58,13 +58,15 @@ def test_field_limits_bytes_and_elements_but_accepts_stored_values(sent: str) ->
 
 
 @given(st.text(max_size=9), st.text("a ", max_size=9), st.integers(1, 9))
-def test_a_text_is_cut_only_if_it_is_too_long_and_a_link_at_its_end_never(before: str, after: str, most: int) -> None:
-    cut = truncate_text(before, most)
-    assert cut == before if len(before) <= most else (len(cut), cut[:-1], cut[-1]) == (most, before[: most - 1], "…")
-    assert truncate_keeping_final_link(before, most) == cut
-    assert len(truncate_keeping_final_link(f"{before} https://{'x' * 5000}", most)) == most, "what is no link of any CA"
+def test_a_text_is_cut_only_if_it_is_too_long_and_a_link_at_its_end_never(before: str, after: str, limit: int) -> None:
+    cut = truncate_text(before, limit)
+    assert cut == before if len(before) <= limit else (len(cut), cut[:-1], cut[-1]) == (limit, before[: limit - 1], "…")
+    assert truncate_keeping_final_link(before, limit) == cut
+    assert len(truncate_keeping_final_link(f"{before} https://{'x' * 5000}", limit)) == limit, (
+        "what is no link of any CA"
+    )
     link = f"https://{'x' * len(after)}"
     full_text = f"{before}{after} {link}"
-    assert truncate_keeping_final_link(full_text, most) == (
-        full_text if len(full_text) <= most else f"{truncate_text(before + after, most)} {link}"
+    assert truncate_keeping_final_link(full_text, limit) == (
+        full_text if len(full_text) <= limit else f"{truncate_text(before + after, limit)} {link}"
     )

@@ -52,10 +52,10 @@ def test_the_order_of_entries_does_not_matter(batch: list[SharedMapEntry], rando
 
 @given(batches, batches, batches)
 def test_merging_is_associative(
-    one: list[SharedMapEntry], two: list[SharedMapEntry], three: list[SharedMapEntry]
+    first: list[SharedMapEntry], second: list[SharedMapEntry], third: list[SharedMapEntry]
 ) -> None:
-    left = copy_of(everything(copy_of(one, two)), three)
-    right = copy_of(one, everything(copy_of(two, three)))
+    left = copy_of(everything(copy_of(first, second)), third)
+    right = copy_of(first, everything(copy_of(second, third)))
     assert content(left) == content(right)
     assert left.compute_root_hash() == right.compute_root_hash()
 
@@ -67,9 +67,9 @@ def test_delta_is_enough_to_update_another_copy(batch: list[SharedMapEntry]) -> 
 
 
 @given(entries, entries)
-def test_of_two_writes_to_one_key_exactly_one_wins(one: SharedMapEntry, other: SharedMapEntry) -> None:
-    other = SharedMapEntry(one.key, other.stamp, other.value)
-    assert [one.supersedes(other), other.supersedes(one)].count(True) == (one != other)
+def test_of_two_writes_to_one_key_exactly_one_wins(first: SharedMapEntry, other: SharedMapEntry) -> None:
+    other = SharedMapEntry(first.key, other.stamp, other.value)
+    assert [first.supersedes(other), other.supersedes(first)].count(True) == (first != other)
 
 
 @given(st.lists(batches, max_size=4))
@@ -129,46 +129,46 @@ class Ring(RuleBasedStateMachine):
         if self.leader == node:
             self.term, self.leader = self.term + 1, (node + 1) % 3
 
-    @rule(key=names, heard=groups)
-    def put(self, key: str, heard: set[int]) -> None:
+    @rule(key=names, receivers=groups)
+    def put(self, key: str, receivers: set[int]) -> None:
         self.writes += 1
         self.storage[key] = b"%d" % self.writes
-        self._write(key, self.storage[key], heard)
+        self._write(key, self.storage[key], receivers)
 
-    @rule(key=names, heard=groups)
-    def remove(self, key: str, heard: set[int]) -> None:
+    @rule(key=names, receivers=groups)
+    def remove(self, key: str, receivers: set[int]) -> None:
         self.storage.pop(key, None)
-        self._write(key, None, heard)
+        self._write(key, None, receivers)
 
-    def _write(self, key: str, value: bytes | None, heard: set[int]) -> None:
-        self._gossip(self.leader, heard, [write(self.copies[self.leader], key, value, self.term, self.now)])
+    def _write(self, key: str, value: bytes | None, receivers: set[int]) -> None:
+        self._gossip(self.leader, receivers, [write(self.copies[self.leader], key, value, self.term, self.now)])
 
-    def _gossip(self, teller: int, hearers: set[int], entries: list[SharedMapEntry]) -> None:
+    def _gossip(self, sender: int, hearers: set[int], entries: list[SharedMapEntry]) -> None:
         for hearer in hearers:
-            if self.away not in {teller, hearer}:
+            if self.away not in {sender, hearer}:
                 self.copies[hearer].merge_entries(entries, self.now)
 
-    @rule(node=nodes, heard=groups)
-    def tell_a_fact(self, node: int, heard: set[int]) -> None:
+    @rule(node=nodes, receivers=groups)
+    def publish_member_entry(self, node: int, receivers: set[int]) -> None:
         self.writes += 1
         key, copy = f"member/{node}/url", self.copies[node]
         stamp = copy.next_member_stamp(key, self.starts[node])
-        self._gossip(node, heard, [copy.put(key, b"%d" % self.writes, stamp, self.now)])
+        self._gossip(node, receivers, [copy.put(key, b"%d" % self.writes, stamp, self.now)])
 
-    @rule(node=nodes, heard=groups)
-    def remove_a_fact(self, node: int, heard: set[int]) -> None:
+    @rule(node=nodes, receivers=groups)
+    def remove_a_fact(self, node: int, receivers: set[int]) -> None:
         key, copy = f"member/{node}/url", self.copies[self.leader]
-        self._gossip(self.leader, heard, [copy.put(key, None, copy.next_member_stamp(key, 0), self.now)])
+        self._gossip(self.leader, receivers, [copy.put(key, None, copy.next_member_stamp(key, 0), self.now)])
 
-    @rule(teller=nodes, hearers=groups)
-    def gossip_again(self, teller: int, hearers: set[int]) -> None:
-        self._gossip(teller, hearers, everything(self.copies[teller]))
+    @rule(sender=nodes, hearers=groups)
+    def gossip_again(self, sender: int, hearers: set[int]) -> None:
+        self._gossip(sender, hearers, everything(self.copies[sender]))
 
-    @rule(one=nodes, other=nodes, requests=st.sampled_from([1, 2, 100, 100]))
-    def sync(self, one: int, other: int, requests: int) -> None:
-        if self.away not in {one, other}:
+    @rule(first=nodes, other=nodes, requests=st.sampled_from([1, 2, 100, 100]))
+    def sync(self, first: int, other: int, requests: int) -> None:
+        if self.away not in {first, other}:
             with mock.patch.object(sync_module, "MAX_BATCH_BYTES", 120):
-                sync(self.copies[one], self.copies[other], self.now, cut_after=requests)
+                sync(self.copies[first], self.copies[other], self.now, cut_after=requests)
 
     @rule(hours=st.sampled_from([1, 25]), limit=st.sampled_from([1, 100]), reconciled=st.booleans())
     def time_passes(self, hours: int, limit: int, reconciled: bool) -> None:

@@ -209,7 +209,7 @@ def _failure(copy: Path, tests: Sequence[str]) -> str:
     return next(failed, f"status {run.returncode}") if run.returncode else ""
 
 
-def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], patience: int = 0) -> Iterator[tuple[_T, Any]]:
+def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], timeout: int = 0) -> Iterator[tuple[_T, Any]]:
     """Call a function in a few concurrent forks, and yield each argument with its result.
 
     The result is None if the call took longer than `timeout` seconds. A timeout of 0 means no limit.
@@ -228,7 +228,7 @@ def _in_forks(work: Callable[[_T], Any], about: Iterable[_T], patience: int = 0)
             running[child] = argument, result_file
             continue
         try:
-            signal.alarm(patience)
+            signal.alarm(timeout)
             nowhere = os.open(os.devnull, os.O_WRONLY)
             os.dup2(nowhere, 1)
             os.dup2(nowhere, 2)

@@ -242,26 +242,26 @@ class Cloudflare:
             return _errors(403, (9109, "Invalid access token"))
         return self.tokens[token]
 
-    async def _create(self, zone: str, records: dict[str, dict[str, Any]], asked: dict[str, Any]) -> Reply:
-        if asked["type"] != "TXT" or not (asked["ttl"] == 1 or 60 <= asked["ttl"] <= 86400):
+    async def _create(self, zone: str, records: dict[str, dict[str, Any]], body: dict[str, Any]) -> Reply:
+        if body["type"] != "TXT" or not (body["ttl"] == 1 or 60 <= body["ttl"] <= 86400):
             return _errors(400, (9021, "Invalid TTL. Must be between 60 and 86400 seconds, or 1 for Automatic."))
-        same = {name: asked[name] for name in ("type", "name", "content")}
+        same = {name: body[name] for name in ("type", "name", "content")}
         if any(same.items() <= existing.items() for existing in records.values()):
             return _errors(400, (81058, "An identical record already exists."))
-        record = {"id": f"{next(self._ids):032x}", **asked}
+        record = {"id": f"{next(self._ids):032x}", **body}
         records[record["id"]] = record
-        await self.dns.add(zone, asked["name"], "TXT", asked["content"])
+        await self.dns.add(zone, body["name"], "TXT", body["content"])
         return _result(record)
 
-    def _page(self, found: Sequence[object], query: Mapping[str, str]) -> Reply:
+    def _page(self, items: Sequence[object], query: Mapping[str, str]) -> Reply:
         page, size = int(query.get("page", 1)), min(int(query.get("per_page", 100)), self.largest_page)
-        page_items = found[(page - 1) * size : page * size]
+        page_items = items[(page - 1) * size : page * size]
         info = {
             "page": page,
             "per_page": size,
             "count": len(page_items),
-            "total_count": len(found),
-            "total_pages": math.ceil(len(found) / size),
+            "total_count": len(items),
+            "total_pages": math.ceil(len(items) / size),
         }
         return _result(page_items, result_info=info)
 

@@ -95,8 +95,8 @@ class Network:
         for _ in range(2):  # the first answer may come before the last frames of the same turn
             await self._send_plan()
 
-    async def _set(self, what: dict[Way, float], value: float, ways: Sequence[Way] | Iterator[Way]) -> None:
-        what.update(dict.fromkeys(ways, value))
+    async def _set(self, settings: dict[Way, float], value: float, ways: Sequence[Way] | Iterator[Way]) -> None:
+        settings.update(dict.fromkeys(ways, value))
         await self._send_plan()
 
     async def _send_plan(self) -> None:

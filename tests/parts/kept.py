@@ -29,7 +29,7 @@ T = TypeVar("T", bound=Server)
 @attrs.frozen
 class _ServerPool:
     folder: Path
-    kept: list[tuple[Hashable, Server]] = attrs.field(factory=list)
+    servers: list[tuple[Hashable, Server]] = attrs.field(factory=list)
 
 
 _shelf: _ServerPool | None = None
@@ -44,7 +44,7 @@ def kept_servers(folder: Path) -> Iterator[None]:
         yield
     finally:
         _shelf = None
-        for _, server in shelf.kept:
+        for _, server in shelf.servers:
             server.program.kill()
 
 
@@ -68,15 +68,15 @@ async def lent(
         if shelf is None or not succeeded or server.program.disturbed or not server.program.alive:
             server.program.kill()
         else:
-            shelf.kept.append((kind, server))
-            for _, oldest in shelf.kept[:-_MAX_IDLE_SERVERS]:
+            shelf.servers.append((kind, server))
+            for _, oldest in shelf.servers[:-_MAX_IDLE_SERVERS]:
                 oldest.program.kill()
-            del shelf.kept[:-_MAX_IDLE_SERVERS]
+            del shelf.servers[:-_MAX_IDLE_SERVERS]
 
 
 async def _take(shelf: _ServerPool, kind: Hashable, works: Callable[[T], Awaitable[bool]]) -> T | None:
-    for entry in [candidate for candidate in shelf.kept if candidate[0] == kind]:
-        shelf.kept.remove(entry)
+    for entry in [candidate for candidate in shelf.servers if candidate[0] == kind]:
+        shelf.servers.remove(entry)
         server: T = entry[1]  # type: ignore[assignment]  # of the same kind
         if server.program.alive and await works(server):
             return server

@@ -112,10 +112,10 @@ async def _start(folder: Path) -> OpenBaoCluster:
     return cluster
 
 
-async def _poll_until_truthy(look: Callable[[], Awaitable[T | None]]) -> T:
+async def _poll_until_truthy(condition: Callable[[], Awaitable[T | None]]) -> T:
     """Call the function until it returns a truthy value, and return that value."""
     with trio.fail_after(_WAIT_TIMEOUT_SECONDS):
-        while not (result := await look()):  # noqa: ASYNC110 servers set no event of ours
+        while not (result := await condition()):  # noqa: ASYNC110 servers set no event of ours
             await trio.sleep(_POLL_INTERVAL_SECONDS)
         return result
 

@@ -132,12 +132,12 @@ def _names(request: OrderRequest) -> set[str]:
     return {identifier.value for identifier in request.identifiers}
 
 
-def simulate(certificates: int, seed: int = 0, told: Callable[[str], object] = lambda _: None) -> Outcome:
-    """Have a fleet replaced. `told` gets a line from time to time."""
-    return trio.run(_replace, certificates, Random(seed), told, clock=virtual_clock())
+def simulate(certificates: int, seed: int = 0, log_progress: Callable[[str], object] = lambda _: None) -> Outcome:
+    """Have a fleet replaced. `log_progress` gets a line from time to time."""
+    return trio.run(_replace, certificates, Random(seed), log_progress, clock=virtual_clock())
 
 
-async def _replace(certificates: int, rng: Random, told: Callable[[str], object]) -> Outcome:
+async def _replace(certificates: int, rng: Random, log_progress: Callable[[str], object]) -> Outcome:
     clock, gate = MovingClock(), Gate(rate=250, burst=125, retry_after=60)
     storage = MemoryStorage(clock)
     for _, secret in issued([f"h{number}.t{number // 10}.example" for number in range(certificates)], "test", NOW):
@@ -154,8 +154,8 @@ async def _replace(certificates: int, rng: Random, told: Callable[[str], object]
             began, cpu = trio.current_time(), time.process_time()
             await operating.start(ari=True)
             with trio.fail_after(10 * HOUR.total_seconds()):
-                while (looked := await operating.look())[0] != "done":
-                    told(f"{(trio.current_time() - began) / 60:.0f} minutes: {looked[1].done} replaced")
+                while (status := await operating.get_status())[0] != "done":
+                    log_progress(f"{(trio.current_time() - began) / 60:.0f} minutes: {status[1].done} replaced")
                     await trio.sleep(300)
             cpu = time.process_time() - cpu
             done = sorted(

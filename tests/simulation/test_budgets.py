@@ -41,7 +41,7 @@ class Job:
     names: tuple[str, ...]
     pause: timedelta  # from one certificate to the wish for the next
     works: bool = True
-    patience: timedelta = timedelta()  # comes back later by up to this, when told to
+    max_retry_jitter: timedelta = timedelta()  # comes back later by up to this, when told to
     tries: int = 0
     issued: list[datetime] = attrs.field(factory=list)
 
@@ -81,7 +81,7 @@ class World:
 
     def run(self, jobs: list[Job], length: timedelta) -> None:
         for job in jobs:
-            self.after(HOUR * self.rng.random(), lambda job=job: self._wish(job))  # type: ignore[misc]
+            self.after(HOUR * self.rng.random(), lambda job=job: self._request_order(job))  # type: ignore[misc]
         for number in range(1, length // (3 * DAY)):
             self.after(number * 3 * DAY, self._elect)
         while self._events and self._events[0][0] < START + length:
@@ -94,14 +94,17 @@ class World:
         self._budgets = CaRateLimitBudgets(Settings(CONFIG), self._shared, self)
         self._stack.enter_context(self._budgets.subscribed())
 
-    def _wish(self, job: Job) -> None:
+    def _request_order(self, job: Job) -> None:
         order = ExitStack()
         try:
             if self._obedient:
-                wanted = PlannedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
-                order.enter_context(self._budgets.charging_order("le", wanted))
+                planned_order = PlannedOrder(identifiers=tuple(job.identifiers), renewal=job.renewal, ari=job.ari)
+                order.enter_context(self._budgets.charging_order("le", planned_order))
         except BudgetSpent as error:
-            self.after((error.retry_after or 0) * SECOND + job.patience * self.rng.random(), lambda: self._wish(job))
+            self.after(
+                (error.retry_after or 0) * SECOND + job.max_retry_jitter * self.rng.random(),
+                lambda: self._request_order(job),
+            )
             return
         job.tries += 1
         self.after(2 * SECOND * self.rng.random(), lambda: self._arrive(job, order))
@@ -119,7 +122,7 @@ class World:
         self.ca.issued(job.names, self.at)
         order.close()
         job.issued.append(self.at)
-        self.after(job.pause, lambda: self._wish(job))
+        self.after(job.pause, lambda: self._request_order(job))
 
     def _fail(self, job: Job, order: ExitStack) -> None:
         self.ca.failed(job.names[0], self.at)
@@ -129,15 +132,15 @@ class World:
     def _end(self, job: Job, order: ExitStack, error: IssuanceFailed) -> None:
         with suppress(IssuanceFailed), order:
             raise error
-        self.after(SECOND, lambda: self._wish(job))
+        self.after(SECOND, lambda: self._request_order(job))
 
 
 def fleet() -> list[Job]:
-    return [Job((f"h{n}.t{n % 50}.example",), 5 * DAY, patience=2 * HOUR) for n in range(1000)]
+    return [Job((f"h{n}.t{n % 50}.example",), 5 * DAY, max_retry_jitter=2 * HOUR) for n in range(1000)]
 
 
 def crowd() -> list[Job]:
-    return [Job((f"h{n}.crowd.example", f"*.h{n}.crowd.example"), 60 * DAY, patience=HOUR) for n in range(120)]
+    return [Job((f"h{n}.crowd.example", f"*.h{n}.crowd.example"), 60 * DAY, max_retry_jitter=HOUR) for n in range(120)]
 
 
 def test_weeks_of_thousands_of_names_pass_without_a_refusal() -> None:

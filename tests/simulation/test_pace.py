@@ -26,13 +26,13 @@ class Fleet:
 
     def __init__(self, ca: Gate, speed: CaRequestRates, orders: int) -> None:
         self.ca, self.left, self.issued, self.failed = ca, orders, 0, 0
-        self.now = self.longest = 0.0
+        self.now = self.max_duration = 0.0
         self.pace, self.load = (
             AdaptiveRateLimiter(rate=speed.start, max_rate=speed.max_rate),
             AdaptiveOrderConcurrency(max_limit=500, limit=INITIAL_CONCURRENT_ORDERS),
         )
         self._start_rate, self._rules = speed.start, CaRetryPolicy.from_config(CommonConfig())
-        self._pauses = Backoff(self._rules.wait_min, self._rules.wait_max)
+        self._backoff = Backoff(self._rules.wait_min, self._rules.wait_max)
         self._open = self._busy = 0  # orders, and connections
         self._waiting: deque[Iterator[float]] = deque()  # for a connection
         self._line: deque[Iterator[float]] = deque()  # for their turn
@@ -43,16 +43,16 @@ class Fleet:
         """Place all orders, or stop earlier."""
         self._place()
         while self._events and not until():
-            self.now, _, what = heapq.heappop(self._events)
-            pause = next(what, None)
+            self.now, _, process = heapq.heappop(self._events)
+            pause = next(process, None)
             if pause is not None and pause >= 0:
-                self._later(pause, what)
+                self._later(pause, process)
             elif pause is not None:
-                self._waiting.append(what)
+                self._waiting.append(process)
                 self._connect()
 
-    def _later(self, pause: float, what: Iterator[float]) -> None:
-        heapq.heappush(self._events, (self.now + pause, next(self._numbers), what))
+    def _later(self, pause: float, process: Iterator[float]) -> None:
+        heapq.heappush(self._events, (self.now + pause, next(self._numbers), process))
 
     def _connect(self) -> None:
         while self._waiting and self._busy < compute_connection_limit(self.pace.rate, self._start_rate):
@@ -90,7 +90,7 @@ class Fleet:
                 self._connect()
                 if accepted:
                     break
-                yield self.ca.retry_after or self._pauses.get_delay(retry)
+                yield self.ca.retry_after or self._backoff.get_delay(retry)
             else:
                 went_well = False
                 break
@@ -102,7 +102,7 @@ class Fleet:
         else:
             self.failed += 1
             self.load.record_overload()
-        self.longest = max(self.longest, self.now - began)
+        self.max_duration = max(self.max_duration, self.now - began)
         self._open -= 1
         self._place()
 
@@ -141,6 +141,6 @@ def test_slower_ca_causes_no_failures_and_most_capacity_is_used(host: str, ca: G
     fleet = Fleet(ca, get_ca_request_rates(host), 10**6)
     fleet.run(until=lambda: fleet.now > HOUR / 4 or ca.answered > 12_000)
     assert fleet.failed == 0
-    assert fleet.longest < 60
+    assert fleet.max_duration < 60
     assert ca.refused <= ca.answered / 100
     assert ca.answered >= 0.5 * ca.rate * fleet.now

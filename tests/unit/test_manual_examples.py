@@ -11,7 +11,7 @@ def block(language, text):
 
 
 @pytest.mark.parametrize(
-    ("shown", "actual", "matches"),
+    ("documented", "actual", "matches"),
     [
         ("a\nb\n", "a  \r\nb", True),
         ("a\n", "a\nb\n", False),
@@ -23,8 +23,8 @@ def block(language, text):
         ("a\n...\nd\n", "a\nb\n", False),
     ],
 )
-def test_output_is_compared_literally_except_for_ellipses(shown, actual, matches):
-    assert output_matches(shown, actual) == matches
+def test_output_is_compared_literally_except_for_ellipses(documented, actual, matches):
+    assert output_matches(documented, actual) == matches
 
 
 async def test_blocks_share_a_shell_and_commands_span_lines(tmp_path):

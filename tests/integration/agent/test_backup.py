@@ -70,5 +70,5 @@ async def test_host_backs_up_and_restores_keys_without_access_to_other_owners(tm
                     assert (await storage.get(secret)).value
         assert registry.get_sample_value("acme_manager_vault_login_success_total") == 1
         assert await bao.read(secret) == stored_certificate_to_json(stored)
-        kept = await bao.read(f"{CERTIFICATES}/web/.acme-manager/keys/by-issuer/ca/example.com")
-        assert kept == {"certificate": stored.cert, "chain": "", "key": key}
+        stored_key = await bao.read(f"{CERTIFICATES}/web/.acme-manager/keys/by-issuer/ca/example.com")
+        assert stored_key == {"certificate": stored.cert, "chain": "", "key": key}

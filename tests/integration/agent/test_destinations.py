@@ -50,9 +50,9 @@ async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_cer
             reports = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
             return {report["name"]: [each["use"] for each in report["certificates"]] for report in reports}
 
-        async def is_at(**wanted: object) -> bool:
+        async def is_at(**expected: object) -> bool:
             operation = (await client.get("/api/v1/operations/1")).json()
-            return {name: operation.get(name) for name in wanted} == wanted
+            return {name: operation.get(name) for name in expected} == expected
 
         assert (await hosts())["fw"] == ["current"]
         begun = await client.post("/api/v1/operations/renew", json={"names": ["www.example.test"]})

@@ -107,7 +107,7 @@ class Place:
             self.public(end).parent.mkdir(parents=True, exist_ok=True)
             self.public(end).write_bytes(content)
 
-    def shown(self) -> Files:
+    def public_files(self) -> Files:
         """Return the content of the public paths.
 
         While plain files are being written, return the agent's view of them.
@@ -219,7 +219,7 @@ class Case:
 
     def check(self, place: Place, old: Files) -> None:
         """Assert that the old or the new version is complete and can be served."""
-        visible = place.shown()
+        visible = place.public_files()
         assert visible in (old, self.result)
         if visible and not self.plain:
             place.check_load()
@@ -246,10 +246,10 @@ def test_every_name_shows_one_version_wherever_an_installation_is_killed(
     old, left = left_by_kills(case, tmp_path)
     for at, place in enumerate(left if pytestconfig.getoption("--long") else left[-1::-KILL_EVERY]):
         case.check(place, old)
-        if at % NGINX_EVERY == 0 and place.shown() and not case.plain:
+        if at % NGINX_EVERY == 0 and place.public_files() and not case.plain:
             place.check_nginx(tmp_path)
         place.install(version(4))
-        assert place.shown() == version(4)
+        assert place.public_files() == version(4)
         assert place.paths.key.is_symlink() is not case.plain
         place.check_tidy()
 
@@ -260,7 +260,7 @@ def left_by_kills(case: Case, folder: Path) -> tuple[Files, list[Place]]:
     All kills between two changes leave the same state, so no real kill is needed.
     """
     place = case.begin(folder / "watched")
-    old, last, left = place.shown(), None, list[Place]()
+    old, last, left = place.public_files(), None, list[Place]()
     with tracee(partial(case.work, place)) as process:
         while process.step():
             now = place.everything()
@@ -270,7 +270,7 @@ def left_by_kills(case: Case, folder: Path) -> tuple[Files, list[Place]]:
                 shutil.copytree(place.folder, left[-1].folder, symlinks=True)
             last = now
     assert process.status == 0
-    assert place.shown() == case.result
+    assert place.public_files() == case.result
     assert len(left) > 3
     return old, left
 

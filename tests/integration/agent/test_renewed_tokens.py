@@ -143,10 +143,10 @@ async def test_a_service_that_can_not_write_its_renewed_token_goes_on_and_writes
                 before = service.log().count("lost when the agent stops")
                 service.send(signal.SIGUSR1)
 
-                async def has_told(before: int = before) -> bool:
+                async def has_warned(before: int = before) -> bool:
                     return service.log().count("lost when the agent stops") > before
 
-                await eventually(has_told)
+                await eventually(has_warned)
             assert not await now.is_valid(now.token_file.read_text())
             obstacle.rmdir()
             service.send(signal.SIGUSR1)

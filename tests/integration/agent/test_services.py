@@ -36,7 +36,7 @@ PROGRAMS = (
 )
 
 # Where services show a certificate, in the words of `openssl s_client`.
-SHOWN = (
+SERVICE_ENDPOINTS = (
     ("www", "127.0.0.1:443"),
     ("www", "[::1]:443"),
     ("app", "127.0.0.1:8443"),
@@ -86,7 +86,7 @@ esac
 systemctl start nginx haproxy postfix dovecot postgresql mariadb redis-server
 """
 # Wait until a service serves the newly installed certificate, and print its serial number.
-LOOK = """
+PROBE_SCRIPT = """
 for _ in $(seq 150); do
     shown=$(openssl s_client -servername {name}.example.com -connect {where} </dev/null 2>/dev/null |
         openssl x509 -noout -serial) || true
@@ -138,8 +138,10 @@ def until(system: DebianContainer, condition: str) -> None:
 
 def served_certificates(system: DebianContainer, before: Mapping[tuple[str, str], str]) -> dict[tuple[str, str], str]:
     return {
-        (name, where): system.run(LOOK.format(name=name, where=where, before=before.get((name, where), "")).strip())
-        for name, where in SHOWN
+        (name, where): system.run(
+            PROBE_SCRIPT.format(name=name, where=where, before=before.get((name, where), "")).strip()
+        )
+        for name, where in SERVICE_ENDPOINTS
     }
 
 
@@ -169,7 +171,7 @@ def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) ->
 
     asking = f"curl -sSf -H 'Authorization: Bearer {token}' {url}"
     renew = asking + """/certificate/renew -d '{"name":"%s"}'"""
-    for name in {name for name, _ in SHOWN}:
+    for name in {name for name, _ in SERVICE_ENDPOINTS}:
         machine.run(renew % name)
     served_certificates(machine, before)
 

@@ -56,7 +56,7 @@ http {{
     }}
 }}
 """
-DUE_AT_ONCE = ".apps.tls.automation.policies[].renewal_window_ratio = 1"
+RENEW_IMMEDIATELY = ".apps.tls.automation.policies[].renewal_window_ratio = 1"
 TRAEFIK = """
 global: {{checkNewVersion: false, sendAnonymousUsage: false}}
 entryPoints: {{web: {{address: "{address}"}}}}
@@ -239,15 +239,15 @@ class Recipes:
             return False
         assert mine["acme_client"], mine
         address = f"/api/v1/certificate/{mine['issuer']}/{name}"
-        found = (await self.api.get(address, params={"name": mine["name"]})).raise_for_status()
-        return host.has(found.json()["cert"])
+        response = (await self.api.get(address, params={"name": mine["name"]})).raise_for_status()
+        return host.has(response.json()["cert"])
 
     async def _want_another(self, name: str) -> None:
         """Have the next order get a new certificate, though it comes within an hour and with the same key."""
 
         async def begun() -> bool:  # not while a busy cluster elects a leader
-            wanted = {"names": [name]}
-            answer = await self.api.post("/api/v1/operations/renew", json=wanted, headers=AS_ADMINISTRATOR)
+            selection = {"names": [name]}
+            answer = await self.api.post("/api/v1/operations/renew", json=selection, headers=AS_ADMINISTRATOR)
             return answer.status_code != httpx.codes.SERVICE_UNAVAILABLE and answer.raise_for_status().is_success
 
         await eventually(begun)
@@ -271,7 +271,7 @@ def _traefik(host: Host, name: str) -> AbstractAsyncContextManager[Program]:
 async def _renew_early(host: Host, caddy: Program) -> None:
     """Start it again with a setting by which each certificate is due at once."""
     await caddy.stop()
-    adapted = f"caddy adapt --config /etc/caddy/Caddyfile | jq '{DUE_AT_ONCE}' >/etc/caddy/caddy.json"
+    adapted = f"caddy adapt --config /etc/caddy/Caddyfile | jq '{RENEW_IMMEDIATELY}' >/etc/caddy/caddy.json"
     await host.run("bash", "-o", "pipefail", "-ec", adapted)
     caddy.argv = host.command("caddy", "run", "--config", "/etc/caddy/caddy.json")
     caddy.start()

@@ -17,7 +17,7 @@ STAMP = "X-Acme-Manager-Stamp"
 _PAUSE = 0.1
 
 
-def wish(domain: str, issuer: str = "pebble", **more: Any) -> dict[str, Any]:
+def certificate_request(domain: str, issuer: str = "pebble", **more: Any) -> dict[str, Any]:
     """A certificate whose key the caller has, so that every node may keep a copy of it."""
     return {"issuer": issuer, "domain": domain, "csr": csr_for(domain), **more}
 
@@ -43,8 +43,8 @@ async def tokens_shown_by(node: Node) -> set[str]:
 async def is_noted(node: Node, action: str, by: str = "acme-manager-server storage") -> bool:
     """Whether the audit log has an action that succeeded, of the server or of a command that was run on a host."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
-        found = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
-    return any(by in entry["actor"] and "error" not in entry for entry in found)
+        entries = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
+    return any(by in entry["actor"] and "error" not in entry for entry in entries)
 
 
 async def metadata(node: Node) -> list[dict[str, Any]]:
@@ -71,14 +71,14 @@ async def until_written(node: Node, within: float = PATIENCE) -> str:
             await trio.sleep(_PAUSE)
 
 
-async def written_with_one_retry(nodes: Collection[Node], patience: float = 1.0) -> httpx.Response:
+async def written_with_one_retry(nodes: Collection[Node], max_retry_delay: float = 1.0) -> httpx.Response:
     """Ask a node for a token, and if that fails another one, once, as a client behind a balancer does."""
     first, *others = nodes
     try:
         answer = await _balanced(nodes)
         if answer.status_code != httpx.codes.SERVICE_UNAVAILABLE:
             return answer
-        await trio.sleep(min(patience, float(answer.headers["Retry-After"])))
+        await trio.sleep(min(max_retry_delay, float(answer.headers["Retry-After"])))
     except httpx.TransportError:
         pass
     return await _balanced([*others, first])

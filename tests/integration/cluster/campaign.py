@@ -47,22 +47,22 @@ _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
 
 @attrs.frozen(kw_only=True)
 class Report:
-    """What came of it. `complaints` is empty when all is well."""
+    """What came of it. `violations` is empty when all is well."""
 
     faults: int
     writes: Sequence[Write]
     reads: int
     orders: int
-    complaints: Sequence[str]
+    violations: Sequence[str]
 
     def __str__(self) -> str:
         outcomes = Counter(write.outcome for write in self.writes)
         summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
         done = f"{self.faults} faults; {len(self.writes)} writes: {summary}; {self.orders} orders; {self.reads} reads"
-        return "\n".join([done, *self.complaints]) if self.complaints else f"{done}; nothing to complain of"
+        return "\n".join([done, *self.violations]) if self.violations else f"{done}; nothing to complain of"
 
 
-async def run(folder: Path, seconds: float, seed: int, say: Callable[[str], None]) -> Report:
+async def run(folder: Path, seconds: float, seed: int, log_progress: Callable[[str], None]) -> Report:
     """Run one. Raises PartFailed when something around the nodes does not work, or a node ends by itself."""
     rng = random.Random(seed)
     steps = plan(rng, seconds, nodes=3)
@@ -75,13 +75,13 @@ async def run(folder: Path, seconds: float, seed: int, say: Callable[[str], None
         readers = [Reader(node) for node in cluster.nodes]
         async with run_in_background(*(reader.run for reader in readers)):
             async with run_in_background(*(writer.run for writer in writers)):
-                await Nemesis(cluster, network, readers, say).run(steps)
+                await Nemesis(cluster, network, readers, log_progress).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_FORMED):  # a busy machine has had less done meanwhile
                     while sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes) < LEAST:  # noqa: ASYNC110
                         await trio.sleep(0.2)
-            say("calm")
-            complaints: Sequence[str] = [f"after {_FORMED:g} s of calm not all vote, or there are orders in flight"]
+            log_progress("calm")
+            violations: Sequence[str] = [f"after {_FORMED:g} s of calm not all vote, or there are orders in flight"]
             with trio.move_on_after(_FORMED) as forming:
                 await cluster.wait_until_formed(within=_FORMED)
                 for node in cluster.nodes:
@@ -89,31 +89,31 @@ async def run(folder: Path, seconds: float, seed: int, say: Callable[[str], None
                 while await cluster.bao.keys(_ORDERS):  # noqa: ASYNC110 another process
                     await trio.sleep(0.2)
             if not forming.cancelled_caught:
-                complaints = await _complaints(cluster, writers, readers, book)
+                violations = await _find_violations(cluster, writers, readers, book)
         return Report(
             faults=len(steps),
             writes=[write for writer in writers for write in writer.writes],
             reads=sum(reader.answered for reader in readers),
             orders=len(book.orders),
-            complaints=complaints,
+            violations=violations,
         )
 
 
-async def _complaints(
+async def _find_violations(
     cluster: Cluster, writers: Sequence[Writer], readers: Sequence[Reader], book: OrderBook
 ) -> Sequence[str]:
     """What is wrong once the copies have had their time to become equal: to look at them can take long, too."""
     until = trio.current_time() + _EQUAL
-    while complaints := check(await _history(cluster, writers, readers, book)):
+    while violations := check(await _history(cluster, writers, readers, book)):
         if trio.current_time() > until:
             break
-    return complaints
+    return violations
 
 
 async def _history(cluster: Cluster, writers: Sequence[Writer], readers: Sequence[Reader], book: OrderBook) -> History:
     return History(
         writes=[write for writer in writers for write in writer.writes],
-        shown={
+        visible_states={
             node.name: {**await certificates_shown_by(node), **await tokens_shown_by(node)} for node in cluster.nodes
         },
         stored=await _stored(cluster.bao),
@@ -136,7 +136,7 @@ async def _stored(bao: OpenBao) -> dict[str, list[str | None]]:
 async def _versions(bao: OpenBao, key: str) -> list[str | None]:
     stored_metadata = (await bao.api("GET", f"{ENGINE}/metadata/{key}"))["data"]["versions"]
     states: list[str | None] = []
-    for number, version in sorted(stored_metadata.items(), key=lambda one: int(one[0])):
+    for number, version in sorted(stored_metadata.items(), key=lambda item: int(item[0])):
         if version["destroyed"] or version["deletion_time"]:
             states.append(None)
         else:
@@ -152,23 +152,23 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same faults in the same order")
     given = parser.parse_args(arguments)
     if reason := why_no_hosts():
-        _say(reason)
+        _log_progress(reason)
         return 2
     folder = Path(tempfile.mkdtemp(prefix="acme-manager-campaign-"))
     try:
-        report = trio.run(partial(run, folder, given.seconds, given.seed, _say))
+        report = trio.run(partial(run, folder, given.seconds, given.seed, _log_progress))
     except PartFailed as error:
-        _say(f"{error}\nlogs are in {folder}")
+        _log_progress(f"{error}\nlogs are in {folder}")
         return 2
-    _say(str(report))
-    if report.complaints:
-        _say(f"logs are in {folder}")
+    _log_progress(str(report))
+    if report.violations:
+        _log_progress(f"logs are in {folder}")
         return 1
     shutil.rmtree(folder)
     return 0
 
 
-def _say(text: str) -> None:
+def _log_progress(text: str) -> None:
     sys.stdout.write(f"{datetime.now(UTC):%H:%M:%S} {text}\n")  # noqa: TID251 beside the nodes' logs
     sys.stdout.flush()
 

@@ -14,20 +14,20 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.api.request import HOP_HEADER
-from tests.integration.cluster.asking import path_of, wish
+from tests.integration.cluster.asking import certificate_request, path_of
 from tests.integration.cluster.history import Outcome, Write
 from tests.integration.cluster.observers import key_of, short
 from tests.parts.cluster import ZONE
 from tests.parts.node import AS_ADMINISTRATOR, Node
 
 OWNER = "alice"
-_PATIENCE = 20.0  # seconds for one answer
+_WRITE_TIMEOUT_SECONDS = 20.0  # seconds for one answer
 _PAUSE = (0.1, 1.0)  # seconds between two requests of a writer: more would only keep the processor busy
 _KEYS = 4  # certificates that a writer has at once; then it changes and deletes more than it makes
 _TRIES = 3  # of a wish of unknown outcome
 _NOTHING_DONE = ("/not-leader", "/no-quorum", "/ring-not-ready", "/operation-in-progress")
-_LOOK = 0.25  # seconds
-_READ_PATIENCE = 5.0
+_READ_INTERVAL_SECONDS = 0.25  # seconds
+_READ_TIMEOUT_SECONDS = 5.0
 
 _CERTIFICATES = "/api/v1/certificate"
 _METADATA = f"{_CERTIFICATES}/metadata"
@@ -55,46 +55,46 @@ class Writer:
         self.writes: list[Write] = []
         self._name, self._nodes, self._rng = name, nodes, rng
         self._made = 0
-        self._kept: dict[str, _Certificate] = {}
+        self._certificates: dict[str, _Certificate] = {}
         self._tokens: dict[str, str] = {}  # ids by user
 
     async def run(self) -> None:
         """Go on until cancelled."""
         while True:
-            what = self._rng.choices(
+            action = self._rng.choices(
                 [self._make, self._renew, self._relabel, self._delete, self._make_token, self._delete_token],
-                [2 if len(self._kept) < _KEYS else 0, 2, 4, 1, 2, 1],
+                [2 if len(self._certificates) < _KEYS else 0, 2, 4, 1, 2, 1],
             )[0]
-            await what()
+            await action()
             await trio.sleep(self._rng.uniform(*_PAUSE))
 
     async def _make(self) -> None:
         self._made += 1
         certificate = _Certificate(f"{self._name}-{self._made}.{ZONE}")
-        self._kept[certificate.domain] = certificate
+        self._certificates[certificate.domain] = certificate
         await self._issue("POST", certificate)
 
     async def _renew(self) -> None:
-        if self._kept:
-            await self._issue("PUT", self._rng.choice(list(self._kept.values())))
+        if self._certificates:
+            await self._issue("PUT", self._rng.choice(list(self._certificates.values())))
 
-    async def _issue(self, method: str, one: _Certificate) -> None:
+    async def _issue(self, method: str, certificate: _Certificate) -> None:
         """Ask for a certificate with a key that no other has."""
         self._made += 1
-        body = wish(one.domain, labels=f"v={self._made}")
+        body = certificate_request(certificate.domain, labels=f"v={self._made}")
         key = key_of(_der(body["csr"]))
-        await self._write(method, _CERTIFICATES, one.domain, state_of(key, body["labels"]), body)
+        await self._write(method, _CERTIFICATES, certificate.domain, state_of(key, body["labels"]), body)
         outcome = self.writes[-1].outcome
         if outcome is Outcome.UNKNOWN:
-            one.certain = False  # and a refusal of the next wish does not change that
+            certificate.certain = False  # and a refusal of the next wish does not change that
         elif outcome is Outcome.DONE:
-            one.csr, one.certain = body["csr"], True
+            certificate.csr, certificate.certain = body["csr"], True
         elif outcome is Outcome.REFUSED and method == "POST":
-            self._kept.pop(one.domain, None)
+            self._certificates.pop(certificate.domain, None)
 
     async def _relabel(self) -> None:
         """Change what needs no CA; for that it has to be certain which key the certificate has."""
-        certain = [candidate for candidate in self._kept.values() if candidate.certain and candidate.csr]
+        certain = [candidate for candidate in self._certificates.values() if candidate.certain and candidate.csr]
         if not certain:
             return
         certificate = self._rng.choice(certain)
@@ -105,9 +105,9 @@ class Writer:
         await self._write("PUT", _CERTIFICATES, certificate.domain, state, body)
 
     async def _delete(self) -> None:
-        if not self._kept:
+        if not self._certificates:
             return
-        certificate = self._kept.pop(self._rng.choice(list(self._kept)))  # its name is not used again
+        certificate = self._certificates.pop(self._rng.choice(list(self._certificates)))  # its name is not used again
         await self._write("DELETE", path_of(certificate.domain), certificate.domain, None)
 
     async def _make_token(self) -> None:
@@ -146,22 +146,24 @@ class Writer:
             await trio.sleep(self._rng.uniform(0.5, 2))
         return answer
 
-    async def _ask(self, method: str, path: str, body: dict[str, Any] | None, told: list[str]) -> httpx.Response | None:
-        """The answer; None when there was none and it may have been heard. `told` gets it in words."""
+    async def _ask(
+        self, method: str, path: str, body: dict[str, Any] | None, responses: list[str]
+    ) -> httpx.Response | None:
+        """The answer; None when there was none and it may have been heard. `responses` gets it in words."""
         node = self._rng.choice(self._nodes)
         headers = AS_ADMINISTRATOR if path.startswith(_TOKENS) else {"Authorization": f"Bearer {node.token}"}
         description = f"{method} at {node.name}"
         try:
             async with node.anonymous(**headers) as client:
-                answer = await client.request(method, path, json=body, timeout=_PATIENCE)
+                answer = await client.request(method, path, json=body, timeout=_WRITE_TIMEOUT_SECONDS)
         except httpx.ConnectError:
-            told.append(f"{description} not heard")
+            responses.append(f"{description} not heard")
             return httpx.Response(503, json={"type": "/not-leader"})
         except httpx.TransportError as error:
-            told.append(f"{description} broken: {error!r}")
+            responses.append(f"{description} broken: {error!r}")
             return None
         problem = "" if answer.is_success else f" {answer.json().get('type')}: {answer.json().get('detail')}"
-        told.append(f"{description} {answer.status_code}{problem} ({answer.headers.get('X-Request-Id')})")
+        responses.append(f"{description} {answer.status_code}{problem} ({answer.headers.get('X-Request-Id')})")
         return answer
 
 
@@ -189,7 +191,7 @@ class Reader:
     refused: list[str] = attrs.field(factory=list)
     answered: int = 0
     excused: bool = False  # it is being stopped or frozen
-    pause: float = _LOOK  # between two reads
+    pause: float = _READ_INTERVAL_SECONDS  # between two reads
     _proven: int = 0  # the process that has answered
 
     async def run(self) -> None:
@@ -197,7 +199,7 @@ class Reader:
         began = trio.current_time()
         while True:
             pid, excused = self.node.program.pid, self.excused
-            error = await self._look()
+            error = await self._read_once()
             if error is None:
                 self._proven = pid
                 self.answered += 1
@@ -208,11 +210,11 @@ class Reader:
     def _runs(self, pid: int) -> bool:
         return self.node.program.alive and self.node.program.pid == pid
 
-    async def _look(self) -> str | None:
+    async def _read_once(self) -> str | None:
         try:
             async with self.node.client() as client:
                 # As if forwarded: a node that has not read everything yet would ask the leader, which may end.
-                answer = await client.get(_METADATA, timeout=_READ_PATIENCE, headers={HOP_HEADER: "reader"})
+                answer = await client.get(_METADATA, timeout=_READ_TIMEOUT_SECONDS, headers={HOP_HEADER: "reader"})
         except httpx.TransportError as error:
             return repr(error)
         return None if answer.is_success else answer.text
@@ -226,7 +228,7 @@ def token_of(user: str) -> str:
 async def tokens_shown_by(node: Node) -> dict[str, str]:
     """The state of every writer's token that a node has."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
-        answer = (await client.get(_TOKENS, timeout=_PATIENCE)).raise_for_status()
+        answer = (await client.get(_TOKENS, timeout=_WRITE_TIMEOUT_SECONDS)).raise_for_status()
     return {token_of(entry["username"]): "there" for entry in answer.json() if entry["username"] != OWNER}
 
 
@@ -234,17 +236,17 @@ async def certificates_shown_by(node: Node) -> dict[str, str]:
     """The state of every certificate that a node has, by domain; its text is read too."""
     states = {}
     async with node.client() as client:
-        for entry in (await client.get(_METADATA, timeout=_PATIENCE)).raise_for_status().json():
-            answer = await client.get(path_of(entry["domain"]), timeout=_PATIENCE)
+        for entry in (await client.get(_METADATA, timeout=_WRITE_TIMEOUT_SECONDS)).raise_for_status().json():
+            answer = await client.get(path_of(entry["domain"]), timeout=_WRITE_TIMEOUT_SECONDS)
             if answer.is_success:
                 states[str(entry["domain"])] = state_in(answer.json())
     return states
 
 
-def state_in(kept: dict[str, Any]) -> str:
+def state_in(stored: dict[str, Any]) -> str:
     """The state that a certificate from the API or from storage is in."""
-    leaf = x509.load_pem_x509_certificate(kept["cert"].encode())
-    return state_of(short(leaf.public_key()), kept.get("labels", ""))
+    leaf = x509.load_pem_x509_certificate(stored["cert"].encode())
+    return state_of(short(leaf.public_key()), stored.get("labels", ""))
 
 
 def _der(csr: str) -> bytes:

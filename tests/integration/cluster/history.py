@@ -37,7 +37,7 @@ class Write:
     key: str
     state: str | None
     outcome: Outcome
-    told: str = attrs.field(default="", eq=False)  # each answer, in words
+    responses: str = attrs.field(default="", eq=False)  # each answer, in words
 
 
 @attrs.frozen(kw_only=True)
@@ -55,7 +55,7 @@ class History:
     """Everything that is known, when all is calm again."""
 
     writes: Sequence[Write]  # each writer's in order
-    shown: Mapping[str, Mapping[str, str]]  # by node, the state of each key that it shows
+    visible_states: Mapping[str, Mapping[str, str]]  # by node, the state of each key that it shows
     stored: Mapping[str, Sequence[str | None]]  # the versions of each key, oldest first; None: deleted, or not kept
     orders: Sequence[Order] = ()  # in the order in which the CA took them
     reads_refused: Sequence[str] = ()  # by nodes that ran, in words
@@ -74,7 +74,7 @@ def check(history: History) -> list[str]:
 
 def _final_states(history: History) -> Iterator[str]:
     stored = {key: versions[-1] for key, versions in history.stored.items() if versions and versions[-1] is not None}
-    places = {**history.shown, "storage": stored}
+    places = {**history.visible_states, "storage": stored}
     writes_by_key = _by_key(history)
     for key in sorted({*writes_by_key, *(key for states in places.values() for key in states)}):
         writes, mismatches = writes_by_key.get(key, []), dict[str | None, list[str]]()
@@ -82,11 +82,11 @@ def _final_states(history: History) -> Iterator[str]:
             if states.get(key) not in _allowed(writes):
                 mismatches.setdefault(states.get(key), []).append(place)
         for state, where in mismatches.items():
-            yield f"{key} is {_text(state)} at {', '.join(where)}, but its writes were{_told(writes)}"
+            yield f"{key} is {_text(state)} at {', '.join(where)}, but its writes were{_format_writes(writes)}"
 
 
-def _told(writes: Sequence[Write]) -> str:
-    lines = [f"\n    {_text(write.state)}: {write.outcome} {write.told}".rstrip() for write in writes]
+def _format_writes(writes: Sequence[Write]) -> str:
+    lines = [f"\n    {_text(write.state)}: {write.outcome} {write.responses}".rstrip() for write in writes]
     return "".join(lines) or " none"
 
 
@@ -104,7 +104,7 @@ def _last_done(writes: Sequence[Write]) -> int | None:
 def _differences(history: History) -> Iterator[str]:
     for key, versions in history.stored.items():
         current = versions[-1] if versions else None
-        for node, states in history.shown.items():
+        for node, states in history.visible_states.items():
             if states.get(key) != current:
                 yield f"{key} is {_text(states.get(key))} at {node} and {_text(current)} in storage"
 
@@ -124,15 +124,17 @@ def _orders(history: History) -> Iterator[str]:
         before = latest.get(order.request) if order.request else None
         if before is not None and before.recorded and not before.failed:
             message = f"{order.url} repeats {before.url}, which was on record and had not failed; its writes were"
-            yield message + _told([write for write in history.writes if (write.state or "").startswith(order.request)])
+            yield message + _format_writes(
+                [write for write in history.writes if (write.state or "").startswith(order.request)]
+            )
         latest[order.request] = order
 
 
 def _by_key(history: History) -> dict[str, list[Write]]:
-    found: dict[str, list[Write]] = {}
+    writes_by_key: dict[str, list[Write]] = {}
     for write in history.writes:
-        found.setdefault(write.key, []).append(write)
-    return found
+        writes_by_key.setdefault(write.key, []).append(write)
+    return writes_by_key
 
 
 def _text(state: str | None) -> str:

@@ -62,12 +62,12 @@ def plan(rng: random.Random, seconds: float, nodes: int) -> list[Step]:
 
 
 class Nemesis:
-    """Does what the plan says. `say` is told in words."""
+    """Does what the plan says. `log_progress` is told in words."""
 
     def __init__(
-        self, cluster: Cluster, network: Network, readers: Sequence[Reader], say: Callable[[str], None]
+        self, cluster: Cluster, network: Network, readers: Sequence[Reader], log_progress: Callable[[str], None]
     ) -> None:
-        self._cluster, self._network, self._say = cluster, network, say
+        self._cluster, self._network, self._log_progress = cluster, network, log_progress
         self._readers = {reader.node: reader for reader in readers}
 
     async def run(self, steps: Sequence[Step]) -> None:
@@ -79,7 +79,7 @@ class Nemesis:
             if step.fault.endswith("the leader") and leader is not None:
                 victim = leader
                 other = other if other is not leader else self._cluster.others(leader)[0]
-            self._say(
+            self._log_progress(
                 f"{leader.name if leader else 'nobody'} leads; {step.fault} for {step.lasts:.1f} s"
                 f" ({victim.name}, and {other.name} where it takes two)"
             )

@@ -99,7 +99,7 @@ class Anywhere:
 
 
 @attrs.frozen(kw_only=True)
-class House:
+class AcmeCluster:
     cluster: Cluster
     way: Balancer
     token: str
@@ -122,9 +122,9 @@ class House:
     async def certbot(self, name: str, *more: str) -> x509.Certificate:
         own = [f"--{kind}-dir={self.folder / 'certbot'}" for kind in ("config", "work", "logs")]
         eab = [f"--eab-kid={self.eab['kid']}", f"--eab-hmac-key={self.eab['hmac_key']}"]
-        wanted = ["certonly", "-n", "--agree-tos", "-m", "a@example.test", "--standalone", "-d", name]
+        arguments = ["certonly", "-n", "--agree-tos", "-m", "a@example.test", "--standalone", "-d", name]
         await self.run(
-            sys.executable, str(self.certbot_program), *wanted, "--server", self.eab["directory"], *eab, *own, *more
+            sys.executable, str(self.certbot_program), *arguments, "--server", self.eab["directory"], *eab, *own, *more
         )
         return x509.load_pem_x509_certificate((self.folder / f"certbot/live/{name}/cert.pem").read_bytes())
 
@@ -136,7 +136,7 @@ class House:
 
 
 @asynccontextmanager
-async def open_house(folder: Path) -> AsyncIterator[House]:
+async def open_acme_cluster(folder: Path) -> AsyncIterator[AcmeCluster]:
     async with balancer() as way, open_cluster(folder, acme=(way.url, way.port)) as cluster:
         way.lead_to(cluster.nodes)
         token = await cluster.nodes[0].new_token("web", domains=["*.example.test"])
@@ -156,7 +156,7 @@ async def open_house(folder: Path) -> AsyncIterator[House]:
         await eventually(answers)
         eab = json.loads(output.stdout)
         with preloaded(folder, CERTBOT, "import certbot._internal.main") as certbot:
-            yield House(
+            yield AcmeCluster(
                 cluster=cluster, way=way, token=token, eab=eab, folder=folder, root=root, certbot_program=certbot
             )
 
@@ -174,13 +174,13 @@ class Stop(Hold):
 
 
 async def lose_the_leader(
-    house: House, step: str, *, elsewhere: Run, there: Run, after: bool = False
+    acme_cluster: AcmeCluster, step: str, *, elsewhere: Run, there: Run, after: bool = False
 ) -> tuple[int, int]:
     """Kill the leader at a step of two orders. Returns how many the CA then got, and how many certificates it issued.
 
     The client `elsewhere` talks to another node, and does not notice. The one `there` has to be run again.
     """
-    cluster, answered, done = house.cluster, Counter[str](), list[x509.Certificate]()
+    cluster, answered, done = acme_cluster.cluster, Counter[str](), list[x509.Certificate]()
     leader, stops = await cluster.wait_for_leader(), [Stop(after=after), Stop(after=after)]
 
     def observe(request: Request, reply: Reply) -> None:
@@ -196,13 +196,13 @@ async def lose_the_leader(
     cluster.to_ca.observe = observe
     async with trio.open_nursery() as nursery:
         for client, nodes, stop in ((succeed, cluster.others(leader), stops[0]), (fail, [leader], stops[1])):
-            house.way.lead_to(nodes)
+            acme_cluster.way.lead_to(nodes)
             cluster.to_ca.plan(stop, on=step)
             nursery.start_soon(client)
             with trio.fail_after(60):
                 await stop.reached.wait()
         leader.program.kill()
-        house.way.lead_to(cluster.others(leader))
+        acme_cluster.way.lead_to(cluster.others(leader))
         for stop in stops:
             stop.release.set()
     done.append(await there())
@@ -211,21 +211,21 @@ async def lose_the_leader(
     return answered[PLACED], answered[FINALIZE]
 
 
-async def replace_the_token(house: House, client: str) -> None:
+async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
     """Have a client register with the key of another token, as the manual says."""
-    old = await house.cluster.nodes[0].new_token("web", domains=["*.example.test"])
-    async with house.cluster.nodes[0].client(old) as api:
+    old = await acme_cluster.cluster.nodes[0].new_token("web", domains=["*.example.test"])
+    async with acme_cluster.cluster.nodes[0].client(old) as api:
         eab = (await api.post("/api/v1/token/self/acme-key")).raise_for_status().json()
-    before = attrs.evolve(house, eab=eab, folder=house.folder / "before")
-    clients: dict[str, Callable[[House], Awaitable[object]]] = {
-        "certbot": lambda one: one.certbot("e.example.test", "--force-renewal"),
-        "lego": lambda one: one.lego("e.example.test"),
+    before = attrs.evolve(acme_cluster, eab=eab, folder=acme_cluster.folder / "before")
+    clients: dict[str, Callable[[AcmeCluster], Awaitable[object]]] = {
+        "certbot": lambda setup: setup.certbot("e.example.test", "--force-renewal"),
+        "lego": lambda setup: setup.lego("e.example.test"),
     }
     ask = clients[client]
     await ask(before)
-    async with house.cluster.nodes[0].anonymous(**AS_ADMINISTRATOR) as api:
+    async with acme_cluster.cluster.nodes[0].anonymous(**AS_ADMINISTRATOR) as api:
         (await api.delete(f"/api/v1/token/{eab['kid']}")).raise_for_status()
-    after = attrs.evolve(before, eab=house.eab)
+    after = attrs.evolve(before, eab=acme_cluster.eab)
     with pytest.raises(AssertionError, match=r"saved\s+account\s+and\s+register\s+again"):
         await ask(after)
     shutil.rmtree(after.folder / client / "accounts")
@@ -233,12 +233,12 @@ async def replace_the_token(house: House, client: str) -> None:
 
 
 async def test_clients_get_certificates_from_any_node_and_through_the_death_of_the_leader(tmp_path: Path) -> None:
-    async with open_house(tmp_path) as house:
-        cluster, placed = house.cluster, house.cluster.to_ca.count(PLACED)
+    async with open_acme_cluster(tmp_path) as acme_cluster:
+        cluster, placed = acme_cluster.cluster, acme_cluster.cluster.to_ca.count(PLACED)
 
         with case("every request goes to another node"):
-            client = house.client()
-            answer, account = await client.register(house.eab)
+            client = acme_cluster.client()
+            answer, account = await client.register(acme_cluster.eab)
             assert answer.status_code == 201, account
             _, chain = await client.certificate("a.example.test", csr=csr_for("a.example.test"))
             assert await cluster.ca.status(x509.load_pem_x509_certificate(chain.encode()).serial_number) == "Valid"
@@ -247,7 +247,9 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
         with case("every node says when to renew a certificate whose record was deleted"):
             ari_path = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
             before = (await client.http.get(ari_path)).json()
-            async with (await cluster.wait_for_leader()).client(house.token) as api:  # others know it a moment later
+            async with (await cluster.wait_for_leader()).client(
+                acme_cluster.token
+            ) as api:  # others know it a moment later
                 (record,) = (await api.get("/api/v1/certificate/metadata")).json()
                 deleted = await api.delete(f"/api/v1/certificate/{record['name']}")
                 assert deleted.is_success, deleted.text
@@ -257,44 +259,49 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
             assert before["suggestedWindow"]
 
         with case("two clients want the same wildcard at once"):
-            found: list[x509.Certificate] = []
+            certificates: list[x509.Certificate] = []
 
             async def keep(result: Any) -> None:
-                found.append(await result)
+                certificates.append(await result)
 
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(keep, house.lego("b.example.test"))
-                nursery.start_soon(keep, house.certbot("b.example.test"))
-            assert len({one.serial_number for one in found}) == 2
+                nursery.start_soon(keep, acme_cluster.lego("b.example.test"))
+                nursery.start_soon(keep, acme_cluster.certbot("b.example.test"))
+            assert len({certificate.serial_number for certificate in certificates}) == 2
             assert cluster.to_ca.count(PLACED) == placed + 3
 
         with case("each client shows why it is refused"):
-            for ask in (house.certbot, house.lego):
+            for ask in (acme_cluster.certbot, acme_cluster.lego):
                 with pytest.raises(AssertionError, match=r"may\s+not\s+request\s+www\.example\.org"):
                     await ask("www.example.org")
 
         with case("a client whose token has ended registers with another once it has forgotten its account"):
-            await replace_the_token(house, "lego")
+            await replace_the_token(acme_cluster, "lego")
 
         with case("each client does what the manual says"):
-            async with cluster.nodes[0].client(house.token) as api:
-                recipes = Recipes(api=api, key=house.eab, root=house.root.read_bytes(), folder=tmp_path / "hosts")
+            async with cluster.nodes[0].client(acme_cluster.token) as api:
+                recipes = Recipes(
+                    api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts"
+                )
                 left_out = await recipes.follow_all()
 
         with case("the leader dies while the CA proves the names"):
             clients = {
-                "elsewhere": partial(house.certbot, "c.example.test"),
-                "there": partial(house.lego, "d.example.test"),
+                "elsewhere": partial(acme_cluster.certbot, "c.example.test"),
+                "there": partial(acme_cluster.lego, "d.example.test"),
             }
-            assert await lose_the_leader(house, "POST /chalZ/", **clients) == (2, 2)
+            assert await lose_the_leader(acme_cluster, "POST /chalZ/", **clients) == (2, 2)
     if left_out:
         pytest.skip(f"all else works, but {left_out}")
 
 
 @pytest.mark.long
 async def test_clients_with_large_installations_do_what_the_manual_says(tmp_path: Path) -> None:
-    async with open_house(tmp_path) as house, house.cluster.nodes[0].client(house.token) as api:
-        recipes = Recipes(api=api, key=house.eab, root=house.root.read_bytes(), folder=tmp_path / "hosts")
+    async with (
+        open_acme_cluster(tmp_path) as acme_cluster,
+        acme_cluster.cluster.nodes[0].client(acme_cluster.token) as api,
+    ):
+        recipes = Recipes(api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts")
         left_out = await recipes.follow_all(LARGE)
     if left_out:
         pytest.skip(left_out)
@@ -303,7 +310,7 @@ async def test_clients_with_large_installations_do_what_the_manual_says(tmp_path
 @pytest.mark.long
 @pytest.mark.parametrize("turn", [1, -1])
 async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_step(tmp_path: Path, turn: int) -> None:
-    async with open_house(tmp_path) as house:
+    async with open_acme_cluster(tmp_path) as acme_cluster:
         for number, (step, after, expected) in enumerate(
             (
                 (PLACED, False, (2, 2)),
@@ -316,23 +323,28 @@ async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_
             )
         ):
             with case(f"{step}, after: {after}"):
-                runs = [partial(house.certbot, f"a{number}.{ZONE}"), partial(house.lego, f"b{number}.{ZONE}")]
+                runs = [
+                    partial(acme_cluster.certbot, f"a{number}.{ZONE}"),
+                    partial(acme_cluster.lego, f"b{number}.{ZONE}"),
+                ]
                 elsewhere, there = runs[::turn]
-                assert await lose_the_leader(house, step, elsewhere=elsewhere, there=there, after=after) == expected
-                await house.cluster.start(
-                    *(cluster_node for cluster_node in house.cluster.nodes if not cluster_node.program.alive)
+                assert (
+                    await lose_the_leader(acme_cluster, step, elsewhere=elsewhere, there=there, after=after) == expected
                 )
-                await house.cluster.wait_until_formed()
+                await acme_cluster.cluster.start(
+                    *(cluster_node for cluster_node in acme_cluster.cluster.nodes if not cluster_node.program.alive)
+                )
+                await acme_cluster.cluster.wait_until_formed()
 
         with case("the token has ended"):
-            await replace_the_token(house, "certbot")
+            await replace_the_token(acme_cluster, "certbot")
 
         with case("the leader has just answered the new order"):
-            leader, client = await house.cluster.wait_for_leader(), house.client()
-            house.way.lead_to([leader])
-            await client.register(house.eab)
+            leader, client = await acme_cluster.cluster.wait_for_leader(), acme_cluster.client()
+            acme_cluster.way.lead_to([leader])
+            await client.register(acme_cluster.eab)
             _, order = await client.order(f"c.{ZONE}")
             leader.program.kill()
-            house.way.lead_to(house.cluster.others(leader))
+            acme_cluster.way.lead_to(acme_cluster.cluster.others(leader))
             _, order = await client.post(order["finalize"], {"csr": csr_for(f"c.{ZONE}")})
             assert order["status"] == "valid", order

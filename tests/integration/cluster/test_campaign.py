@@ -19,7 +19,7 @@ async def test_faults_lose_no_acknowledged_write_and_duplicate_no_order(
 ) -> None:
     output: list[str] = []
     report = await run(tmp_path, seconds, seed, output.append)
-    assert not report.complaints, "\n".join([*output, str(report)])
+    assert not report.violations, "\n".join([*output, str(report)])
     assert report.faults >= 5
     outcomes = Counter(write.outcome for write in report.writes)
     assert outcomes[Outcome.DONE] >= LEAST

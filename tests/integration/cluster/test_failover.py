@@ -17,13 +17,13 @@ import trio
 from acme_manager.storage.keys import IDENTITY
 from tests.integration.cluster.asking import (
     STAMP,
+    certificate_request,
     metadata,
     new_token,
     no_order_is_left,
     path_of,
     tokens_shown_by,
     until_written,
-    wish,
     written_with_one_retry,
 )
 from tests.integration.site import case, eventually
@@ -41,7 +41,7 @@ METADATA = "/api/v1/certificate/metadata"
 
 async def test_failover_loses_and_repeats_nothing(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
-        for what in (
+        for scenario in (
             its_death_costs_seconds_and_nothing_else,
             once_it_slept_through_its_lease_it_answers_no_write_as_leader,
             an_order_goes_on_under_the_next_one,
@@ -50,11 +50,11 @@ async def test_failover_loses_and_repeats_nothing(tmp_path: Path) -> None:
             the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it,
             who_will_not_come_back_is_forgotten_and_who_lives_is_not,
         ):
-            with case(what.__name__):
+            with case(scenario.__name__):
                 if ended := [node for node in cluster.nodes if not node.program.alive]:
                     await cluster.start(*ended)
                 await cluster.wait_until_formed()
-                await what(cluster)
+                await scenario(cluster)
 
 
 async def its_death_costs_seconds_and_nothing_else(cluster: Cluster) -> None:
@@ -101,7 +101,7 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
     follower = cluster.others(leader)[0]
     hold = Hold()
     cluster.to_ca.plan(hold, on=FINALIZE)
-    body = wish(domain)
+    body = certificate_request(domain)
     async with follower.client() as client, trio.open_nursery() as nursery:
 
         async def ask() -> None:
@@ -116,10 +116,10 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
         hold.release.set()
     async with follower.client() as client:
 
-        async def kept() -> bool:
+        async def is_stored() -> bool:
             return (await client.get(path_of(domain))).is_success
 
-        await eventually(kept)
+        await eventually(is_stored)
         # Until then, whoever asks for the same joins the order.
         await eventually(partial(no_order_is_left, cluster))
         assert (await client.post("/api/v1/certificate", json=body)).status_code == 409
@@ -165,15 +165,15 @@ async def a_graceful_stop_is_seen_by_no_client_that_retries_once(cluster: Cluste
 
 async def who_will_not_come_back_is_forgotten_and_who_lives_is_not(cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
-    follower, gone = cluster.others(leader)
+    follower, dead_node = cluster.others(leader)
     assert (await forget(follower, leader)).status_code == 409
-    gone.program.kill()
+    dead_node.program.kill()
 
     async def is_forgotten() -> bool:  # not before it is known to be dead
-        return (await forget(follower, gone)).status_code == 302
+        return (await forget(follower, dead_node)).status_code == 302
 
     await eventually(is_forgotten)
-    await eventually(lambda: votes_no_more(follower, gone))
+    await eventually(lambda: votes_no_more(follower, dead_node))
     leader.program.kill()  # of two voters both are needed
     with pytest.raises(trio.TooSlowError):
         await until_written(follower, within=5)
@@ -184,14 +184,14 @@ async def who_will_not_come_back_is_forgotten_and_who_lives_is_not(cluster: Clus
 
 
 async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
-    last, *gone = cluster.nodes
-    body = wish("last.example.test")
+    last, *dead_nodes = cluster.nodes
+    body = certificate_request("last.example.test")
     async with last.client() as client:
         created = await client.post("/api/v1/certificate", json=body)
         assert created.status_code == 201, created.text
         assert await cluster.bao.read(IDENTITY.build_path("certificates"))  # without it none takes over
         listed = await serials(last)
-        for node in gone:
+        for node in dead_nodes:
             node.program.kill()
 
         async def is_refused() -> bool:
@@ -202,7 +202,7 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
         refused = await client.put("/api/v1/certificate", json=body | {"labels": "a=b"})
         assert refused.status_code == 503, refused.text
         assert int(refused.headers["Retry-After"]) >= 1
-        assert all(node.name in refused.json()["detail"] for node in gone)
+        assert all(node.name in refused.json()["detail"] for node in dead_nodes)
         assert (await client.get(path_of("last.example.test"))).json() == created.json()
         assert await serials(last) == listed
         ready = await client.get("/ready")
@@ -213,17 +213,17 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
     async with last.client() as client:
         assert (await client.get(path_of("last.example.test"))).json() == created.json()
 
-        async def tells_when_it_takes_over() -> bool:
+        async def announces_takeover() -> bool:
             return "takes over in" in (await client.get("/ready")).json()["parts"]["ring"]
 
-        await eventually(tells_when_it_takes_over)
+        await eventually(announces_takeover)
     assert "the session key could not be read" not in last.program.log()  # storage has been there all the time
-    await cluster.start(gone[0])
+    await cluster.start(dead_nodes[0])
     await until_written(last)
 
 
 async def the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it(cluster: Cluster) -> None:
-    last, *gone = cluster.nodes
+    last, *dead_nodes = cluster.nodes
     before = str((await new_token(last)).json()["id"])
     for node in cluster.nodes:
         node.program.kill()
@@ -235,26 +235,26 @@ async def the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it(cl
     assert {name for name, shard in members.items() if shard["voter"]} == {last.name}
     assert "-ring.force-new-cluster" in last.program.log()  # loud
     last.program.argv = usual
-    await cluster.start(*gone)
+    await cluster.start(*dead_nodes)
     await cluster.wait_until_formed()
     for node in cluster.nodes:
         await eventually(partial(shows_tokens, node, {before, after}))
 
 
-async def reads(node: Node, wanted: dict[str, Any]) -> bool:
+async def reads(node: Node, certificate: dict[str, Any]) -> bool:
     """Whether a node answers the owner of a certificate with it."""
     async with node.client() as client:
-        answer = await client.get(path_of(wanted["domain"]))
-    assert answer.status_code == 503 or answer.json() == wanted
+        answer = await client.get(path_of(certificate["domain"]))
+    assert answer.status_code == 503 or answer.json() == certificate
     return answer.is_success
 
 
 async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         async with cluster.nodes[0].client() as client:
-            created = await client.post("/api/v1/certificate", json=wish("www.example.test"))
+            created = await client.post("/api/v1/certificate", json=certificate_request("www.example.test"))
             assert created.status_code == 201, created.text
-            deleted = await client.post("/api/v1/certificate", json=wish("old.example.test"))
+            deleted = await client.post("/api/v1/certificate", json=certificate_request("old.example.test"))
             assert deleted.status_code == 201, deleted.text
             assert (await client.delete(path_of("old.example.test"))).status_code == 204
         tokens = await tokens_shown_by(cluster.nodes[0])
@@ -285,7 +285,9 @@ async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Pat
             await eventually(partial(has_picture, cluster.bao))
             revoked = await first.new_token("erin")
             async with first.client() as client:
-                changed = await client.put("/api/v1/certificate", json=wish("www.example.test") | {"labels": "a=b"})
+                changed = await client.put(
+                    "/api/v1/certificate", json=certificate_request("www.example.test") | {"labels": "a=b"}
+                )
                 assert changed.status_code == 200, changed.text
             for node in cluster.nodes:
                 await stop_gracefully(node)
@@ -315,8 +317,8 @@ async def serials(node: Node) -> set[str]:
     return {entry["serial"] for entry in await metadata(node)}
 
 
-async def forget(asked: Node, member: Node) -> httpx.Response:
-    async with asked.anonymous(**{"X-API-Key": "the administrator's key"}) as client:
+async def forget(via_node: Node, member: Node) -> httpx.Response:
+    async with via_node.anonymous(**{"X-API-Key": "the administrator's key"}) as client:
         return await client.post("/ring", data={"forget": member.name})
 
 
@@ -326,12 +328,12 @@ def term_of(answer: httpx.Response) -> int:
     return int(answer.headers[STAMP].partition(".")[0])
 
 
-async def shows_tokens(node: Node, wanted: set[str]) -> bool:
-    return wanted <= await tokens_shown_by(node)
+async def shows_tokens(node: Node, expected: set[str]) -> bool:
+    return expected <= await tokens_shown_by(node)
 
 
-async def votes_no_more(asked: Node, member: Node) -> bool:
-    members = await members_told_by(asked)
+async def votes_no_more(via_node: Node, member: Node) -> bool:
+    members = await members_told_by(via_node)
     return member.name not in members or not members[member.name]["voter"]
 
 

@@ -10,7 +10,7 @@ import httpx
 import trio
 
 from acme_manager.domain.token import decode_bearer_token
-from tests.integration.cluster.asking import STAMP, path_of, tokens_shown_by, wish
+from tests.integration.cluster.asking import STAMP, certificate_request, path_of, tokens_shown_by
 from tests.integration.site import case, eventually, names
 from tests.parts.cluster import Cluster, leader_told_by, members_told_by, open_cluster
 from tests.parts.node import AS_ADMINISTRATOR, Node
@@ -23,15 +23,15 @@ METADATA, EVENTS = "/api/v1/certificate/metadata", "/api/v1/events"
 async def test_three_nodes_are_one_service(tmp_path: Path) -> None:
     common, flags = {"audit_key_reads": True}, ("-check-token-interval=500ms",)
     async with open_cluster(tmp_path, common=common, flags=flags, a_day_later=True) as cluster:
-        for what in (
+        for scenario in (
             a_change_is_seen_on_every_node_whether_asked_for_or_due_or_made_by_hand,
             they_agree_on_who_is_there_who_leads_and_who_may_ask,
             http_01_is_answered_by_whichever_the_ca_asks,
             a_key_that_any_node_has_handed_out_is_in_the_log_of_all,
             one_that_starts_without_storage_has_its_state_from_the_others,
         ):
-            with case(what.__name__):
-                await what(cluster)
+            with case(scenario.__name__):
+                await scenario(cluster)
 
 
 async def they_agree_on_who_is_there_who_leads_and_who_may_ask(cluster: Cluster) -> None:
@@ -56,7 +56,7 @@ async def http_01_is_answered_by_whichever_the_ca_asks(cluster: Cluster) -> None
     async with cluster.nodes[0].client() as client:
         for node in cluster.nodes:
             domain = f"{node.name}.example.test"
-            created = await client.post("/api/v1/certificate", json=wish(domain, "web"))
+            created = await client.post("/api/v1/certificate", json=certificate_request(domain, "web"))
             assert created.status_code == 201, created.text
             assert names(created.json()) == {domain}
             assert asked_for_challenge(node)  # Pebble asks three times
@@ -66,10 +66,10 @@ async def one_that_starts_without_storage_has_its_state_from_the_others(cluster:
     leader = await cluster.wait_for_leader()
     late = cluster.others(leader)[0]
     async with leader.client() as client:
-        created = await client.post("/api/v1/certificate", json=wish("www.example.test"))
+        created = await client.post("/api/v1/certificate", json=certificate_request("www.example.test"))
         assert created.status_code == 201, created.text
         late.program.kill()
-        meanwhile = (await client.post("/api/v1/certificate", json=wish("new.example.test"))).json()
+        meanwhile = (await client.post("/api/v1/certificate", json=certificate_request("new.example.test"))).json()
     config = late.folder / "config.yml"
     config.write_text(config.read_text().replace(cluster.to_bao.url, f"http://{LOOPBACK}:{free_port()}"))
     await cluster.start(late)
@@ -85,20 +85,20 @@ async def a_change_is_seen_on_every_node_whether_asked_for_or_due_or_made_by_han
     for node in cluster.nodes:
         domain = f"by-{node.name}.example.test"
         async with node.client() as client:
-            created = await client.post("/api/v1/certificate", json=wish(domain))
+            created = await client.post("/api/v1/certificate", json=certificate_request(domain))
             assert created.status_code == 201, created.text
             assert created.headers[STAMP]
             assert (await client.get(path_of(domain))).json() == created.json()
-            changed = await client.put("/api/v1/certificate", json=wish(domain) | {"labels": "a=b"})
+            changed = await client.put("/api/v1/certificate", json=certificate_request(domain) | {"labels": "a=b"})
             assert changed.status_code == 200, changed.text
             assert (await client.get(path_of(domain))).json()["labels"] == "a=b"
         for other in cluster.others(node):
             await eventually(partial(shows, other, domain, "a=b"))
     follower = cluster.others(leader)[0]
     async with follower.client() as client:
-        gone = f"by-{leader.name}.example.test"
-        assert (await client.delete(path_of(gone), params={"revoke": "true"})).status_code == 204
-        assert (await client.get(path_of(gone))).status_code == 404
+        deleted_domain = f"by-{leader.name}.example.test"
+        assert (await client.delete(path_of(deleted_domain), params={"revoke": "true"})).status_code == 204
+        assert (await client.get(path_of(deleted_domain))).status_code == 404
     for node in cluster.nodes:  # each PUT came with another CSR
         await eventually(partial(has_counted, node, created=6, revoke=2))
     await a_renewal_wakes_who_waits_elsewhere(leader, follower, f"by-{follower.name}.example.test")
@@ -129,20 +129,20 @@ async def a_key_that_any_node_has_handed_out_is_in_the_log_of_all(cluster: Clust
     await eventually(all_have)
 
 
-async def who_noted(asked: Node) -> set[str]:
+async def who_noted(via_node: Node) -> set[str]:
     """The nodes that have handed out a private key, as one of them has it in the log."""
-    async with asked.anonymous(**AS_ADMINISTRATOR) as client:
+    async with via_node.anonymous(**AS_ADMINISTRATOR) as client:
         answer = await client.get("/api/v1/audit?action=key.read")
     return {entry["node"] for entry in answer.raise_for_status().json()["entries"]}
 
 
-async def a_renewal_wakes_who_waits_elsewhere(leader: Node, asked: Node, domain: str) -> None:
+async def a_renewal_wakes_who_waits_elsewhere(leader: Node, via_node: Node, domain: str) -> None:
     async def renew() -> None:
         async with leader.client() as client:
             answer = await client.post("/api/v1/certificate/renew", json={"issuer": "pebble", "domain": domain})
             answer.raise_for_status()
 
-    async with asked.client() as client:
+    async with via_node.client() as client:
         digest = (await client.get(EVENTS)).json()["digest"]
         with trio.fail_after(60):  # long before the wait is over
             async with trio.open_nursery() as nursery:
@@ -153,8 +153,8 @@ async def a_renewal_wakes_who_waits_elsewhere(leader: Node, asked: Node, domain:
         assert (await client.get(EVENTS)).json() == events
 
 
-async def tokens_end_in_time(cluster: Cluster, asked: Node) -> None:
-    token = await asked.new_token("dave", duration="1s")
+async def tokens_end_in_time(cluster: Cluster, via_node: Node) -> None:
+    token = await via_node.new_token("dave", duration="1s")
     id, _ = decode_bearer_token(token)
     await eventually(partial(holds_nothing, cluster.bao, "tokens/dave"))
     for node in cluster.nodes:
@@ -162,31 +162,33 @@ async def tokens_end_in_time(cluster: Cluster, asked: Node) -> None:
         assert not await opens(node, token)
 
 
-async def changes_by_hand_are_taken_up(cluster: Cluster, asked: Node) -> None:
+async def changes_by_hand_are_taken_up(cluster: Cluster, via_node: Node) -> None:
     """In Vault somebody deletes a certificate and a token, and a node of the Go program would write another one."""
-    kept, deleted = (f"by-{node.name}.example.test" for node in cluster.others(await cluster.wait_for_leader()))
-    bearer = await asked.new_token("erin")
+    retained, deleted = (f"by-{node.name}.example.test" for node in cluster.others(await cluster.wait_for_leader()))
+    bearer = await via_node.new_token("erin")
     [token] = await cluster.bao.keys("tokens/erin")
-    secret = await cluster.bao.read(f"certificates/alice/pebble/{kept}")
+    secret = await cluster.bao.read(f"certificates/alice/pebble/{retained}")
     assert secret is not None
     await cluster.bao.write("certificates/alice/by-hand", secret | {"name": "by-hand"})
     await cluster.bao.api("DELETE", f"secret/data/certificates/alice/pebble/{deleted}")
     await cluster.bao.api("DELETE", f"secret/data/tokens/erin/{token}")
-    async with asked.anonymous(**AS_ADMINISTRATOR) as client:
-        found = (await client.post("/api/v1/operations/resync")).raise_for_status().json()
-    assert found["certificates_changed"]["keys"] == ["alice/by-hand"]
-    assert found["certificates_gone"]["keys"] == [f"alice/pebble/{deleted}"]
-    assert found["tokens_gone"]["keys"] == [token]
+    async with via_node.anonymous(**AS_ADMINISTRATOR) as client:
+        resync_result = (await client.post("/api/v1/operations/resync")).raise_for_status().json()
+    assert resync_result["certificates_changed"]["keys"] == ["alice/by-hand"]
+    assert resync_result["certificates_gone"]["keys"] == [f"alice/pebble/{deleted}"]
+    assert resync_result["tokens_gone"]["keys"] == [token]
     for node in cluster.nodes:
-        await eventually(partial(lists, node, {(kept, ""), (kept, "by-hand")}))
+        await eventually(partial(lists, node, {(retained, ""), (retained, "by-hand")}))
         await eventually(partial(refuses, node, bearer))  # each change comes to a node by itself
 
 
 async def has_counted(node: Node, **counts: int) -> bool:
     async with node.anonymous() as client:
         text = (await client.get("/metrics")).text
-    found = {name: re.findall(rf"^acme_manager_certificate_{name}{{.*}} (\S+)$", text, re.MULTILINE) for name in counts}
-    return {name: sum(map(float, values)) for name, values in found.items()} == counts
+    samples = {
+        name: re.findall(rf"^acme_manager_certificate_{name}{{.*}} (\S+)$", text, re.MULTILINE) for name in counts
+    }
+    return {name: sum(map(float, values)) for name, values in samples.items()} == counts
 
 
 async def holds_nothing(bao: OpenBao, prefix: str) -> bool:

@@ -27,7 +27,7 @@ def a_history(**changed: Any) -> History:
             Write("three", "x", DONE),
             Write("three", "y", UNKNOWN),
         ],
-        "shown": {"n1": now, "n2": now, "n3": now},
+        "visible_states": {"n1": now, "n2": now, "n3": now},
         "stored": {"one": ["a", "b"], "two": [None], "three": ["x"]},
         "orders": [Order(url="/1", request="a", recorded=True), Order(url="/2", request="b", recorded=True)],
     }
@@ -58,11 +58,11 @@ def test_valid_history_has_no_violations() -> None:
 def test_a_write_of_unknown_outcome_may_have_been_done() -> None:
     now = {"one": "b", "three": "y"}
     stored = {"one": ["a", "b"], "two": [None], "three": ["x", "y"]}
-    assert check(a_history(shown={"n1": now, "n2": now}, stored=stored)) == []
+    assert check(a_history(visible_states={"n1": now, "n2": now}, stored=stored)) == []
 
 
 @pytest.mark.parametrize(
-    ("now", "said"),
+    ("now", "expected_message"),
     [
         ({"three": "x"}, "one is absent at n1, but"),  # lost
         ({"one": "a", "three": "x"}, "one is 'a' at n1, but"),  # replaced by something older
@@ -72,15 +72,17 @@ def test_a_write_of_unknown_outcome_may_have_been_done() -> None:
         ({"one": "b", "three": "x", "four": "q"}, "four is 'q' at n1, but its writes were none"),
     ],
 )
-def test_wrong_final_state_is_detected_on_node_and_in_storage(now: dict[str, str], said: str) -> None:
-    assert any(violation.startswith(said) for violation in check(a_history(shown={"n1": now})))
+def test_wrong_final_state_is_detected_on_node_and_in_storage(now: dict[str, str], expected_message: str) -> None:
+    assert any(violation.startswith(expected_message) for violation in check(a_history(visible_states={"n1": now})))
     stored = {"two": [None], **{key: [state] for key, state in now.items()}}
-    assert any(violation.startswith(said.replace("n1", "storage")) for violation in check(a_history(stored=stored)))
+    assert any(
+        violation.startswith(expected_message.replace("n1", "storage")) for violation in check(a_history(stored=stored))
+    )
 
 
 def test_an_unknown_write_from_before_the_last_acknowledged_one_may_not_win() -> None:
     writes = [Write("one", "a", DONE), Write("one", "b", UNKNOWN, "503, then nothing"), Write("one", "c", DONE)]
-    assert check(History(writes=writes, shown={"n1": {"one": "b"}}, stored={"one": ["a", "c", "b"]})) == [
+    assert check(History(writes=writes, visible_states={"n1": {"one": "b"}}, stored={"one": ["a", "c", "b"]})) == [
         "one is 'b' at n1, storage, but its writes were"
         "\n    'a': acknowledged\n    'b': of unknown outcome 503, then nothing\n    'c': acknowledged",
         "one became 'b' in storage after it had been 'c', which is newer",
@@ -89,7 +91,7 @@ def test_an_unknown_write_from_before_the_last_acknowledged_one_may_not_win() ->
 
 def test_node_that_differs_from_storage_is_detected() -> None:
     behind = {"one": "b", "three": "y"}
-    violations = check(a_history(shown={"n1": {"one": "b", "three": "x"}, "n2": behind}))
+    violations = check(a_history(visible_states={"n1": {"one": "b", "three": "x"}, "n2": behind}))
     assert violations == ["three is 'y' at n2 and 'x' in storage"]
 
 

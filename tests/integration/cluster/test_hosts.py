@@ -33,24 +33,24 @@ async def test_isolated_host_has_no_connectivity_until_healed(tmp_path: Path) ->
     async with open_hosts(tmp_path, ["a", "b", "c"]) as network, echoing(network):
         a, b, c = network.hosts
         await network.cut_off(a)
-        assert await heard(network, a, b) == 0
-        assert await heard(network, b, a) == 0
-        assert await heard(network, network.services, a) == 0
-        assert await heard(network, b, c) == 20
+        assert await count_received_datagrams(network, a, b) == 0
+        assert await count_received_datagrams(network, b, a) == 0
+        assert await count_received_datagrams(network, network.services, a) == 0
+        assert await count_received_datagrams(network, b, c) == 20
         await quick_round_trip(a, a)
         await network.heal()
         with trio.fail_after(PATIENCE):  # a's kernel asks for b's hardware address once a second
-            while await heard(network, a, b) < 20:
+            while await count_received_datagrams(network, a, b) < 20:
                 pass
 
 
 async def test_a_one_way_cut_lets_the_other_way_through(tmp_path: Path) -> None:
     async with open_hosts(tmp_path, ["a", "b"]) as network, echoing(network):
         a, b = network.hosts
-        assert await heard(network, a, b) == 20  # and each knows the other's hardware address now
+        assert await count_received_datagrams(network, a, b) == 20  # and each knows the other's hardware address now
         await network.one_way(a, b)
-        assert await heard(network, a, b) == 0
-        assert await heard(network, b, a) == 20
+        assert await count_received_datagrams(network, a, b) == 0
+        assert await count_received_datagrams(network, b, a) == 20
 
 
 async def test_loss_and_delay_match_the_settings(tmp_path: Path) -> None:
@@ -60,9 +60,9 @@ async def test_loss_and_delay_match_the_settings(tmp_path: Path) -> None:
         assert await quick_round_trip(a, b, below=0.5, connects=False) >= 0.2
         await network.heal()
         await network.loss(0.3)
-        assert 0.55 < await heard(network, a, b, 1000) / 1000 < 0.85
+        assert 0.55 < await count_received_datagrams(network, a, b, 1000) / 1000 < 0.85
         await network.heal()
-        assert await heard(network, a, b, 1000) == 1000
+        assert await count_received_datagrams(network, a, b, 1000) == 1000
 
 
 async def test_a_whole_megabyte_arrives_unharmed(tmp_path: Path) -> None:
@@ -91,13 +91,13 @@ async def _echo(stream: trio.SocketStream) -> None:
             await stream.send_all(data)
 
 
-async def talk(to: Place, what: bytes = b"hello") -> bytes:
+async def talk(to: Place, payload: bytes = b"hello") -> bytes:
     with trio.fail_after(PATIENCE):
         async with await trio.open_tcp_stream(to.address, PORT) as stream:
             answer = b""
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(stream.send_all, what)
-                while len(answer) < len(what):
+                nursery.start_soon(stream.send_all, payload)
+                while len(answer) < len(payload):
                     answer += await stream.receive_some()
             return answer
 
@@ -122,7 +122,7 @@ async def quick_round_trip(source: Place, to: Place, *, below: float = 0.2, conn
     return took
 
 
-async def heard(network: Network, source: Place, to: Place, count: int = 20) -> int:
+async def count_received_datagrams(network: Network, source: Place, to: Place, count: int = 20) -> int:
     """How many of so many datagrams arrive."""
     with to.here():
         ear = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)

@@ -23,18 +23,18 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
         async with open_cluster(tmp_path, common=common, flags=("-check-issuer-interval=1s",)) as cluster:
             leader = await cluster.wait_for_leader()
 
-            async def all_told() -> bool:
+            async def all_notified() -> bool:
                 return box.told("Issuer", leader.name) == [expected, expected]
 
             with case("the leader is killed when messages have arrived, but before it hears of that"):
                 box.unheard = "Issuer"
                 cluster.to_ca.plan(HangUp(), times=10**6)
                 expected = {"Issuer pebble is unavailable": 1}
-                await eventually(all_told)
+                await eventually(all_notified)
                 leader.program.kill()
                 box.unheard = "-"
                 expected = {**DOWN, f"No contact with {leader.name}": 1}
-                await eventually(all_told)
+                await eventually(all_notified)
                 for sent in (box.mails, box.posts):  # what may have been lost came again, as the same message
                     assert (
                         len(
@@ -46,7 +46,7 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
             with case("it is over"):
                 cluster.to_ca.heal()
                 expected |= {f"Resolved: {title}": 1 for title in DOWN}
-                await eventually(all_told)
+                await eventually(all_notified)
 
 
 @pytest.mark.long
@@ -62,10 +62,10 @@ async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_
         before = len(box.posts)
         await cluster.bao.seal()
 
-        async def told() -> bool:
+        async def is_notified() -> bool:
             return len(box.posts) > before
 
-        await eventually(told)
+        await eventually(is_notified)
         await trio.sleep(3)  # the others have looked by then, and say nothing
         ((notification, id),) = box.posts[before:]
         assert notification == title

@@ -18,7 +18,7 @@ from tests.parts.node import AS_ADMINISTRATOR, Node
 
 FLEET = 20
 LONG = 180.0  # seconds, on a busy machine
-AT_ONCE = 8  # requests; more wedge Pebble
+MAX_CONCURRENT_REQUESTS = 8  # requests; more wedge Pebble
 OPERATIONS = "/api/v1/operations"
 METADATA = "/api/v1/certificate/metadata"
 
@@ -54,9 +54,9 @@ async def test_a_fleet_is_replaced_once_and_its_old_certificates_revoked_though_
 
 
 async def make(node: Node) -> None:
-    limit = trio.CapacityLimiter(AT_ONCE)
+    limit = trio.CapacityLimiter(MAX_CONCURRENT_REQUESTS)
 
-    async def one(client: httpx.AsyncClient, number: int) -> None:
+    async def create_certificate(client: httpx.AsyncClient, number: int) -> None:
         async with limit:
             body = {"issuer": "pebble", "domain": f"f{number}.{ZONE}"}
             answer = await client.post("/api/v1/certificate", json=body)
@@ -64,7 +64,7 @@ async def make(node: Node) -> None:
 
     async with node.client() as client, trio.open_nursery() as nursery:
         for number in range(FLEET):
-            nursery.start_soon(one, client, number)
+            nursery.start_soon(create_certificate, client, number)
 
 
 async def shows_all(node: Node) -> bool:

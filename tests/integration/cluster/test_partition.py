@@ -9,7 +9,7 @@ import httpx
 import pytest
 import trio
 
-from tests.integration.cluster.asking import new_token, path_of, tokens_shown_by, until_written, wish
+from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by, until_written
 from tests.integration.site import case, eventually
 from tests.parts.cluster import Cluster, leader_told_by, open_cluster
 from tests.parts.hosts import Network, open_hosts
@@ -21,22 +21,22 @@ HOSTS = ["n1", "n2", "n3"]
 
 async def test_cluster_survives_network_partitions(tmp_path: Path) -> None:
     async with open_hosts(tmp_path, HOSTS) as network, open_cluster(tmp_path, network=network) as cluster:
-        for what in (
+        for scenario in (
             a_leader_that_is_cut_off_stops_writing_before_the_majority_begins,
             what_was_deleted_meanwhile_stays_deleted_when_a_node_comes_back,
-            a_node_that_is_heard_but_hears_nothing_does_not_disturb_the_others,
+            a_node_that_sends_but_cannot_receive_does_not_disturb_the_others,
             a_slow_and_lossy_network_is_enough_to_write,
         ):
-            with case(what.__name__):
+            with case(scenario.__name__):
                 await cluster.wait_until_formed()
-                await what(network, cluster)
+                await scenario(network, cluster)
 
 
 async def a_leader_that_is_cut_off_stops_writing_before_the_majority_begins(network: Network, cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
     majority = cluster.others(leader)
     async with leader.client() as client:
-        created = await client.post("/api/v1/certificate", json=wish("www.example.test"))
+        created = await client.post("/api/v1/certificate", json=certificate_request("www.example.test"))
         assert created.status_code == 201, created.text
     await network.cut_off(leader.program.place)
     token = await until_written(majority[0])
@@ -57,7 +57,7 @@ async def what_was_deleted_meanwhile_stays_deleted_when_a_node_comes_back(networ
     token = (await new_token(follower)).json()["id"]
     async with follower.client() as client:
         for domain in ("stays.example.test", "goes.example.test"):
-            created = await client.post("/api/v1/certificate", json=wish(domain))
+            created = await client.post("/api/v1/certificate", json=certificate_request(domain))
             assert created.status_code == 201, created.text
     await eventually(partial(holds, alone, "goes.example.test", token))
     await network.cut_off(alone.program.place)
@@ -79,9 +79,7 @@ async def what_was_deleted_meanwhile_stays_deleted_when_a_node_comes_back(networ
     assert await cluster.bao.read("certificates/alice/pebble/goes.example.test") is None
 
 
-async def a_node_that_is_heard_but_hears_nothing_does_not_disturb_the_others(
-    network: Network, cluster: Cluster
-) -> None:
+async def a_node_that_sends_but_cannot_receive_does_not_disturb_the_others(network: Network, cluster: Cluster) -> None:
     leader = await cluster.wait_for_leader()
     deaf, other = cluster.others(leader)
     for place in network.everybody:

@@ -20,7 +20,7 @@ import trio
 
 from acme_manager.domain.renewal_plan import compute_jitter_fraction
 from acme_manager.util.concurrency import run_in_background
-from tests.integration.cluster.asking import metadata, no_order_is_left, path_of, wish
+from tests.integration.cluster.asking import certificate_request, metadata, no_order_is_left, path_of
 from tests.integration.cluster.clients import OWNER, Reader
 from tests.integration.cluster.observers import OrderBook
 from tests.integration.site import eventually, leaf
@@ -53,7 +53,7 @@ class Watcher(Reader):
 
     paths: list[str] = attrs.field(kw_only=True)
 
-    async def _look(self) -> str | None:
+    async def _read_once(self) -> str | None:
         try:
             async with self.node.client() as client:
                 for path in tuple(self.paths):
@@ -106,7 +106,7 @@ def early_names() -> Iterator[str]:
 
 async def make(cluster: Cluster, domain: str, *, by_caller: bool) -> None:
     """Ask for a certificate, with the caller's key or one that the server makes, and wait until all nodes have it."""
-    body = wish(domain) if by_caller else {"issuer": "pebble", "domain": domain}
+    body = certificate_request(domain) if by_caller else {"issuer": "pebble", "domain": domain}
     async with cluster.nodes[0].client() as client:
         answer = await client.post("/api/v1/certificate", json=body)
     assert answer.status_code == 201, answer.text
@@ -149,13 +149,13 @@ async def at_rest(cluster: Cluster, book: OrderBook, domains: list[str]) -> bool
         for domain in domains
     ]
     serials_by_node = [{entry["domain"]: entry["serial"] for entry in await metadata(node)} for node in cluster.nodes]
-    issued = sum(one["renewal_count"] + 1 for one in stored.values())
+    issued = sum(record["renewal_count"] + 1 for record in stored.values())
     return (
         all(
             node_serials == {domain: secret["serial"] for domain, secret in stored.items()}
             for node_serials in serials_by_node
         )
-        and issued == sum(one["current_version"] for one in versions)
+        and issued == sum(version_metadata["current_version"] for version_metadata in versions)
         and issued == sum(order.recorded for order in book.orders)
         and await no_order_is_left(cluster)
         and not any([await cluster.dns.txt(f"_acme-challenge.{domain}") for domain in domains])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from tests.integration.cluster.asking import new_token, path_of, tokens_shown_by, until_written, wish
+from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by, until_written
 from tests.integration.site import case, eventually
 from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import Node
@@ -13,17 +13,17 @@ from tests.parts.node import Node
 
 async def test_a_sealed_vault_stops_writes_and_nothing_else(tmp_path: Path) -> None:
     async with open_cluster(tmp_path, vault={"retry_max": 1}) as cluster:
-        for what in (
-            it_leaves_reads_and_says_why_writes_fail,
+        for scenario in (
+            reads_continue_and_write_errors_give_the_reason,
             a_leader_that_dies_meanwhile_is_followed_when_it_is_back,
         ):
-            with case(what.__name__):
-                await what(cluster)
+            with case(scenario.__name__):
+                await scenario(cluster)
 
 
-async def it_leaves_reads_and_says_why_writes_fail(cluster: Cluster) -> None:
+async def reads_continue_and_write_errors_give_the_reason(cluster: Cluster) -> None:
     async with cluster.nodes[0].client() as client:
-        public = await client.post("/api/v1/certificate", json=wish("public.example.test"))
+        public = await client.post("/api/v1/certificate", json=certificate_request("public.example.test"))
         assert public.status_code == 201, public.text
         made = {"issuer": "pebble", "domain": "private.example.test"}
         assert (await client.post("/api/v1/certificate", json=made)).status_code == 201
@@ -38,7 +38,7 @@ async def it_leaves_reads_and_says_why_writes_fail(cluster: Cluster) -> None:
             with_key = await client.get(path_of("private.example.test"))
             assert with_key.status_code == 503, with_key.text
             assert with_key.json()["type"].endswith("/storage-unavailable")
-            refused = await client.post("/api/v1/certificate", json=wish("new.example.test"))
+            refused = await client.post("/api/v1/certificate", json=certificate_request("new.example.test"))
             assert refused.status_code == 503, refused.text
             assert refused.json()["type"].endswith("/storage-unavailable")
             detail = refused.json()["detail"]

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from acme_manager.storage.keys import IDENTITY
-from tests.integration.cluster.asking import new_token, path_of, tokens_shown_by, wish
+from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by
 from tests.integration.site import case, eventually
 from tests.parts.cluster import members_told_by, open_cluster, stop_gracefully
 from tests.parts.node import AS_ADMINISTRATOR, Node
@@ -21,7 +21,7 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
         first, second, _ = cluster.nodes
         async with first.client() as client:
             for domain in ("kept.example.test", "revoked.example.test"):
-                assert (await client.post("/api/v1/certificate", json=wish(domain))).status_code == 201
+                assert (await client.post("/api/v1/certificate", json=certificate_request(domain))).status_code == 201
 
         with case("a snapshot is restored"):
             data, snapshot = cluster.bao.program.folder / "data", tmp_path / "snapshot"
@@ -32,7 +32,9 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
             async with first.client() as client:
                 path = path_of("revoked.example.test") + "?revoke=true"
                 await eventually(lambda: succeeds(client.delete(path)))
-                assert (await client.post("/api/v1/certificate", json=wish("lost.example.test"))).status_code == 201
+                assert (
+                    await client.post("/api/v1/certificate", json=certificate_request("lost.example.test"))
+                ).status_code == 201
             # Until it is noted, only this leader knows of the change, and another one may lead once storage is back.
             await eventually(partial(is_noted, cluster.bao, "lost.example.test"))
             await cluster.bao.stop()
@@ -40,7 +42,7 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
             shutil.copytree(snapshot, data)
             await cluster.bao.start()
             for node in cluster.nodes:
-                await eventually(partial(tells, node, "restored"))
+                await eventually(partial(readiness_reports, node, "restored"))
                 status = (await parts_of(node))["restored"]
                 assert "that reappeared after deletion or revocation: 1 (alice/pebble/revoked.example.test)" in status
                 assert "certificates lost: 1 (alice/pebble/lost.example.test)" in status
@@ -53,7 +55,7 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
                 node.use(other)
                 await stop_gracefully(node)
                 await cluster.start(node, ready=False)
-                await eventually(partial(tells, node, "ring", "is not the cluster's"))
+                await eventually(partial(readiness_reports, node, "ring", "is not the cluster's"))
                 refused = await new_token(node)
                 assert (refused.status_code, refused.json()["type"]) == (503, "/problems/wrong-storage")
                 for address in (other.url, cluster.to_bao.url):  # for the log only
@@ -75,7 +77,7 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
 
         with case("one node looks for tokens elsewhere in the same storage"):
             await restart_with_tokens_elsewhere(first)
-            await eventually(partial(tells, first, "ring", "storage.vault.token_prefix"))
+            await eventually(partial(readiness_reports, first, "ring", "storage.vault.token_prefix"))
 
 
 async def restart_with_tokens_elsewhere(node: Node) -> None:
@@ -97,13 +99,13 @@ async def parts_of(node: Node) -> dict[str, str]:
         return dict((await client.get("/ready", timeout=PATIENCE)).json()["parts"])
 
 
-async def tells(node: Node, part: str, what: str = "") -> bool:
-    return what in (await parts_of(node)).get(part, "ok" if what else "") and part in await parts_of(node)
+async def readiness_reports(node: Node, part: str, text: str = "") -> bool:
+    return text in (await parts_of(node)).get(part, "ok" if text else "") and part in await parts_of(node)
 
 
 async def takes_a_token(node: Node) -> bool:
     return (await new_token(node)).is_success
 
 
-async def succeeds(asked: object) -> bool:
-    return (await asked).is_success  # type: ignore[misc]
+async def succeeds(request: object) -> bool:
+    return (await request).is_success  # type: ignore[misc]

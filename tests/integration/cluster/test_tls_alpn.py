@@ -5,7 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from pathlib import Path
 
-from tests.integration.cluster.asking import wish
+from tests.integration.cluster.asking import certificate_request
 from tests.integration.site import csr_for, names
 from tests.parts.cluster import open_cluster
 from tests.parts.program import EVERYWHERE, free_port
@@ -27,7 +27,7 @@ async def test_nodes_authenticated_by_ring_key_validate_a_name_and_an_address(tm
         follower, other = cluster.others(leader)
         name, address = f"{follower.name}.example.test", other.program.place.address
         csr = csr_for(name, address)
-        body = wish(name, "web", san=address, http_challenge="tls-alpn-01") | {"csr": csr}
+        body = certificate_request(name, "web", san=address, http_challenge="tls-alpn-01") | {"csr": csr}
         async with follower.client(await other.new_token()) as client:
             answer = await client.post("/api/v1/certificate", json=body)
         assert answer.is_success, answer.text

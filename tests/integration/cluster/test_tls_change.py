@@ -45,8 +45,8 @@ class Clients:
     failed: list[str] = attrs.field(factory=list, init=False)
     over: bool = attrs.field(default=False, init=False)
 
-    async def call(self, node: Node, *, kept: bool) -> None:
-        """With `kept`, use the same connection for as long as the server allows it."""
+    async def call(self, node: Node, *, keep_alive: bool) -> None:
+        """With `keep_alive`, use the same connection for as long as the server allows it."""
         while not self.over:
             tls = build_pinned_tls_context(self.pins) if self.pins else False
             async with httpx.AsyncClient(verify=tls, trust_env=False, timeout=60) as client:
@@ -54,7 +54,7 @@ class Clients:
                 while url == self.urls[node.name] and not self.over:
                     await self._change(client, url, node.name)
                     await trio.sleep(PAUSE)
-                    if not kept:
+                    if not keep_alive:
                         break
 
     async def _change(self, client: httpx.AsyncClient, url: str, name: str) -> None:
@@ -70,15 +70,15 @@ class Clients:
 
     async def go_on(self, *urls: str) -> None:
         """Return when some more have been served at each of these."""
-        wanted = {url: self.done[url] + 3 for url in urls}
+        target_counts = {url: self.done[url] + 3 for url in urls}
 
         async def served() -> bool:
-            return all(self.done[url] >= number for url, number in wanted.items())
+            return all(self.done[url] >= number for url, number in target_counts.items())
 
         await eventually(served)
 
 
-async def urls_told_by(node: Node) -> set[str]:
+async def member_urls_reported_by(node: Node) -> set[str]:
     return {str(member["url"]) for member in (await members_told_by(node)).values()}
 
 
@@ -95,8 +95,8 @@ async def test_no_request_fails_while_a_cluster_changes_to_https(tmp_path: Path,
         secure = {name: url.replace("http:", "https:") for name, url in plain.items()}
         clients = Clients(dict(plain))
         for node in cluster.nodes:
-            for kept in (True, False):
-                nursery.start_soon(partial(clients.call, node, kept=kept))
+            for keep_alive in (True, False):
+                nursery.start_soon(partial(clients.call, node, keep_alive=keep_alive))
         await clients.go_on(*plain.values())
 
         leader = await cluster.wait_for_leader()
@@ -130,7 +130,7 @@ async def finish(cluster: Cluster, clients: Clients, secure: dict[str, str]) -> 
         async def strict(node: Node = node) -> bool:
             async with httpx.AsyncClient(verify=False, trust_env=False) as client:
                 answer = await client.get(f"{node.url.replace('https:', 'http:')}/health")
-            return answer.status_code == 400 and await urls_told_by(node) == set(secure.values())
+            return answer.status_code == 400 and await member_urls_reported_by(node) == set(secure.values())
 
         await eventually(strict)
     await clients.go_on(*secure.values())
@@ -141,11 +141,11 @@ async def change_key(cluster: Cluster, clients: Clients) -> None:
     clients.pins = tuple(ServerIdentity(secret).pin for secret in (SECRET, ANOTHER))
     for node in cluster.nodes:
         configure(node, {"secret": base64.b64encode(ANOTHER).decode()})
-        await eventually(partial(tells, node, f'tls_key="{ServerIdentity(ANOTHER).pin}"'))
+        await eventually(partial(log_contains, node, f'tls_key="{ServerIdentity(ANOTHER).pin}"'))
         await clients.go_on(*clients.urls.values())
 
 
-async def tells(node: Node, text: str) -> bool:
+async def log_contains(node: Node, text: str) -> bool:
     """Whether it is in a node's log."""
     return text in node.program.log()
 

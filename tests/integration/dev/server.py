@@ -18,7 +18,7 @@ from tests.parts.program import Process
 from tests.parts.zygote import current
 
 SERVER = Path(sys.executable).with_name("acme-manager-server")
-PATIENCE = 120.0  # seconds, on a busy machine
+TIMEOUT_SECONDS = 120.0  # seconds, on a busy machine
 READY = "Press Ctrl-C to stop the server."
 
 
@@ -26,17 +26,17 @@ class DevServer:
     """A running development server, with its output so far."""
 
     def __init__(self, process: Process, output: trio.lowlevel.FdStream) -> None:
-        self.process, self.said, self._output = process, "", output
+        self.process, self.output_text, self._output = process, "", output
 
     async def listen(self, *, until: str = "") -> None:
         """Read output until it contains `until`, or until the process exits."""
-        with trio.fail_after(PATIENCE):
-            while not until or until not in self.said:
+        with trio.fail_after(TIMEOUT_SECONDS):
+            while not until or until not in self.output_text:
                 chunk = await self._output.receive_some()
                 if not chunk:
-                    assert not until, self.said
+                    assert not until, self.output_text
                     return
-                self.said += chunk.decode()
+                self.output_text += chunk.decode()
 
     @property
     def openbao(self) -> int:
@@ -47,13 +47,13 @@ class DevServer:
     @property
     def curl_lines(self) -> list[str]:
         """The curl commands that the server has printed."""
-        return re.findall(r"^ +(curl .+)$", self.said, re.MULTILINE)
+        return re.findall(r"^ +(curl .+)$", self.output_text, re.MULTILINE)
 
     @property
     def variables(self) -> dict[str, str]:
         """The shell variables that the examples in the manual use."""
-        (url,) = re.findall(r"^  Web UI +(\S+)/ui/", self.said, re.MULTILINE)
-        token, api_key = re.findall(r"^  (?:API token|Admin API key) +(\S+)$", self.said, re.MULTILINE)
+        (url,) = re.findall(r"^  Web UI +(\S+)/ui/", self.output_text, re.MULTILINE)
+        token, api_key = re.findall(r"^  (?:API token|Admin API key) +(\S+)$", self.output_text, re.MULTILINE)
         return {"URL": url, "TOKEN": token, "API_KEY": api_key}
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
@@ -64,7 +64,7 @@ class DevServer:
     async def ended(self) -> int:
         """Wait for the end and return its status."""
         await self.listen()
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT_SECONDS)
 
 
 @asynccontextmanager
@@ -87,7 +87,7 @@ async def dev_server(tmp: Path, *options: str, command: bool = False) -> AsyncIt
         finally:
             if process.poll() is None:
                 os.kill(process.pid, signal.SIGKILL)
-                process.wait(PATIENCE)
+                process.wait(TIMEOUT_SECONDS)
 
 
 def start(arguments: Sequence[str], environ: Mapping[str, str], folder: Path, output: int, *, command: bool) -> Process:

@@ -16,7 +16,7 @@ import trio
 from acme_manager.ports.issuance import IssuanceStep
 from scripts.manual import pages
 from tests.integration.dev.processes import until_gone
-from tests.integration.dev.server import PATIENCE, READY, SERVER, dev_server
+from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, dev_server
 from tests.integration.site import case
 from tests.parts.manual import run_for_dev
 from tests.parts.program import free_port
@@ -37,16 +37,16 @@ async def test_first_certificate_is_issued_and_printed_and_documented_commands_w
     async with dev_server(tmp_path / "tmp", command=True) as server:
         await server.listen(until=READY)
         for word in ("HTTP_PROXY", "VAULT_NAMESPACE", "does not work"):
-            assert word not in server.said
-        steps = re.findall(r"^demo\.example\.test: (.+?) [0-9.]+ s$", server.said, re.MULTILINE)
+            assert word not in server.output_text
+        steps = re.findall(r"^demo\.example\.test: (.+?) [0-9.]+ s$", server.output_text, re.MULTILINE)
         assert steps == [step.value for step in IssuanceStep if step is not IssuanceStep.REVOKED]
-        assert "names    demo.example.test" in server.said
-        assert "issuer   ACME Manager development root" in server.said
+        assert "names    demo.example.test" in server.output_text
+        assert "issuer   ACME Manager development root" in server.output_text
         issue, read = server.curl_lines
         issued = await paste(issue)
         assert issued["domain"] == "www.example.test"
         assert (await paste(read))["cert"] == issued["cert"]
-        (certbot,) = re.findall(r"^ +(REQUESTS_CA_BUNDLE=(?:.+\\\n)+.+)$", server.said, re.MULTILINE)
+        (certbot,) = re.findall(r"^ +(REQUESTS_CA_BUNDLE=(?:.+\\\n)+.+)$", server.output_text, re.MULTILINE)
         path = f"{SERVER.parent}:{os.environ['PATH']}"  # where the tests have their certbot
         done = await trio.run_process(
             ["bash", "-c", certbot], capture_stdout=True, capture_stderr=True, env={"PATH": path}
@@ -71,7 +71,7 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
         await second.listen(until=READY)
         assert (await paste(first.curl_lines[1]))["cert"] == issued["cert"]
         assert second.curl_lines == first.curl_lines
-        assert "demo.example.test" not in second.said
+        assert "demo.example.test" not in second.output_text
         assert await second.stop(signal.SIGINT) == 0
     assert left_in(tmp_path / "tmp") == []
     ports = {int(port) for name, port in json.loads(state_of(tmp_path)).items() if name.endswith("_port")}
@@ -80,12 +80,12 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
             await nursery.start(partial(trio.serve_tcp, hang_up, port, host="127.0.0.1"))
         async with dev_server(tmp_path / "tmp", *options, "-dev.first-certificate=late.example.test") as third:
             await third.listen(until=READY)
-            assert "names    late.example.test" in third.said
+            assert "names    late.example.test" in third.output_text
             assert (await paste(third.curl_lines[1].replace("www.", "demo.")))["domain"] == "demo.example.test"
             with case("a killed server leaves no OpenBao running"):
                 openbao = third.openbao
                 os.kill(third.process.pid, signal.SIGKILL)
-                third.process.wait(PATIENCE)
+                third.process.wait(TIMEOUT_SECONDS)
                 await until_gone(openbao)
         nursery.cancel_scope.cancel()
 
@@ -100,25 +100,25 @@ async def hang_up(stream: trio.SocketStream) -> None:
 
 async def test_a_signal_during_the_start_cleans_up_too(tmp_path: Path) -> None:
     async with dev_server(tmp_path / "tmp") as server:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(TIMEOUT_SECONDS):
             while not list((tmp_path / "tmp").glob("*/storage/log")):  # noqa: ASYNC110 there is no event to wait for
                 await trio.sleep(0.005)
-        assert await server.stop() == 0, server.said
+        assert await server.stop() == 0, server.output_text
     assert left_in(tmp_path / "tmp") == []
 
 
 async def test_a_signal_before_it_is_ready_ends_it_quietly(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     async with dev_server(tmp_path / "tmp", f"-server.listen-address={address}") as server, httpx.AsyncClient() as asks:
-        with trio.fail_after(PATIENCE):
+        with trio.fail_after(TIMEOUT_SECONDS):
             while True:
                 with suppress(httpx.TransportError):
                     await asks.get(f"http://{address}/ready")
                     break
                 await trio.sleep(0.005)
         assert await server.stop(signal.SIGINT) == 0
-    assert "Error" not in server.said
-    assert "Press Ctrl-C" not in server.said
+    assert "Error" not in server.output_text
+    assert "Press Ctrl-C" not in server.output_text
 
 
 async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
@@ -128,6 +128,6 @@ async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
     flags = (f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}")
     async with dev_server(tmp_path / "tmp", *flags, "-dev.first-certificate=*.*.example.test") as server:
         await server.listen(until=READY)
-        assert "The first certificate was not issued: POST /api/v1/certificate returned 400" in server.said
+        assert "The first certificate was not issued: POST /api/v1/certificate returned 400" in server.output_text
         assert (await paste(server.curl_lines[0]))["domain"] == "www.example.test"
         assert await server.stop() == 0

@@ -58,7 +58,7 @@ class Site:
     def solver(self, **power: str) -> Dns01Solver:
         return self.solvers(**power).create_solver(AUTO)
 
-    async def shown(self) -> list[set[str]]:
+    async def txt_values(self) -> list[set[str]]:
         return [await self.bind.txt(NAME), await self.power.txt(NAME)]
 
 
@@ -77,17 +77,17 @@ async def test_each_provider_gets_the_record_and_any_process_removes_both(site: 
     assert [record["credentials"] for record in traces] == ["ours", "theirs"]
     value = {traces[0]["value"]}
     async with solver.present(traces):
-        assert await site.shown() == [value, value]
-    assert await site.shown() == [set(), set()]
+        assert await site.txt_values() == [value, value]
+    assert await site.txt_values() == [set(), set()]
 
     for record in traces:  # as by a process that died then
         choice = next(
             choice for choice in solver.select_provider_bindings(NAME) if choice.credentials == record["credentials"]
         )
         await (await solver.get_provider_for_binding(choice, NAME)).put_txt(NAME, record["value"])
-    assert await site.shown() == [value, value]
+    assert await site.txt_values() == [value, value]
     await site.solver().remove_records([dict(record) for record in traces])
-    assert await site.shown() == [set(), set()]
+    assert await site.txt_values() == [set(), set()]
 
 
 async def test_preflight_has_a_finding_for_each_provider(site: Site) -> None:
@@ -120,4 +120,4 @@ async def test_timeout_error_includes_the_providers_failure(site: Site, forward_
     ):
         async with solver.present(await solver.plan_records([WWW])):
             pytest.fail("half of the world can't see it")
-    assert await site.shown() == [set(), set()]
+    assert await site.txt_values() == [set(), set()]

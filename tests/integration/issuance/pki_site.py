@@ -19,7 +19,7 @@ from acme_manager.util.clock import SystemClock
 from tests.fakes.storage import MemoryStorage
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.openbao import OpenBao, openbao
-from tests.unit.acme_server.world import House, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, open_acme_test_server
 from tests.unit.api.world import Api
 
 POLICY = """
@@ -70,7 +70,7 @@ async def open_engines(bao):
 @attrs.frozen(kw_only=True)
 class PkiSite:
     bao: OpenBao
-    house: House
+    acme_server: AcmeTestServer
     api: Api
     make_issuer: object
 
@@ -86,7 +86,9 @@ class PkiSite:
 
     async def call(self, method, path, headers, **body):
         """Send a request to /api/v1/certificate, and return status and JSON."""
-        response = await self.house.http.open(f"/api/v1/certificate{path}", method=method, json=body, headers=headers)
+        response = await self.acme_server.http.open(
+            f"/api/v1/certificate{path}", method=method, json=body, headers=headers
+        )
         return response.status_code, await response.get_json()
 
     async def signed_leaves(self, engine="pki"):
@@ -106,11 +108,11 @@ async def open_pki_site(folder):
     async with (
         openbao(folder) as bao,
         open_engines(bao) as make_issuer,
-        open_acme_test_server(clock=SystemClock()) as house,
+        open_acme_test_server(clock=SystemClock()) as acme_server,
     ):
         await create_engine(bao)
-        api = Api(world=house.world, services=house.world.services, app=house.http.app)
-        site = PkiSite(bao=bao, house=house, api=api, make_issuer=make_issuer)
+        api = Api(world=acme_server.world, services=acme_server.world.services, app=acme_server.http.app)
+        site = PkiSite(bao=bao, acme_server=acme_server, api=api, make_issuer=make_issuer)
         site.configure("private")
         with api.services.catalogue.watch_state():
             yield site

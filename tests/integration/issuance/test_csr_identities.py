@@ -109,8 +109,8 @@ class Paths:
         assert page.status in {303, 400}, page.text
         id = CertificateId("alice", "private", name)
         with suppress(AcmeManagerError):
-            await self.site.house.world.certificates.wait_for_order(id)
-        return self.site.house.world.state.certificates.get(id.key) is not None
+            await self.site.acme_server.world.certificates.wait_for_order(id)
+        return self.site.acme_server.world.state.certificates.get(id.key) is not None
 
     async def acme(self, name, csr):
         _, order = await self.acme_client.order(name, issuer="private")
@@ -122,7 +122,7 @@ class Paths:
         with without_csr_checks():
             if not await self.send("POST", name, csr, issuer="test"):
                 return False
-        world = self.site.house.world
+        world = self.site.acme_server.world
         stored, version = await world.issuing.store.read_version(CertificateId("alice", name=name))
         at_private_ca = replace(stored.certificate, issuer="private")
         await world.issuing.store.write(attrs.evolve(stored, certificate=at_private_ca), expected=version)
@@ -133,7 +133,7 @@ class Paths:
 async def open_paths(site):
     headers = site.api.token(domains=(f"*{ZONE}",))
     browser = await Browser(site.api).log_in(headers["Authorization"].removeprefix("Bearer "))
-    return Paths(site, headers, browser, await site.house.registered(username="bob", domains=(f"*{ZONE}",)))
+    return Paths(site, headers, browser, await site.acme_server.registered(username="bob", domains=(f"*{ZONE}",)))
 
 
 def foreign_identities(certificate):
@@ -180,7 +180,7 @@ async def test_validation_alone_stops_a_csr_that_passes_all_checks(tmp_path):
                 assert not await paths.api(name, csr)
         leaves = await site.signed_leaves()
         assert [(bool(foreign_identities(leaf)), revoked) for leaf, revoked in leaves] == [(True, True)] * len(attempts)
-        assert len(site.house.world.state.certificates) == 0
+        assert len(site.acme_server.world.state.certificates) == 0
 
         for attribute, text in ((csrs.UID, "UID=root"), (csrs.SERIAL_NUMBER, "serialNumber=root")):
             csr = csrs.as_parameter(csrs.build_csr([own, csrs.rdn((attribute, "root"))]))

@@ -55,7 +55,7 @@ async def issue_some(site, headers):
 
 async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, monkeypatch):
     async with open_pki_site(tmp_path) as site:
-        world, admin = site.house.world, await administrator(site.api)
+        world, admin = site.acme_server.world, await administrator(site.api)
         revocations = world.removal.revocations
         misissued = await issue_some(site, site.api.token())
         scan = IdentityScan(base=world.base, revocations=revocations)

@@ -21,14 +21,14 @@ from tests.parts.pebble import pebble
 class RateLimitFault:
     """Allows seven requests per second. Also rejects the eighth request, so that a slow machine sees a rejection."""
 
-    asked: int = 0
+    request_count: int = 0
     taken: list[float] = attrs.field(factory=list)
     refused: int = 0
 
     async def apply(self, forward: Forward) -> Reply:
-        self.asked += 1
+        self.request_count += 1
         self.taken = [at for at in self.taken if at > trio.current_time() - 1]
-        if len(self.taken) == 7 or self.asked == 8:
+        if len(self.taken) == 7 or self.request_count == 8:
             self.refused += 1
             return Reply(status=429)
         self.taken.append(trio.current_time())

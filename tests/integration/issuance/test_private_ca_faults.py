@@ -68,7 +68,7 @@ FAULTS = {
 
 
 async def alerts_after_health_check(site):
-    world = site.house.world
+    world = site.acme_server.world
     await IssuerHealthChecker(
         world.base.issuers, world.findings, world.issuing.store, WakeupEvent()
     ).check_all_issuers()
@@ -81,7 +81,7 @@ async def alerts_after_health_check(site):
 
 async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fallback(tmp_path):
     async with open_pki_site(tmp_path) as site:
-        headers, world = site.api.token(), site.house.world
+        headers, world = site.api.token(), site.acme_server.world
         await create_engine(site.bao, "spare")
         site.configure("spare", engine="spare")
         assert (await site.call("POST", "", headers, **SHOP))[0] == 201
@@ -118,7 +118,7 @@ async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fall
 
 
 async def check_roles(site, headers):
-    world = site.house.world
+    world = site.acme_server.world
     with case("a name that the role forbids is not taken to the fallback"):
         await site.bao.api("POST", "pki/roles/open", {"allowed_domains": "example.org", "key_type": "any"})
         status, problem = await site.call("POST", "/renew", headers, **SHOP)
@@ -151,12 +151,12 @@ async def check_roles(site, headers):
 
 async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_stays(tmp_path):
     async with open_pki_site(tmp_path) as site:
-        headers, world = site.api.token(), site.house.world
+        headers, world = site.api.token(), site.acme_server.world
         role = {**OPEN_ROLE, "organization": "Example", "ou": "Shop", "country": "DE"}
         await site.bao.api("POST", "pki/roles/open", role)
         _, good = await site.call("POST", "", headers, **SHOP, san="*.shop.example.com")
         assert leaf(good).subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME), "the role may add attributes"
-        acme_client = await site.house.registered(username="bob")
+        acme_client = await site.acme_server.registered(username="bob")
         await site.bao.api("POST", "pki/roles/open", {**role, "use_csr_sans": False})
 
         requests = [
@@ -229,7 +229,7 @@ async def test_lifetimes_follow_request_and_issuer_and_shortening_is_reported(tm
         page = await (await administrator(site.api)).get("certificate?owner=alice&issuer=limited&domain=n2.example.com")
         assert "Lifetime shortened The certificate is valid for 30 days" in page.text
 
-        acme_client = await site.house.registered(username="bob")
+        acme_client = await site.acme_server.registered(username="bob")
         cases = [("private", 1, 1), ("limited", 180, 180), ("limited", 1000, 720), ("private", 5000, 2160)]
         for number, (issuer, hours, granted) in enumerate(cases):
             with case(f"notAfter in {hours} hours from {issuer}"):

@@ -68,7 +68,7 @@ async def test_owner_is_served_before_full_load_after_cluster_restart(tmp_path: 
 async def listed(node: Node) -> list[dict[str, Any]]:
     async with node.client() as client:
         answer = (await client.get("/api/v1/certificate/metadata")).raise_for_status()
-    return sorted(answer.json(), key=lambda one: str(one["domain"]))
+    return sorted(answer.json(), key=lambda certificate: str(certificate["domain"]))
 
 
 async def opens(node: Node) -> bool:

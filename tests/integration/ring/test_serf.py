@@ -52,21 +52,21 @@ class Ours:
     async def shows(self, name: str, status: str) -> None:
         await until(lambda: self.status(name) == status)
 
-    def counted(self, what: str) -> int:
-        return int(self.ring.get_statistics()["membership"][what])
+    def counted(self, counter: str) -> int:
+        return int(self.ring.get_statistics()["membership"][counter])
 
 
-async def until(found: Callable[[], bool]) -> None:
+async def until(condition: Callable[[], bool]) -> None:
     with trio.fail_after(PATIENCE):
-        while not found():  # noqa: ASYNC110 what is looked for sets no event
+        while not condition():  # noqa: ASYNC110 what is looked for sets no event
             await trio.sleep(0.02)
 
 
-async def unchanged(look: Callable[[], object], seconds: float) -> None:
+async def unchanged(read_value: Callable[[], object], seconds: float) -> None:
     """Wait for so many seconds in which nothing changes. On a busy machine, answers to some probes come late."""
     with trio.fail_after(10 * seconds):
         before = None
-        while (current := look()) != before:
+        while (current := read_value()) != before:
             before = current
             await trio.sleep(seconds)
 
@@ -117,16 +117,16 @@ async def test_no_false_suspicion_in_20_seconds_of_probes(tmp_path: Path) -> Non
             await second.shows("ours", "alive")
             await node.shows("serf1", "alive")
 
-            def troubles() -> list[object]:
+            def list_failures() -> list[object]:
                 lines = [line for agent in (first, second) for line in agent.program.log().splitlines()]
-                complaints = [line for line in lines if "[ERR]" in line or "[WARN]" in line]
+                error_lines = [line for line in lines if "[ERR]" in line or "[WARN]" in line]
                 failure_counters = ("probes_failed", "probes_by_tcp", "suspicions", "refutations")
-                return [line for line in complaints if "Suspect" in line or "memberlist" in line] + [
-                    node.counted(what) for what in failure_counters
+                return [line for line in error_lines if "Suspect" in line or "memberlist" in line] + [
+                    node.counted(counter) for counter in failure_counters
                 ]
 
             before = node.counted("probes")
-            await unchanged(troubles, 20)
+            await unchanged(list_failures, 20)
             assert node.counted("probes") >= before + 15
             assert node.counted("refused") == node.counted("unreadable") == 0
             assert node.ring.get_statistics()["refusals"] == {"unauthenticated": 0, "bad": 0, "unknown": 0}

@@ -35,7 +35,7 @@ def token_of(storage: VaultStorage) -> str:
     return storage._transport.adapter.token or ""
 
 
-async def look_up(bao: OpenBao, token: str) -> dict[str, object]:
+async def look_up_token(bao: OpenBao, token: str) -> dict[str, object]:
     answer = await bao.api("POST", "auth/token/lookup", {"token": token})
     return dict(answer["data"])
 
@@ -54,7 +54,7 @@ async def test_token_is_renewed_before_expiry(
         token = token_of(storage)
         forward_clock.jump(DUE)
         with trio.fail_after(PATIENCE):
-            while (await look_up(bao, token)).get("last_renewal") is None:  # noqa: ASYNC110  the server's doing
+            while (await look_up_token(bao, token)).get("last_renewal") is None:  # noqa: ASYNC110  the server's doing
                 await trio.sleep(0.05)
         assert await storage.check_health() is None
         assert token_of(storage) == token
@@ -155,14 +155,14 @@ async def test_wrong_secret_id_is_reported_and_not_retried_immediately(
 async def test_locked_role_id_is_reported_and_recovers_after_unlock(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
-    wrong = attrs.evolve(config, secret_id="wrong")
+    invalid_config = attrs.evolve(config, secret_id="wrong")
     for _ in range(5):  # five nodes at once
-        async with open_vault(wrong, CollectorRegistry()) as storage:
+        async with open_vault(invalid_config, CollectorRegistry()) as storage:
             assert "invalid role or secret ID" in (await storage.check_health() or "")
     async with open_vault(config, registry) as storage:
-        wrong = await storage.check_health() or ""
-        assert "Vault may have locked the role ID" in wrong
-        assert "vault write -f sys/locked-users/ACCESSOR/unlock/ROLE_ID" in wrong
+        invalid_config = await storage.check_health() or ""
+        assert "Vault may have locked the role ID" in invalid_config
+        assert "vault write -f sys/locked-users/ACCESSOR/unlock/ROLE_ID" in invalid_config
         accessor = (await bao.api("GET", "sys/auth"))["data"]["approle/"]["accessor"]
         await bao.api("POST", f"sys/locked-users/{accessor}/unlock/{config.role_id}")
         forward_clock.jump(60)
@@ -205,9 +205,9 @@ async def test_the_token_is_revoked_at_the_end(bao: OpenBao, config: VaultConfig
     async with open_vault(config, registry) as storage:
         await storage.get(KEY)
         token = token_of(storage)
-        await look_up(bao, token)
+        await look_up_token(bao, token)
     with pytest.raises(httpx.HTTPStatusError):
-        await look_up(bao, token)
+        await look_up_token(bao, token)
 
 
 async def test_secret_id_validity_is_fetched_if_the_policy_allows(bao: OpenBao, registry: CollectorRegistry) -> None:

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.config.model import CommonConfig, Config, VaultConfig
 from acme_manager.errors import ConfigInvalid, StorageUnavailable
 from acme_manager.storage.vault import VaultStorage, open_vault
-from tests.integration.storage.test_login import KEY, logins, look_up, token_of
+from tests.integration.storage.test_login import KEY, logins, look_up_token, token_of
 from tests.parts.openbao import OpenBao
 
 
@@ -37,7 +37,7 @@ async def test_new_secret_id_applies_immediately_and_old_token_is_revoked(
         await change(storage, config, new)
         assert token_of(storage) != first
         with pytest.raises(httpx.HTTPStatusError):
-            await look_up(bao, first)
+            await look_up_token(bao, first)
         await bao.api("POST", "auth/token/revoke", {"token": token_of(storage)})
         await storage.put(KEY, {"logged": "in anew"}, expected=0)
         assert logins(registry) == 3

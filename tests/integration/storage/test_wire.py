@@ -25,7 +25,7 @@ from tests.integration.storage.wire import Reply, fake_vault
 from tests.parts.program import PATIENCE
 
 KEY = "certificates/o/le/*.example.com"
-FOUND = Reply(200, {"data": {"data": {"n": 1}, "metadata": {"version": 4}}})
+SECRET_REPLY = Reply(200, {"data": {"data": {"n": 1}, "metadata": {"version": 4}}})
 
 
 async def test_namespace_token_and_check_and_set_are_sent(registry: CollectorRegistry) -> None:
@@ -45,7 +45,7 @@ async def test_concurrently_rejected_tasks_share_one_login(registry: CollectorRe
     async with fake_vault() as fake, open_vault(fake.config(), registry, max_connections=5) as storage:
         await storage.get(KEY)
         fake.logins_open = trio.Event()
-        fake.replies += [Reply(403, {"errors": ["permission denied"]})] * 4 + [FOUND] * 4
+        fake.replies += [Reply(403, {"errors": ["permission denied"]})] * 4 + [SECRET_REPLY] * 4
 
         async def read() -> None:
             values.append(await storage.get(KEY))
@@ -58,8 +58,8 @@ async def test_concurrently_rejected_tasks_share_one_login(registry: CollectorRe
             await trio.testing.wait_all_tasks_blocked(0.1)
             fake.logins_open.set()
         assert values == [VersionedValue({"n": 1}, 4)] * 4
-        assert len(fake.asked("/v1/auth/approle/login")) == 2
-        assert fake.asked("/v1/secret")[-1].headers["x-vault-token"] == "s.fake-token-2"
+        assert len(fake.requests_to("/v1/auth/approle/login")) == 2
+        assert fake.requests_to("/v1/secret")[-1].headers["x-vault-token"] == "s.fake-token-2"
 
 
 async def test_a_renewal_that_gives_less_than_a_login_leads_to_a_login(registry: CollectorRegistry) -> None:
@@ -68,7 +68,7 @@ async def test_a_renewal_that_gives_less_than_a_login_leads_to_a_login(registry:
         fake.replies.append(Reply(200, {"auth": {"client_token": "s.fake-token-1", "lease_duration": 0}}))
         async with open_vault(fake.config(), registry) as storage:
             with trio.fail_after(PATIENCE):
-                while len(fake.asked("/v1/auth/approle/login")) < 2:  # noqa: ASYNC110
+                while len(fake.requests_to("/v1/auth/approle/login")) < 2:  # noqa: ASYNC110
                     await trio.sleep(0.02)
             await storage.get(KEY)
     assert [request.target for request in fake.requests[:3]] == [
@@ -124,7 +124,7 @@ async def test_retry_after_is_honoured_but_not_without_bound(
             Reply(503, {"errors": ["busy"]}, {"Retry-After": "3"}),
             Reply(503, {"errors": ["busy"]}, {"Retry-After": "86400"}),
             Reply(500, {"errors": []}, {"Retry-After": "Fri, 31 Dec 1999 23:59:59 GMT"}),
-            FOUND,
+            SECRET_REPLY,
         ]
         assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
     assert naps == [3.0, 30.0, 0.01]
@@ -136,7 +136,7 @@ async def test_permanent_errors_are_not_retried(registry: CollectorRegistry, sta
         fake.replies.append(Reply(status, {"errors": ["no way"]}))
         with pytest.raises(StorageUnavailable, match="no way"):
             await storage.put(KEY, {}, expected=0)
-    assert len(fake.asked("/v1/secret")) == 1
+    assert len(fake.requests_to("/v1/secret")) == 1
 
 
 async def test_a_standby_node_may_redirect(registry: CollectorRegistry) -> None:
@@ -172,7 +172,7 @@ async def test_oversized_response_is_reported_and_not_retried(
         fake.replies.append(Reply(200, b" " * (2**20 + 1)))
         with pytest.raises(StorageUnavailable, match="the response is larger than 1 MiB"):
             await storage.get(KEY)
-    assert len(fake.asked("/v1/secret")) == 1
+    assert len(fake.requests_to("/v1/secret")) == 1
 
 
 @attrs.frozen
@@ -194,7 +194,7 @@ async def test_https_trusts_the_ca_file_and_never_leaves_tls(registry: Collector
     async with fake_vault(tls.server) as fake:
         config = fake.config("https", ca_file=tls.ca_file, retry_max=0)
         async with open_vault(config, registry) as storage:
-            fake.replies += [FOUND, Reply(307, None, {"Location": "http://127.0.0.1:1/v1/elsewhere"})]
+            fake.replies += [SECRET_REPLY, Reply(307, None, {"Location": "http://127.0.0.1:1/v1/elsewhere"})]
             assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
             assert (
                 x509.load_pem_x509_certificate(storage.get_server_certificate()).issuer
@@ -228,13 +228,13 @@ async def test_the_proxy_of_the_environment_is_used_except_for_hosts_that_bypass
         monkeypatch.setenv("NO_PROXY", "127.0.0.1")
         config = proxy.config(url="http://vault.invalid:8200")
         async with open_vault(config, registry) as storage:
-            proxy.replies.append(FOUND)
+            proxy.replies.append(SECRET_REPLY)
             assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
         assert proxy.requests[1].target.startswith("http://vault.invalid:8200/v1/secret/data/certificates/o/le/")
         assert proxy.requests[1].headers["proxy-authorization"] == "Basic dXNlcjpwYXNz"
         async with fake_vault() as direct, open_vault(direct.config(), CollectorRegistry()) as storage:
             await storage.get(KEY)
-            assert direct.asked("/v1/secret")[0].target.startswith("/v1/")
+            assert direct.requests_to("/v1/secret")[0].target.startswith("/v1/")
         monkeypatch.setenv("HTTP_PROXY", "socks5://user:pass@127.0.0.1:1")
         async with open_vault(config, CollectorRegistry()) as storage:
             with pytest.raises(StorageUnavailable, match=r"can't be reached \(HTTP_PROXY specifies a SOCKS proxy"):
@@ -276,18 +276,18 @@ async def test_a_performance_standby_that_is_behind_is_asked_again_until_it_is_n
             Reply(400, {"errors": ["forwarding via header X-Vault-Inconsistent disabled"]}),
             Reply(412, {"errors": ["required index state not present"]}),
             Reply(412, {"errors": ["required index state not present"]}),
-            FOUND,
+            SECRET_REPLY,
         ]
         assert await storage.put(KEY, {"n": 1}, expected=0) == 1
         assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
-        reads = fake.asked("/v1/secret/data")[1:]
+        reads = fake.requests_to("/v1/secret/data")[1:]
         assert [request.headers["x-vault-index"] for request in reads] == 4 * [index["X-Vault-Index"]]
         assert ["x-vault-inconsistent" in request.headers for request in reads] == [True, False, False, False]
 
 
 async def test_a_quota_is_waited_for_longer_than_a_server_that_fails(registry: CollectorRegistry) -> None:
     async with fake_vault() as fake, open_vault(fake.config(retry_max=1), registry) as storage:
-        fake.replies += [*(9 * [Reply(429, {"errors": ["rate limit quota exceeded"]})]), FOUND]
+        fake.replies += [*(9 * [Reply(429, {"errors": ["rate limit quota exceeded"]})]), SECRET_REPLY]
         assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
 
 
@@ -295,7 +295,7 @@ async def test_standbys_that_answer_late_and_know_no_index_are_avoided(registry:
     async with fake_vault() as active, fake_vault() as standby:
         standby.health = {"version": "2.6.2"}
         standby.replies.append(Reply(200, {"leader_address": f"http://127.0.0.1:{active.port}"}))
-        active.replies.append(FOUND)
+        active.replies.append(SECRET_REPLY)
         async with open_vault(standby.config(), registry) as storage:
             assert await storage.get(KEY) == VersionedValue({"n": 1}, 4)
         assert [request.target for request in standby.requests] == ["/v1/sys/leader"]
@@ -304,23 +304,30 @@ async def test_standbys_that_answer_late_and_know_no_index_are_avoided(registry:
 async def test_a_policy_without_destroy_costs_one_login_and_no_read(registry: CollectorRegistry) -> None:
     denied = Reply(403, {"errors": ["permission denied"]})
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
-        fake.replies += [denied, denied, FOUND, FOUND]
+        fake.replies += [denied, denied, SECRET_REPLY, SECRET_REPLY]
         for _ in range(2):
             assert await storage.get_consistent(KEY) == VersionedValue({"n": 1}, 4)
-        assert [len(fake.asked(path)) for path in ("/v1/auth/approle/login", "/v1/secret/destroy")] == [2, 2]
+        assert [len(fake.requests_to(path)) for path in ("/v1/auth/approle/login", "/v1/secret/destroy")] == [2, 2]
 
 
 async def test_recent_write_replaces_the_consistency_barrier(
     registry: CollectorRegistry,
 ) -> None:
     async with fake_vault() as fake, open_vault(fake.config(), registry) as storage:
-        fake.replies += [Reply(204, None), FOUND, Reply(200, {"data": {"version": 5}}), FOUND, Reply(204, None), FOUND]
+        fake.replies += [
+            Reply(204, None),
+            SECRET_REPLY,
+            Reply(200, {"data": {"version": 5}}),
+            SECRET_REPLY,
+            Reply(204, None),
+            SECRET_REPLY,
+        ]
         await storage.get_consistent(KEY, max_age=3600.0)
         await storage.put(KEY, {}, expected=4)
         await storage.get_consistent(KEY, max_age=3600.0)
-        assert len(fake.asked("/v1/secret/destroy")) == 1
+        assert len(fake.requests_to("/v1/secret/destroy")) == 1
         await storage.get_consistent(KEY)
-        assert len(fake.asked("/v1/secret/destroy")) == 2
+        assert len(fake.requests_to("/v1/secret/destroy")) == 2
 
 
 @pytest.mark.parametrize(
@@ -353,6 +360,6 @@ async def test_refused_login_is_not_mistaken_for_a_missing_capability(registry: 
             new = Config(common=CommonConfig(), issuers={}, vault=fake.config(secret_id="right"))
             async with storage.prepare_reconfiguration(new, new) as step:
                 step()
-            fake.replies += [Reply(204, None), FOUND]
+            fake.replies += [Reply(204, None), SECRET_REPLY]
             assert await storage.get_consistent(KEY) == VersionedValue({"n": 1}, 4)
-            assert len(fake.asked("/v1/secret/destroy")) == 1
+            assert len(fake.requests_to("/v1/secret/destroy")) == 1

@@ -55,7 +55,7 @@ class FakeVault:
         )
         return attrs.evolve(config, **changes)
 
-    def asked(self, start: str) -> list[Request]:
+    def requests_to(self, start: str) -> list[Request]:
         return [request for request in self.requests if urlsplit(request.target).path.startswith(start)]
 
     async def handle(self, stream: trio.abc.Stream) -> None:
@@ -89,7 +89,7 @@ class FakeVault:
         if target.endswith("/login"):
             if self.login is not None:
                 return self.login
-            token = f"s.fake-token-{len(self.asked(target))}"
+            token = f"s.fake-token-{len(self.requests_to(target))}"
             return Reply(200, {"auth": {"client_token": token, "lease_duration": self.lease}})
         if target.endswith("/revoke-self"):
             return Reply(204, None)

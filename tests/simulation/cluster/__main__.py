@@ -11,7 +11,7 @@ from typing import Any
 from tests.simulation.cluster.run import Result, simulate
 from tests.simulation.cluster.world import Broken
 
-_TOLD_EVERY = 100
+_PROGRESS_EVERY_SEEDS = 100
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -29,8 +29,8 @@ def main(arguments: Sequence[str]) -> int:
             broken += 1
             flags = (f" --{name}" + f" {value}" * (value is not True) for name, value in how.items() if value)
             again = f"--seed {seed} --nodes {nodes} --trace" + "".join(flags)
-            _say(f"seed {seed}, {nodes} nodes: {error}\n  replay: scripts/simulate {again}")
-        if number % _TOLD_EVERY == 0:
+            _print_line(f"seed {seed}, {nodes} nodes: {error}\n  replay: scripts/simulate {again}")
+        if number % _PROGRESS_EVERY_SEEDS == 0:
             speed = number / (time.perf_counter() - began)
             print(f"{number} runs, {broken} broken, {speed:.0f} runs/s", file=sys.stderr)  # noqa: T201
     _summarise(results, broken, time.perf_counter() - began)
@@ -61,19 +61,21 @@ def _replay(seed: int, nodes: int, how: Mapping[str, Any]) -> int:
         ending, status = str(simulate(seed, nodes=nodes, **how, lines=lines)), 0
     except Broken as error:
         ending, status = f"BROKEN {error}", 1
-    _say("\n".join([*lines, ending]))
+    _print_line("\n".join([*lines, ending]))
     return status
 
 
 def _summarise(results: Sequence[Result], broken: int, seconds: float) -> None:
     runs = len(results) + broken
     names = {"steps": "events", "terms": "terms", "acknowledged": "acknowledged changes", "orders": "orders"}
-    sums = [f"{sum(getattr(result, name) for result in results)} {what}" for name, what in names.items()]
+    sums = [f"{sum(getattr(result, name) for result in results)} {label}" for name, label in names.items()]
     again = sum(result.doubled_orders for result in results)
-    _say(f"{runs} runs in {seconds:.1f} s ({runs / seconds:.0f}/s), {broken} broken: {', '.join(sums)} ({again} again)")
+    _print_line(
+        f"{runs} runs in {seconds:.1f} s ({runs / seconds:.0f}/s), {broken} broken: {', '.join(sums)} ({again} again)"
+    )
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     print(text)  # noqa: T201 - a command
 
 

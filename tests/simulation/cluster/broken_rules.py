@@ -140,7 +140,7 @@ RULES: Mapping[str, Mapping[str, Any]] = {
     },
     "a new leader does not compare its map with storage": {_SIMULATION + "node.Node._reconcile": _do_nothing},
 }
-LASTING_RULES: Mapping[str, Mapping[str, Any]] = {
+LONG_FAULT_RULES: Mapping[str, Mapping[str, Any]] = {
     "a leader needs no storage": {
         _ELECTION + "term.LeaderTerm.storage_deadline": property(lambda leader_term: math.inf)
     },

@@ -22,22 +22,22 @@ class Copy:
     storage: Storage
     map: ReplicatedMap = attrs.field(factory=ReplicatedMap)
     reconciled: int = 0  # the term in which this node has compared the map with storage
-    _shown: dict[str, float] = attrs.field(factory=dict)
-    _known: dict[str, int] = attrs.field(factory=dict)  # versions that this node has read or written itself
+    _last_visible_at: dict[str, float] = attrs.field(factory=dict)
+    _seen_versions: dict[str, int] = attrs.field(factory=dict)  # versions that this node has read or written itself
     _syncs: dict[int, DeltaSyncInitiator] = attrs.field(factory=dict)
-    _asked: int = 0
+    _request_count: int = 0
 
     def knows(self, key: str, version: int, *, deleted: bool) -> bool:
         """Whether storage having this is no news to the map."""
-        if self._known.get(key, 0) > version:
+        if self._seen_versions.get(key, 0) > version:
             return True
-        self._known[key] = version
+        self._seen_versions[key] = version
         value = self.map.get(key)
         return value is None if deleted else value is not None and int(value) >= version
 
     def write(self, term: int, key: str, version: int, *, deleted: bool, now: float) -> SharedMapEntry:
         """The leader's change. Raises NotLeader when a later leader has written already."""
-        self._known[key] = max(version, self._known.get(key, 0))
+        self._seen_versions[key] = max(version, self._seen_versions.get(key, 0))
         stamp = self.map.next_leader_stamp(term)
         entry = self.map.put(key, None if deleted else str(version).encode(), stamp, now)
         self._changed([entry])
@@ -49,7 +49,7 @@ class Copy:
     def expire(self, now: float, term: int | None) -> None:
         self.map.purge_expired_tombstones(now, is_reconciled_leader=term is not None and self.reconciled == term)
 
-    def shown(self) -> dict[str, int]:
+    def visible_versions(self) -> dict[str, int]:
         return {key: int(value) for key, value in self.map.items()}
 
     # --- delta sync: a conversation that may break off anywhere
@@ -68,9 +68,9 @@ class Copy:
         return None if request is None else self._asks(sync, request)
 
     def _asks(self, sync: DeltaSyncInitiator, request: SyncRequest) -> tuple[int, SyncRequest]:
-        self._asked += 1
-        self._syncs = {self._asked: sync}
-        return self._asked, request
+        self._request_count += 1
+        self._syncs = {self._request_count: sync}
+        return self._request_count, request
 
     def answer_sync(self, request: SyncRequest, now: float) -> SyncReply:
         reply, changes = answer_sync_request(self.map, request, now)
@@ -81,14 +81,14 @@ class Copy:
 
     def _changed(self, entries: Iterable[SharedMapEntry]) -> None:
         for entry in entries:
-            last_visible = self._shown.get(entry.key, 0.0)
+            last_visible = self._last_visible_at.get(entry.key, 0.0)
             if entry.value is None:
-                self._shown[entry.key] = int(last_visible) + _DELETED
+                self._last_visible_at[entry.key] = int(last_visible) + _DELETED
                 continue
             version = int(entry.value)
             if version < last_visible and not self._is_true(entry.key, version):
                 raise Broken(f"6: version {version} of {entry.key} is back, after {last_visible:g} (.5: deleted)")
-            self._shown[entry.key] = version
+            self._last_visible_at[entry.key] = version
 
     def _is_true(self, key: str, version: int) -> bool:
         """Whether storage has it: a node that was away too long forgets what it alone knew, and is told again."""

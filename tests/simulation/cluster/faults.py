@@ -240,5 +240,5 @@ class Faults:
     def _bring_back(self, node: Node) -> None:
         node.resume()
         if node.stopping:
-            node.gone()
+            node.mark_left()
         self._start(node)

@@ -16,7 +16,7 @@ _OLD = 50.0  # a snapshot is not restored in the moment in which it was taken
 
 
 @attrs.define(eq=False)
-class LastingFaults(Faults):
+class LongFaults(Faults):
     """Episodes, each with its own faults."""
 
     def _plan_next(self) -> None:

@@ -50,7 +50,7 @@ CONFIG, EARLIER = LeaseConfig(forget_after=20.0), EarlierLease(forget_after=20.0
 SYNC_EVERY = 1.5
 RECONCILE_EVERY = 8.0
 STRANGER = "stranger"
-_MOST_TICKS = 1000  # at one moment; more is a timer that never advances
+_MAX_TICKS = 1000  # at one moment; more is a timer that never advances
 
 Work = Generator[Callable[[Callable[[Any], None]], None], Any, None]
 
@@ -181,7 +181,7 @@ class Node:
         self._perform(self.core.resign(self.local()))
         if led:
             self.world.after(0.5, self.mine(self._vacate))
-        self.world.after(1.0, self.mine(self.gone))
+        self.world.after(1.0, self.mine(self.mark_left))
 
     def _vacate(self) -> None:
         assert self.core is not None
@@ -194,7 +194,7 @@ class Node:
         if write is not None:
             self.storage.put(self.name, FENCE, write.fence, write.expected_version, lambda _: None)
 
-    def gone(self) -> None:
+    def mark_left(self) -> None:
         self.left = True
         self.crash()
 
@@ -227,15 +227,15 @@ class Node:
         assert self.core is not None
         match message:
             case Ask():
-                self._asked(message)
+                self._handle_ask(message)
             case Gossip():
                 self.copy.merge(message.entries, self.local())
             case Digest() | SyncRequest() | SyncReply():
                 self._synced(source, message)
             case _:
-                self._perform(self.core.handle_message(source, self._known(message), self.local()))
+                self._perform(self.core.handle_message(source, self._restrict_to_release(message), self.local()))
 
-    def _known(self, message: Any) -> Any:
+    def _restrict_to_release(self, message: Any) -> Any:
         """What this node's release sends or reads of a message."""
         earlier = self.is_earlier and isinstance(message, LeaseRenewalRequest)
         return replace(message, promise_ms=0, successor="") if earlier else message
@@ -245,7 +245,7 @@ class Node:
             return
         at, ticks = self._ticks
         self._ticks = (self.world.now, ticks + 1 if at == self.world.now else 1)
-        if self._ticks[1] > _MOST_TICKS:
+        if self._ticks[1] > _MAX_TICKS:
             raise Broken(f"{self.name}'s timer does not advance")
         assert self.core is not None
         self._timer = 0.0
@@ -264,7 +264,7 @@ class Node:
         for effect in effects:
             match effect:
                 case SendElectionMessage():
-                    self.network.send(self.name, effect.to, self._known(effect.message))
+                    self.network.send(self.name, effect.to, self._restrict_to_release(effect.message))
                 case ReadFence() if is_stranger(self.name):
                     self.world.after(0.01, self.mine(self._fence_read), None)
                 case ReadFence():
@@ -350,7 +350,7 @@ class Node:
 
     # --- a leader's work: generators whose every step may be the last
 
-    def _asked(self, ask: Ask) -> None:
+    def _handle_ask(self, ask: Ask) -> None:
         term, key = self.term(), ask.operation.key
         if term is not None:
             if key not in self._works:
@@ -381,56 +381,56 @@ class Node:
     def _put(self, key: str, value: FenceRecord | Record | Journal, expected: int) -> Any:
         return lambda answer: self.storage.put(self.name, key, value, expected, answer)
 
-    def _serve(self, term: int, wanted: Operation) -> Work:
-        stored = yield self._get(wanted.key)
+    def _serve(self, term: int, operation: Operation) -> Work:
+        stored = yield self._get(operation.key)
         if stored is None:
             return
         version, record = stored
-        if record is None or record.op < wanted.number:
-            record = yield from self._change(term, wanted, version, record)
+        if record is None or record.op < operation.number:
+            record = yield from self._change(term, operation, version, record)
             version += 1
         if record is None or self.term() != term:
             return
-        if self.is_news(wanted.key, version, record):
-            self._publish(term, wanted.key, version, record)
-        self.network.send(self.name, wanted.client, wanted)
+        if self.is_news(operation.key, version, record):
+            self._publish(term, operation.key, version, record)
+        self.network.send(self.name, operation.client, operation)
 
     def _change(
-        self, term: int, wanted: Operation, version: int, old: Record | None
+        self, term: int, operation: Operation, version: int, old: Record | None
     ) -> Generator[Any, Any, Record | None]:
-        record = Record(wanted.number, term, serial=old.serial if old else 0, deleted=True)
-        if not wanted.delete:
-            order = yield from self._order(term, wanted)
+        record = Record(operation.number, term, serial=old.serial if old else 0, deleted=True)
+        if not operation.delete:
+            order = yield from self._order(term, operation)
             if not order:
                 return None
             serial = yield lambda answer: self.authority.fetch(order, answer)
             if not serial or self.term() != term:
                 return None
-            record = Record(wanted.number, term, order, serial)
+            record = Record(operation.number, term, order, serial)
         elif not (yield from self._confirm(term)):
             return None
-        outcome = yield self._put(wanted.key, record, version)
+        outcome = yield self._put(operation.key, record, version)
         return record if outcome is FenceWriteOutcome.OK else None
 
-    def _order(self, term: int, wanted: Operation) -> Generator[Any, Any, int]:
+    def _order(self, term: int, operation: Operation) -> Generator[Any, Any, int]:
         """The number of the order for it, which an earlier term may have placed; 0 when it must be tried again."""
-        place = f"{wanted.key}/order"
+        place = f"{operation.key}/order"
         if not (yield from self._confirm(term)):
             return 0
         stored = yield self._get(place)
         if stored is None:
             return 0
         version, order_records = stored
-        if self.knows_order(order_records, wanted):
+        if self.knows_order(order_records, operation):
             return int(order_records.order)
         if not (yield from self._confirm(term, recent=MAX_CONFIRMATION_AGE_SECONDS)):
             return 0
         number = yield lambda answer: self.authority.order(
-            self.name, wanted.key, wanted.number, term, self.leading_since, answer
+            self.name, operation.key, operation.number, term, self.leading_since, answer
         )
         if not number or self.term() != term:
             return 0
-        outcome = yield self._put(place, Journal(wanted.number, term, number), version)
+        outcome = yield self._put(place, Journal(operation.number, term, number), version)
         return number if outcome is FenceWriteOutcome.OK and self.term() == term else 0
 
     def _confirm(self, term: int, *, recent: float = 0.0) -> Generator[Any, Any, bool]:
@@ -458,9 +458,9 @@ class Node:
         """Whether the map doesn't have yet what storage has."""
         return not self.copy.knows(key, version, deleted=record.deleted)
 
-    def knows_order(self, order_records: Journal | None, wanted: Operation) -> bool:
+    def knows_order(self, order_records: Journal | None, operation: Operation) -> bool:
         """Whether the journal has an order for it already."""
-        return order_records is not None and order_records.op == wanted.number
+        return order_records is not None and order_records.op == operation.number
 
     def _reconcile_again(self) -> None:
         term = self.term()

@@ -17,7 +17,7 @@ from acme_manager.ring.protocol.meta import ClusterOrigin
 from acme_manager.ring.shared_map import store
 from acme_manager.ring.types import MemberStatus
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.lasting import LastingFaults
+from tests.simulation.cluster.lasting import LongFaults
 from tests.simulation.cluster.node import STRANGER, Ask, Node, Operation, is_stranger
 from tests.simulation.cluster.outside import FENCE, CertificateAuthority, Record, Storage
 from tests.simulation.cluster.world import Broken, Network, World
@@ -55,29 +55,29 @@ class Client:
     until: float  # a key that is left alone from then on must be found by those who have forgotten everything
     number: int = 0
     acknowledged: int = 0
-    wanted: Operation | None = None
+    pending_operation: Operation | None = None
 
     def go_on(self) -> None:
         world = self.cluster.world
-        if self.wanted is None:
+        if self.pending_operation is None:
             if self.cluster.closing or world.now > self.until:
                 return
             self.number += 1
-            self.wanted = Operation(self.name, self.key, self.number, delete=world.rng.random() < 0.3)
+            self.pending_operation = Operation(self.name, self.key, self.number, delete=world.rng.random() < 0.3)
         node = world.rng.choice(self.cluster.nodes)
-        self.cluster.network.send(self.name, node.name, Ask(self.wanted))
+        self.cluster.network.send(self.name, node.name, Ask(self.pending_operation))
         world.after(0.7 + world.rng.random(), self._again, self.number)
 
     def _again(self, number: int) -> None:
-        if self.wanted is not None and self.number == number:
+        if self.pending_operation is not None and self.number == number:
             self.go_on()
 
     def arrive(self, _source: str, done: Operation) -> None:
-        if done != self.wanted:
+        if done != self.pending_operation:
             return
         self.cluster.check_acknowledged(done)
         self.cluster.world.note(self.name, f"has its answer: {done}")
-        self.acknowledged, self.wanted = done.number, None
+        self.acknowledged, self.pending_operation = done.number, None
         self.cluster.world.after(self.cluster.world.rng.expovariate(1 / 1.5), self.go_on)
 
 
@@ -148,14 +148,14 @@ class Cluster:
     def run(self) -> Result:
         for cluster in self._both():
             cluster.begin()
-        faults = LastingFaults(self) if self.lasting else Faults(self)
+        faults = LongFaults(self) if self.lasting else Faults(self)
         self._run(STORM * 4 if self.lasting else STORM, faults)
         talking = faults.end()
         self.calm = True
         if self.storage.restored:
             self._run(TAKEN_OVER_WITHIN)  # those who know of later records must be sure that nobody leads
         self._check_elected(talking)
-        if isinstance(faults, LastingFaults):
+        if isinstance(faults, LongFaults):
             self._check_untouched(talking)
             self._check_taken_over(faults.leave_few())
         self._check_strangers_go()
@@ -290,8 +290,8 @@ class Cluster:
             if isinstance(record, Record) and not record.deleted
         }
         for node in self.nodes:
-            if node.copy.shown() != truth:
-                raise Broken(f"5: {node.name} has {node.copy.shown()}, storage has {truth}")
+            if node.copy.visible_versions() != truth:
+                raise Broken(f"5: {node.name} has {node.copy.visible_versions()}, storage has {truth}")
         if len({node.copy.map.compute_root_hash() for node in self.nodes}) > 1:
             raise Broken("5: the copies of the map have different digests")
         for client in self.clients:

@@ -12,7 +12,7 @@ from acme_manager.ring.protocol.meta import ClusterOrigin
 from tests.simulation.cluster.__main__ import main
 from tests.simulation.cluster.broken_rules import (
     FIRST_SEEDS,
-    LASTING_RULES,
+    LONG_FAULT_RULES,
     RULES,
     VOTER_CHANGES,
     vote_with_any_storage,
@@ -81,7 +81,7 @@ def test_simulation_detects_broken_rule(rule: str, patches: Mapping[str, Any]) -
             run_seeds(FIRST_SEEDS.get(rule, 0))
 
 
-@pytest.mark.parametrize(("rule", "patches"), LASTING_RULES.items(), ids=LASTING_RULES)
+@pytest.mark.parametrize(("rule", "patches"), LONG_FAULT_RULES.items(), ids=LONG_FAULT_RULES)
 def test_long_fault_simulation_detects_broken_rule(rule: str, patches: Mapping[str, Any]) -> None:
     with contextlib.ExitStack() as stack:
         for target, replacement in patches.items():

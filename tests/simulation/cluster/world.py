@@ -46,9 +46,9 @@ class World:
             call(*args)
         self.now = until
 
-    def note(self, who: str, what: str) -> None:
+    def note(self, who: str, event: str) -> None:
         if self.lines is not None:
-            self.lines.append(f"{self.now:9.3f}  {who:8} {what}")
+            self.lines.append(f"{self.now:9.3f}  {who:8} {event}")
 
 
 @attrs.define
@@ -86,6 +86,6 @@ class Network:
     def _arrive(self, source: str, to: str, message: Any) -> None:
         self.handlers[to](source, message)
 
-    def talk(self, one: str, other: str) -> bool:
+    def talk(self, first: str, other: str) -> bool:
         """Whether both directions work."""
-        return (one, other) not in self.cut and (other, one) not in self.cut
+        return (first, other) not in self.cut and (other, first) not in self.cut

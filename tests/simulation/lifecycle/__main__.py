@@ -10,10 +10,10 @@ import attrs
 
 from tests.bench.figures import say, table
 from tests.simulation.lifecycle.fleet import DAY, LIFETIMES
-from tests.simulation.lifecycle.judge import BINS, by_rule, chi_square, complaints, spread
+from tests.simulation.lifecycle.judge import BINS, by_rule, chi_square, find_violations, spread
 from tests.simulation.lifecycle.year import Outcome, Plan, simulate
 
-_SHOWN = 20
+_MAX_PRINTED_VIOLATIONS = 20
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -28,9 +28,9 @@ def main(arguments: Sequence[str]) -> int:
     plan = Plan(certificates=given.certificates, seed=given.seed, length=given.days * DAY)
     outcome = simulate(attrs.evolve(plan, share_of_ari=given.ari, crowd=given.crowd))
     say(report(outcome))
-    violations = complaints(outcome)
+    violations = find_violations(outcome)
     say(
-        "\n".join([f"{len(violations)} promises broken", *violations[:_SHOWN]])
+        "\n".join([f"{len(violations)} promises broken", *violations[:_MAX_PRINTED_VIOLATIONS]])
         if violations
         else "every promise was kept"
     )
@@ -48,7 +48,7 @@ def report(outcome: Outcome) -> str:
         "days, seed": f"{plan.length / DAY:g}, {plan.seed}",
         "CAs": f"{_hours(outcome, 'away')} h away, {_hours(outcome, 'slow')} h slow",
         "changes of leader": f"{outcome.handovers}, {outcome.kills} of them kills, amid {outcome.killed_orders} orders",
-        "issued for": ", ".join(f"{reason} {times}" for reason, times in outcome.said.most_common()),
+        "issued for": ", ".join(f"{reason} {times}" for reason, times in outcome.renewal_reasons.most_common()),
         "renewals": f"{len(renewals)}; lifetimes and windows ask for {expected}",
         "orders": f"{orders}: {refused} failed, {len(book.unfetched())} issued too late",
         "tries that timed out": str(outcome.timed_out),
@@ -61,8 +61,8 @@ def report(outcome: Outcome) -> str:
     return "\n\n".join([table([("what", "figure"), *facts.items()]), _calls(outcome), _spreads(outcome)])
 
 
-def _hours(outcome: Outcome, what: str) -> str:
-    periods = [period for ca in outcome.cas.values() for period in getattr(ca, what)]
+def _hours(outcome: Outcome, attribute: str) -> str:
+    periods = [period for ca in outcome.cas.values() for period in getattr(ca, attribute)]
     return f"{sum((period.end - period.start).total_seconds() for period in periods) / 3600:.0f}"
 
 

@@ -94,7 +94,7 @@ class SimulatedCa(MemoryCa):
         """See ports.Issuer."""
         await self._work(2, 15)
         names, at = frozenset(str(challenge.identifier) for challenge in challenges), self.now()
-        failure = self.book.member(names).trouble(at)
+        failure = self.book.member(names).failure_at(at)
         if failure is None:
             return replace(order, status=AcmeStatus.READY)
         self._orders.remove(order.url)
@@ -161,10 +161,10 @@ class SimulatedCa(MemoryCa):
         builder = builder.add_extension(key_id, critical=False)
         return builder.sign(self._signer, None).public_bytes(Encoding.PEM).decode()
 
-    async def _work(self, least: float, most: float) -> None:
+    async def _work(self, least: float, max_seconds: float) -> None:
         """Take some seconds; on a bad day, for nothing."""
         factor = _SLOWNESS if any(period.covers(self.now()) for period in self.slow) else 1
-        await trio.sleep(self._rng.uniform(least, most) * factor)
+        await trio.sleep(self._rng.uniform(least, max_seconds) * factor)
         if any(period.covers(self.now()) for period in self.away):
             await trio.sleep(_GIVES_UP)
             self._be_there()

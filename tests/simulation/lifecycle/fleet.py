@@ -24,7 +24,7 @@ _WINDOWS = ("", "", "", "30", "10-20", "25-35")  # renewal_days; empty: the conf
 
 
 @attrs.frozen
-class Trouble:
+class ValidationFailure:
     """From when to when a name can't be validated, and what the CA says then."""
 
     start: datetime
@@ -38,7 +38,7 @@ class Member:
 
     params: CertificateParams
     joins: timedelta
-    troubles: tuple[Trouble, ...]
+    validation_failures: tuple[ValidationFailure, ...]
     for_good: bool  # its trouble never ends: nobody could keep it from expiring
 
     @property
@@ -51,13 +51,13 @@ class Member:
         """How long each of its certificates is valid."""
         return LIFETIMES[self.params.profile]
 
-    def trouble(self, at: datetime) -> Trouble | None:
+    def failure_at(self, at: datetime) -> ValidationFailure | None:
         """What is wrong with its names at that time."""
-        return next((failure for failure in self.troubles if failure.start <= at < failure.end), None)
+        return next((failure for failure in self.validation_failures if failure.start <= at < failure.end), None)
 
     def well(self, start: datetime, end: datetime) -> bool:
         """Whether nothing was wrong with them from one instant to another."""
-        return all(failure.end < start or end < failure.start for failure in self.troubles)
+        return all(failure.end < start or end < failure.start for failure in self.validation_failures)
 
 
 def make_fleet(
@@ -93,21 +93,23 @@ def _member(
         renewal_days=rng.choice(_WINDOWS),
     )
     for_good = number % 100 == 50
-    return Member(params, joins, _troubles(number, LIFETIMES[profile], length, rng, for_good=for_good), for_good)
+    return Member(params, joins, _draw_failures(number, LIFETIMES[profile], length, rng, for_good=for_good), for_good)
 
 
-def _troubles(
+def _draw_failures(
     number: int, lifetime: timedelta, length: timedelta, rng: Random, *, for_good: bool
-) -> tuple[Trouble, ...]:
+) -> tuple[ValidationFailure, ...]:
     if for_good:
         code = rng.choice(("caa", "dns", "unauthorized"))
-        return (Trouble(NOW + length * rng.uniform(0.1, 0.6), datetime.max.replace(tzinfo=NOW.tzinfo), code),)
+        return (ValidationFailure(NOW + length * rng.uniform(0.1, 0.6), datetime.max.replace(tzinfo=NOW.tzinfo), code),)
     if number % 10 != 7:
         return ()
-    found = []
+    failures = []
     for _ in range(rng.randint(1, 3)):
         start = NOW + length * rng.random()
-        found.append(
-            Trouble(start, start + lifetime * rng.uniform(0.005, 0.1), rng.choice(("dns", "connection", "caa")))
+        failures.append(
+            ValidationFailure(
+                start, start + lifetime * rng.uniform(0.005, 0.1), rng.choice(("dns", "connection", "caa"))
+            )
         )
-    return tuple(found)
+    return tuple(failures)

@@ -16,7 +16,7 @@ _UNTIL_ASKED = 1.1 * DAY  # after a CA has moved a window: it is asked once a da
 _EXPECTED_ALARMS = {"renewal failed, needs manual action"}
 
 
-def complaints(outcome: Outcome) -> list[str]:
+def find_violations(outcome: Outcome) -> list[str]:
     """Every promise that was not kept, in words."""
     return [
         *(f"expired: {life.member.params.domain}" for life in outcome.expired),
@@ -46,11 +46,11 @@ def _outside_of_windows(renewals: Iterable[Renewal]) -> Iterable[str]:
     """Nothing is renewed before its window, and so nothing twice in one; nothing is first tried after it."""
     for renewal in renewals:
         name = f"{renewal.member.params.domain} at {renewal.tried:%Y-%m-%d %H:%M}"
-        patience = _UNTIL_ASKED + HOUR if renewal.before.moved_at else HOUR
+        tolerance = _UNTIL_ASKED + HOUR if renewal.before.moved_at else HOUR
         if renewal.early:
             yield f"{name}: {renewal.early} before its window ({renewal.before.rule})"
         # One that another CA has issued is a new certificate to its own, where it waits for room like any other.
-        if renewal.late > patience and renewal.before.issuer == renewal.member.params.issuer:
+        if renewal.late > tolerance and renewal.before.issuer == renewal.member.params.issuer:
             yield f"{name}: {renewal.late} after its window ({renewal.before.rule})"
 
 

@@ -24,7 +24,7 @@ from tests.unit.services.world import World, open_world, with_limits, worker_met
 # Seconds. By default (-check-renewal-interval), both are half an hour, which would be most of the cost: rounds in which
 # nothing is due. What is due rings a bell.
 _INTERVAL = 4 * 3600.0
-_LOOK_THROUGH_STORAGE = 7 * 86400.0
+_RECONCILE_INTERVAL_SECONDS = 7 * 86400.0
 
 
 @attrs.frozen(kw_only=True)
@@ -73,7 +73,7 @@ async def open_node(
             metrics=RenewalMetrics(registry),
             interval=_INTERVAL,
         )
-        picture, leading = world.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
+        snapshot, leading = world.reconciler.snapshot, WorkerGroup(worker_metrics(registry), leader_only=True)
         renew = leading.make_periodic_loop(_INTERVAL, "renewal", renewals.run_once, renewals.wakeup)
         reign = LeaderTermRunner(
             cluster=seat,
@@ -82,12 +82,12 @@ async def open_node(
             reconciler=world.reconciler,
             worker_runs=worker_runs(),
             on_reconciled=lambda _term: None,
-            reconcile_interval=_LOOK_THROUGH_STORAGE,
+            reconcile_interval=_RECONCILE_INTERVAL_SECONDS,
             background_loops=(
                 wrap_loop_in_context(renewals.leadership_term, renew),
                 world.issuing.attempts.publish_slow_steps_forever,
-                picture.dirty_log.flush_continuously,
-                leading.make_periodic_loop(_INTERVAL, "storage picture", picture.update_if_worthwhile),
+                snapshot.dirty_log.flush_continuously,
+                leading.make_periodic_loop(_INTERVAL, "storage picture", snapshot.update_if_worthwhile),
             ),
         )
         yield Node(seat=seat, world=world, reign=reign, registry=registry)

@@ -14,7 +14,7 @@ from tests.fakes.single_node import SingleNode
 from tests.simulation.lifecycle import year
 from tests.simulation.lifecycle.__main__ import main, report
 from tests.simulation.lifecycle.fleet import DAY, HOUR, LIFETIMES
-from tests.simulation.lifecycle.judge import complaints
+from tests.simulation.lifecycle.judge import find_violations
 from tests.simulation.lifecycle.year import Plan, simulate
 
 # Less than `scripts/simulate year`, for the sake of time: 400 certificates for 5000, and fewer of the CA with windows,
@@ -27,12 +27,12 @@ _SHORT_LIVED = {"certificates": 20, "share_of_ari": 1, "share_of_short_lived": 1
 
 def test_a_season_passes_without_an_expired_certificate_or_a_refusal() -> None:
     outcome = simulate(A_SEASON)
-    assert complaints(outcome) == []
+    assert find_violations(outcome) == []
     # It was not an easy one.
     assert outcome.handovers >= 12
     assert outcome.killed_orders >= 4
-    assert outcome.said["retry"] >= 1
-    assert outcome.said["ari"] > 20
+    assert outcome.renewal_reasons["retry"] >= 1
+    assert outcome.renewal_reasons["ari"] > 20
     assert {until < outcome.end for _, until in outcome.promises} == {True, False}
     assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
     assert any(
@@ -43,13 +43,13 @@ def test_a_season_passes_without_an_expired_certificate_or_a_refusal() -> None:
 @pytest.mark.long
 def test_a_year_passes_without_an_expired_certificate_or_a_refusal() -> None:
     outcome = simulate(A_YEAR)
-    assert complaints(outcome) == []
+    assert find_violations(outcome) == []
     # It was not an easy one.
     assert {renewal.before.lifetime for renewal in outcome.book.renewals} == set(LIFETIMES.values())
     assert outcome.handovers >= 45
     assert outcome.killed_orders >= 10
-    assert outcome.said["retry"] >= 5
-    assert outcome.said["ari"] > 500
+    assert outcome.renewal_reasons["retry"] >= 5
+    assert outcome.renewal_reasons["ari"] > 500
     assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
     assert any(
         life.member.for_good and life.leaf and life.leaf.end < outcome.end for life in outcome.book.lives.values()
@@ -102,7 +102,7 @@ def test_one_day_certificates_are_renewed_for_a_week_across_leader_changes() -> 
     ):
         outcome = simulate(plan)
     assert [
-        violation for violation in complaints(outcome) if "never issued" not in violation
+        violation for violation in find_violations(outcome) if "never issued" not in violation
     ] == []  # which arrive only later
     assert outcome.handovers >= 5
     assert len(outcome.book.renewals) > 100
@@ -155,13 +155,15 @@ SLOW = {"limits are not obeyed", "all draw the same instant", "people are told t
 
 
 @pytest.mark.parametrize(
-    ("broken", "instead", "changes", "complaint"),
-    [pytest.param(*how, id=what, marks=pytest.mark.long if what in SLOW else ()) for what, how in BROKEN.items()],
+    ("broken", "instead", "changes", "expected_violation"),
+    [pytest.param(*how, id=rule, marks=pytest.mark.long if rule in SLOW else ()) for rule, how in BROKEN.items()],
 )
-def test_simulation_detects_broken_rule(broken: str, instead: Any, changes: Mapping[str, Any], complaint: str) -> None:
+def test_simulation_detects_broken_rule(
+    broken: str, instead: Any, changes: Mapping[str, Any], expected_violation: str
+) -> None:
     with mock.patch(f"acme_manager.{broken}", instead):
-        violations = complaints(simulate(attrs.evolve(A_MONTH, **changes)))
-    assert any(re.search(complaint, violation) for violation in violations), violations
+        violations = find_violations(simulate(attrs.evolve(A_MONTH, **changes)))
+    assert any(re.search(expected_violation, violation) for violation in violations), violations
 
 
 def test_a_seed_gives_the_same_year_again() -> None:

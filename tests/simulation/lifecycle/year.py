@@ -66,7 +66,7 @@ class Outcome:
     kills: int = 0
     killed_orders: int = 0  # orders under way when their node was killed
     timed_out: int = 0  # orders that took longer than cert_timeout
-    said: Counter[str] = attrs.field(factory=Counter)  # log lines of renewals, by reason
+    renewal_reasons: Counter[str] = attrs.field(factory=Counter)  # log lines of renewals, by reason
     alarms: Counter[str] = attrs.field(factory=Counter)  # log lines of level error
     lost: list[str] = attrs.field(
         factory=list
@@ -161,9 +161,9 @@ class _Year:
         slots = 16
         for number in range(slots):
             ca = self._cas[(ARI, PLAIN)[number % 2]]
-            periods, longest = (ca.away, 60 * HOUR) if number % 4 < 2 else (ca.slow, 24 * HOUR)
+            periods, max_duration = (ca.away, 60 * HOUR) if number % 4 < 2 else (ca.slow, 24 * HOUR)
             begin = start + self._plan.length * (number + self._rng.uniform(0, 0.7)) / slots
-            periods.append(Period(begin, begin + self._rng.uniform(HOUR / longest, 1) * longest))
+            periods.append(Period(begin, begin + self._rng.uniform(HOUR / max_duration, 1) * max_duration))
 
     async def _lead(self) -> None:
         """One node after the other, each for about a week; every other one is killed in the middle of an order."""
@@ -206,9 +206,9 @@ class _Year:
             services, at = self._leader.world.services, self._clock.now()
 
             async def note(
-                kept: Iterable[ForecastCertificate], known: Services = services, at: datetime = at
+                certificates: Iterable[ForecastCertificate], node_services: Services = services, at: datetime = at
             ) -> OutageForecast:
-                forecast = await known.forecasts.forecast_certificates(kept)
+                forecast = await node_services.forecasts.forecast_certificates(certificates)
                 until = datetime.max.replace(tzinfo=UTC)
                 if forecast.first is not None:
                     until = datetime.fromtimestamp(forecast.first.at, UTC)
@@ -272,10 +272,10 @@ class _Year:
             for order_record in await world.issuing.open_orders.order_records.read_all()
         ]
         lost += [f"{key}: a challenge is left" for key, _ in self._shared.items("challenge/")]
-        lost += [mismatch async for mismatch in self._wrong_in_picture(world)]
+        lost += [mismatch async for mismatch in self._find_snapshot_errors(world)]
         self._outcome.failed_rounds = self._leader.failed_rounds
 
-    async def _wrong_in_picture(self, world: World) -> AsyncIterator[str]:
+    async def _find_snapshot_errors(self, world: World) -> AsyncIterator[str]:
         """Yield what a first node would miss after all others were stopped."""
         if (snapshot := await world.reconciler.snapshot.read()) is None:
             yield "there is no picture of the certificates"
@@ -305,7 +305,7 @@ def _listening(outcome: Outcome) -> Iterator[None]:
 
     def count(_logger: object, level: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         if event["event"] == "certificate issued" and "reason" in event:  # else it is only the step
-            outcome.said[next((name for text, name in _REASONS if text in event["reason"]), "other")] += 1
+            outcome.renewal_reasons[next((name for text, name in _REASONS if text in event["reason"]), "other")] += 1
         elif event.get("cause") == "timeout":
             outcome.timed_out += 1
         elif level in ("error", "exception", "critical"):

@@ -22,8 +22,10 @@ class Figures:
     """Of one run. Times are seconds; None means longer than five minutes."""
 
     members: int
-    told_all: float | None  # from an update until the last member has it
-    told_all_formula: float  # interval * (log4(members) + 1.5): memberlist waits half an interval per hop, we do not
+    spread_seconds: float | None  # from an update until the last member has it
+    predicted_spread_seconds: (
+        float  # interval * (log4(members) + 1.5): memberlist waits half an interval per hop, we do not
+    )
     suspected: float | None  # from a crash until the first member suspects
     dead_everywhere: float | None  # from a crash until the last member holds it dead
     dead_formula: tuple[float, float]  # suspicion alone: confirmed by enough, confirmed by nobody
@@ -42,23 +44,23 @@ def measure(members: int, seed: int = 1, weather: Weather | None = None) -> Figu
     packets = network.traffic.packets - before.packets
     octets = network.traffic.packet_bytes + network.traffic.stream_bytes - before.packet_bytes - before.stream_bytes
 
-    ring.nodes[1].tell("key", bytes(300))
-    told = spread_by_hand(ring, network)
+    ring.nodes[1].gossip("key", bytes(300))
+    spread_seconds = spread_by_hand(ring, network)
 
     crashed_at = network.now
     ring.crash(members)
-    gone = name(members)
+    dead_member = name(members)
     dead = network.run_until(lambda: ring.all_see(members, MemberStatus.DEAD), _LIMIT)
     suspected = min(
-        (when for node in ring.nodes.values() for when, change in node.seen if change.member.name == gone),
+        (when for node in ring.nodes.values() for when, change in node.seen if change.member.name == dead_member),
         default=None,
     )
     low = ring.config.suspicion_mult * max(1.0, math.log10(members)) * ring.config.probe_interval
     confirmed = members - 2 >= ring.config.suspicion_mult - 2
     return Figures(
         members=members,
-        told_all=told,
-        told_all_formula=ring.config.gossip_interval * (math.log(members, 4) + 1.5),
+        spread_seconds=spread_seconds,
+        predicted_spread_seconds=ring.config.gossip_interval * (math.log(members, 4) + 1.5),
         suspected=suspected - crashed_at if suspected is not None else None,
         dead_everywhere=dead,
         dead_formula=(low, low * ring.config.suspicion_max_mult if confirmed else low),
@@ -91,11 +93,11 @@ def spread_by_hand(ring: Ring, network: Network) -> float | None:
     """Let everybody pass on what it hears, as the shared map does. How long until all have heard something."""
     passed = {1}
 
-    def all_heard() -> bool:
+    def all_received() -> bool:
         for number, node in ring.nodes.items():
-            if number not in passed and node.heard:
+            if number not in passed and node.received:
                 passed.add(number)
-                node.tell("key", node.heard[0])
+                node.gossip("key", node.received[0])
         return len(passed) == len(ring.nodes)
 
-    return network.run_until(all_heard, _LIMIT, step=0.001)
+    return network.run_until(all_received, _LIMIT, step=0.001)

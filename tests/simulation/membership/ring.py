@@ -43,7 +43,7 @@ class Node:
         rng = random.Random(network.rng.random())
         self.core = SwimMembership(config, name, address, meta, rng, network.now * drift)
         self.seen: list[tuple[float, MemberStatusChanged]] = []
-        self.heard: list[bytes] = []
+        self.received: list[bytes] = []
         self.refused: list[MemberClaimRejected] = []
         self.packets_in = 0
         network.add(address, self, drift=drift)
@@ -77,7 +77,7 @@ class Node:
                 case MemberStatusChanged():
                     self.seen.append((self.network.now, effect))
                 case UserMessageReceived():
-                    self.heard.append(effect.payload)
+                    self.received.append(effect.payload)
                 case MemberClaimRejected():
                     self.refused.append(effect)
 
@@ -93,7 +93,7 @@ class Node:
         self.network.run_until(self.core.has_left, 20)
         self.network.remove(self.address)
 
-    def tell(self, key: str, payload: bytes) -> None:
+    def gossip(self, key: str, payload: bytes) -> None:
         """Gossip something."""
         self.core.broadcast(key, payload, self._clock())
         self.network.poke(self.address)

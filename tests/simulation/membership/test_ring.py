@@ -190,13 +190,13 @@ def test_a_name_may_come_back_at_another_address(gone_for: float) -> None:
     moved.join(address(1))
     ring.nodes[2] = moved
 
-    def found() -> bool:
+    def has_converged() -> bool:
         return ring.complete() and all(
             (member := node.core.get_member(name(2))) is not None and member.address == address(77)
             for node in ring.nodes.values()
         )
 
-    assert ring.network.run_until(found, 15) is not None
+    assert ring.network.run_until(has_converged, 15) is not None
 
 
 def test_a_second_node_of_the_same_name_is_refused_by_all_and_starts_no_storm() -> None:
@@ -228,17 +228,17 @@ def test_an_update_reaches_all_well_under_a_second(seeds: range) -> None:
     for size in (3, 5, 50):
         for seed in seeds:
             ring = complete(size, seed)
-            ring.nodes[1].tell("key", b"news")
-            assert ring.network.run_until(lambda ring=ring: heard(ring), 0.8 if size > 9 else 0.3) is not None  # type: ignore[misc]
+            ring.nodes[1].gossip("key", b"news")
+            assert ring.network.run_until(lambda ring=ring: all_received(ring), 0.8 if size > 9 else 0.3) is not None  # type: ignore[misc]
 
 
-def heard(ring: Ring) -> bool:
+def all_received(ring: Ring) -> bool:
     """Whether all have heard something; who has, passes it on once, as the shared map does."""
     for number, node in ring.nodes.items():
-        if number != 1 and node.heard and not hasattr(node, "passed_on"):
+        if number != 1 and node.received and not hasattr(node, "passed_on"):
             node.passed_on = True  # type: ignore[attr-defined]
-            node.tell("key", node.heard[0])
-    return all(node.heard for number, node in ring.nodes.items() if number != 1)
+            node.gossip("key", node.received[0])
+    return all(node.received for number, node in ring.nodes.items() if number != 1)
 
 
 def test_idle_ring_sends_two_packets_per_second_per_node() -> None:
@@ -260,9 +260,9 @@ def test_simulation_is_deterministic() -> None:
 
 def test_figures_of_a_small_ring_are_near_their_formulas() -> None:
     figures = measure(10)
-    assert figures.told_all is not None
+    assert figures.spread_seconds is not None
     assert figures.dead_everywhere is not None
-    assert figures.told_all < figures.told_all_formula
+    assert figures.spread_seconds < figures.predicted_spread_seconds
     low, high = figures.dead_formula
     assert low < figures.dead_everywhere < high
     assert figures.packets_per_second == pytest.approx(2.0, rel=0.1)

@@ -41,7 +41,7 @@ from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
 from tests.unit.access.principals import ACME_ACCOUNTS, MEMBERS, OVERSEERS, Principal
 from tests.unit.access.private_cas import RecordingPrivateCas
-from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_acme_test_server
+from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.api.test_audit import audited
 from tests.unit.domain.test_pem_files import make_certificate, pem
 from tests.unit.services.world import NOW, certificate_params
@@ -94,7 +94,7 @@ class Reply:
 
 @attrs.define(kw_only=True)
 class Scene:
-    house: House
+    acme_test_server: AcmeTestServer
     values: dict[str, str] = attrs.field(factory=dict)
     tokens: dict[Principal, Token] = attrs.field(factory=dict)
     bearers: dict[Principal, str] = attrs.field(factory=dict)
@@ -104,11 +104,11 @@ class Scene:
 
     @property
     def world(self):
-        return self.house.world
+        return self.acme_test_server.world
 
     @property
     def services(self):
-        return self.house.world.services
+        return self.acme_test_server.world.services
 
     @property
     def plain_token(self) -> Token:
@@ -123,7 +123,7 @@ class Scene:
     async def acme_client(self, principal: Principal) -> Client:
         """Return the principal's ACME client. Only the two ACME principals have an account."""
         if principal not in self._acme_clients:
-            client = self._acme_clients[principal] = self.house.client()
+            client = self._acme_clients[principal] = self.acme_test_server.client()
             if principal in ACME_ACCOUNTS:
                 await client.register(await self._eab(principal))
             else:
@@ -131,7 +131,7 @@ class Scene:
         return self._acme_clients[principal]
 
     async def _eab(self, principal: Principal) -> dict[str, str]:
-        key = await self.house.acme.master_secret.get_eab_credentials(self.tokens[principal])
+        key = await self.acme_test_server.acme.master_secret.get_eab_credentials(self.tokens[principal])
         return {"kid": key.kid, "hmac_key": key.hmac_key}
 
     async def log_in(self, principal: Principal) -> tuple[str, str]:
@@ -186,7 +186,7 @@ class Scene:
             payload = b"" if body is None else json.dumps(body).encode()
             content = client.key.sign_jws(URL + path, payload, nonce=await client.nonce(), kid=client.account)
             headers["Content-Type"] = "application/jose+json"
-        http = self.house.http.app.test_client(use_cookies=False)
+        http = self.acme_test_server.http.app.test_client(use_cookies=False)
         response = await http.open(path, method=method, headers=headers, data=content)
         text = (await response.get_data(as_text=False)).decode(errors="replace")
         await trio.testing.wait_all_tasks_blocked()
@@ -201,8 +201,8 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
         fallback={"other": MemoryCa()},
         lookup=MemoryLookup({}),
         flags=Flags(cleanup=True, agent_packages=str(packages_folder)),
-    ) as house:
-        services, scene = house.world.services, Scene(house=house)
+    ) as acme_server:
+        services, scene = acme_server.world.services, Scene(acme_test_server=acme_server)
         with (
             services.changes.subscribed(),
             services.reports.subscribed(),
@@ -243,7 +243,7 @@ async def _populate(scene: Scene) -> None:
     services = scene.services
     # The first use stores the keys of sessions and of the ACME server, which must not count as a request's change.
     await services.sessions.compute_csrf_token("")
-    await scene.house.client().nonce()
+    await scene.acme_test_server.client().nonce()
     await services.teams.save_team("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
     await services.teams.save_team("blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN)))
     for principal, fields in _TOKENS.items():
@@ -397,7 +397,7 @@ async def given_paused_operation(scene: Scene) -> None:
 
 
 async def given_pending_account(scene: Scene) -> None:
-    response, _ = await scene.house.client().post("new-account", {}, kid="")
+    response, _ = await scene.acme_test_server.client().post("new-account", {}, kid="")
     scene.values["pending_account"] = response.headers["Location"].rpartition("/")[2]
 
 
@@ -427,7 +427,7 @@ async def given_key_change(scene: Scene) -> None:
     """The inner request with which the account of `shop` changes its key."""
     await given_acme_accounts(scene)
     client = await scene.acme_client(Principal.ACME_ACCOUNT)
-    scene.values |= key_change(client, scene.house.client().key)
+    scene.values |= key_change(client, scene.acme_test_server.client().key)
 
 
 async def given_heir(scene: Scene) -> None:

@@ -101,7 +101,7 @@ def _disclosures(route: Route, principal: Principal, reply: Reply, request: str)
 
 async def test_every_route_has_a_row_in_the_matrix(packages):
     async with open_scene(packages) as scene:
-        rules = scene.house.http.app.url_map.iter_rules()
+        rules = scene.acme_test_server.http.app.url_map.iter_rules()
         served = {f"{method} {rule.rule}" for rule in rules for method in rule.methods - {"HEAD", "OPTIONS"}}
     listed = {route.rule for route in ROUTES} | LOGIN_ROUTES
     assert not served - listed, f"add rows to routes.py for {sorted(served - listed)}"

@@ -17,22 +17,22 @@ from acme_manager.errors import StorageUnavailable
 from acme_manager.issuance.jws import AccountKey
 from tests.unit.acme_server.test_audit import ADMIN, entries, open_audited
 from tests.unit.acme_server.test_refusals import problem_type
-from tests.unit.acme_server.world import Client, House
+from tests.unit.acme_server.world import AcmeTestServer, Client
 from tests.unit.api.world import Api
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import administrator
 
 
-async def decide(server: House, action: str, **wanted: str) -> Response:
-    return await server.http.post(f"/api/v1/acme-account/{action}", json=wanted, headers=ADMIN)  # type: ignore[no-any-return]
+async def decide(server: AcmeTestServer, action: str, **body: str) -> Response:
+    return await server.http.post(f"/api/v1/acme-account/{action}", json=body, headers=ADMIN)  # type: ignore[no-any-return]
 
 
-async def list_pending(server: House) -> list[dict[str, Any]]:
+async def list_pending(server: AcmeTestServer) -> list[dict[str, Any]]:
     response = await server.http.get("/api/v1/acme-account/pending", headers=ADMIN)
     return list(await response.get_json())
 
 
-async def register_pending(server: House, **headers: str) -> Client:
+async def register_pending(server: AcmeTestServer, **headers: str) -> Client:
     """Register a client without EAB credentials, which leaves the client pending approval."""
     client = server.client()
     client.http = _HttpClientWithHeaders(server.http, headers)

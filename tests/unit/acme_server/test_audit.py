@@ -17,13 +17,13 @@ from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.ports.clock import Clock
 from acme_manager.util.concurrency import run_in_background
-from tests.unit.acme_server.world import Client, House, csr_for, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 
 ADMIN = {"X-API-Key": "admin"}
 
 
 @asynccontextmanager
-async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncIterator[House]:
+async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncIterator[AcmeTestServer]:
     """Open a test ACME server whose node writes the audit log as a leader does."""
     async with open_acme_test_server(clock=clock) as server, run_in_background(lambda: server.world.audit(1)):
         settings = server.world.services.settings
@@ -33,7 +33,7 @@ async def open_audited(clock: Clock | None = None, **acme_server: Any) -> AsyncI
         yield server
 
 
-async def entries(server: House, **search: Any) -> list[AuditRecord]:
+async def entries(server: AcmeTestServer, **search: Any) -> list[AuditRecord]:
     """Return the matching audit entries, oldest first."""
     result = await server.world.audit.search(AuditSearchCriteria(**search), limit=100)
     return list(reversed(result.entries))

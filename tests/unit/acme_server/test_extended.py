@@ -8,14 +8,14 @@ import pytest
 
 from acme_manager.domain.keys import KeyType, generate_private_key
 from tests.unit.acme_server.test_revocation import revoke, valid
-from tests.unit.acme_server.world import House, csr_for, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
 
-async def client_late_metric(server: House) -> dict[str, str]:
+async def client_late_metric(server: AcmeTestServer) -> dict[str, str]:
     """Return the value of the `client_late` metric of each certificate, keyed by its names."""
     text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]

@@ -12,19 +12,19 @@ from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, genera
 from acme_manager.domain.request import OperationParams
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from tests.unit.acme_server.test_revocation import ari_id_of, bearer, leaf, replace_all, revoke, valid
-from tests.unit.acme_server.world import Client, House, csr_for, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
 
-def inventory(server: House) -> list[tuple[str, str]]:
+def inventory(server: AcmeTestServer) -> list[tuple[str, str]]:
     """Return the domain and SANs of each record."""
     return sorted((record.domain, record.san) for _, record in server.world.state.certificates.items())
 
 
-async def window_ends(server: House, chain: str) -> datetime:
+async def window_ends(server: AcmeTestServer, chain: str) -> datetime:
     response = await server.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
     assert response.status_code == 200, await response.get_json()
     return datetime.fromisoformat((await response.get_json())["suggestedWindow"]["end"])

@@ -38,7 +38,7 @@ from acme_manager.ports.issuance import IssuerMetadata
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.parts.old_csr import old_csr
-from tests.unit.acme_server.world import URL, Client, House, csr_for, der, key_change, open_acme_test_server
+from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.services.world import ALICE, certificate_params, preflight, with_limits
 
 
@@ -329,7 +329,7 @@ async def test_misdirected_requests_are_refused(changes: dict[str, str], status:
         assert server.acme.orders.list_account_orders(client.account.rpartition("/")[2]) == []
 
 
-async def repeated(server: House) -> tuple[Client, bytes]:
+async def repeated(server: AcmeTestServer) -> tuple[Client, bytes]:
     client = await server.registered()
     body = client.key.sign_jws(f"{URL}/acme/new-order", b"{}", nonce=await client.nonce(), kid=client.account)
     return client, body

@@ -11,11 +11,11 @@ from acme_manager.domain.encoding import encode_base64url
 from acme_manager.domain.keys import KeyType, compute_ari_certificate_id, generate_private_key
 from acme_manager.domain.request import OperationParams
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import House, der, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, der, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 
-async def get_renewal_info(server: House, chain: str) -> tuple[int, Any]:
+async def get_renewal_info(server: AcmeTestServer, chain: str) -> tuple[int, Any]:
     """Request the renewal information (ARI) for a certificate, and return the status and body."""
     response = await server.http.get(f"/acme/renewal-info/{compute_ari_certificate_id(chain)}")
     return response.status_code, await response.get_json()

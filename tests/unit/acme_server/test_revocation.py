@@ -30,7 +30,7 @@ from acme_manager.domain.token import Scope
 from acme_manager.issuance.jws import AccountKey
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
-from tests.unit.acme_server.world import Client, House, csr_for, der, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, Client, csr_for, der, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 ADMIN = {"X-API-Key": "admin"}
@@ -56,7 +56,7 @@ async def revoke(client: Client, chain: str, *, key: Any = None, **more: Any) ->
     return response.status_code, str(problem["type"]).rpartition(":")[2] if response.status_code >= 400 else ""
 
 
-def valid(server: House, *chains: str) -> list[bool]:
+def valid(server: AcmeTestServer, *chains: str) -> list[bool]:
     """Return whether each certificate is unrevoked at the CA."""
     return [not server.world.ca.has_revoked(chain) for chain in chains]
 
@@ -66,13 +66,13 @@ def for_api(csr: str) -> str:
     return base64.b64encode(x509.load_der_x509_csr(decode_base64url(csr, "it")).public_bytes(Encoding.PEM)).decode()
 
 
-async def bearer(server: House, **more: Any) -> dict[str, str]:
+async def bearer(server: AcmeTestServer, **more: Any) -> dict[str, str]:
     payload = {"username": "alice", "scope": ["create", "read", "update", "delete"], "duration": "1d", **more}
     response = await server.http.post("/api/v1/token", json=payload, headers=ADMIN)
     return {"Authorization": f"Bearer {(await response.get_json())['token']}"}
 
 
-async def listed(server: House, headers: Mapping[str, str]) -> list[dict[str, Any]]:
+async def listed(server: AcmeTestServer, headers: Mapping[str, str]) -> list[dict[str, Any]]:
     return list(await (await server.http.get("/api/v1/certificate/metadata", headers=headers)).get_json())
 
 
@@ -320,7 +320,7 @@ async def test_compromised_key_is_rejected_in_new_orders() -> None:
         await client.certificate(WWW)
 
 
-async def replace_all(server: House, reason: str) -> str:
+async def replace_all(server: AcmeTestServer, reason: str) -> str:
     payload = OperationParams(all=True, revoke=True, reason=reason)
     return (await server.world.operations.start_operation(BulkOperationKind.REPLACE, payload, "a test")).id
 

@@ -12,7 +12,7 @@ from acme_manager.domain.certificate import CertificateParams
 from acme_manager.domain.condition import ConditionCode
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.views import CatalogueQuery
-from tests.unit.acme_server.world import Client, House, open_acme_test_server
+from tests.unit.acme_server.world import AcmeTestServer, Client, open_acme_test_server
 from tests.unit.services.world import MovableClock
 
 CADDY = "Caddy/2.6.2 CertMagic acmez (linux; amd64)"
@@ -149,7 +149,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
             assert await client_late_metric(server) == [1]
 
 
-async def client_late_metric(server: House) -> list[int]:
+async def client_late_metric(server: AcmeTestServer) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
     text = b"".join(await server.world.services.certificate_metrics.render_metrics(openmetrics=False)).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]

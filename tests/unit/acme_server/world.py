@@ -102,7 +102,7 @@ def key_change(client: Client, key: AccountKey) -> Any:
 
 
 @attrs.frozen(kw_only=True)
-class House:
+class AcmeTestServer:
     world: World
     acme: AcmeServer
     http: TrioClient
@@ -126,7 +126,9 @@ class House:
 
 
 @asynccontextmanager
-async def open_acme_test_server(*, serve: bool = True, wait: float = 20.0, **world: Any) -> AsyncIterator[House]:
+async def open_acme_test_server(
+    *, serve: bool = True, wait: float = 20.0, **world: Any
+) -> AsyncIterator[AcmeTestServer]:
     """Open a node with the ACME server enabled. If `serve` is false, orders are not processed."""
     async with open_world(**world) as opened:
         services = opened.services
@@ -147,5 +149,5 @@ async def open_acme_test_server(*, serve: bool = True, wait: float = 20.0, **wor
             with acme.subscribed():
                 if serve:
                     nursery.start_soon(acme.order_processor)
-                yield House(world=opened, acme=acme, http=cast("TrioClient", app.test_client()))
+                yield AcmeTestServer(world=opened, acme=acme, http=cast("TrioClient", app.test_client()))
             nursery.cancel_scope.cancel()

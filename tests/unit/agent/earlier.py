@@ -35,4 +35,4 @@ def move_in(host: Host) -> None:
         path.chmod(int(entry.get("folder") or entry["mode"], 8))
     for identity, stored in FOLDER["server"].items():
         certificate = certificate_from_json(stored["certificate"])
-        host.server.kept[identity] = StoredCertificate(**{**stored, "certificate": certificate})
+        host.server.stored[identity] = StoredCertificate(**{**stored, "certificate": certificate})

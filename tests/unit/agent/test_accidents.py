@@ -49,13 +49,13 @@ def write(host: Host, text: str, name: str = "client-config.yml") -> None:
 
 async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
     """Assert that repeated runs delete nothing and give the reason, regardless of the deletion limit."""
-    stored, files = dict(host.server.kept), sorted(host.certificates.rglob("*"))
+    stored, files = dict(host.server.stored), sorted(host.certificates.rglob("*"))
     for limit in ("1", "unlimited"):
         outcome = await host.run(cleanup=True, max_deletions=limit, **flags)
         assert outcome.exit_code == INCOMPLETE
         assert any(reason in problem for problem in outcome.problems), outcome.problems
     assert not {"delete", "revoke"} & set(host.server.calls)
-    assert {identity: host.server.kept[identity] for identity in stored} == stored
+    assert {identity: host.server.stored[identity] for identity in stored} == stored
     if host.server.reports:  # the report still shows where the certificate is installed
         assert len(host.server.reports[-1]["certificates"]) >= len(stored)
     assert set(files) <= set(host.certificates.rglob("*"))
@@ -104,7 +104,7 @@ async def test_config_truncated_between_certificates_deletes_nothing(host: Host)
     await keeps_everything(host, "its last line no longer ends with a line break")
     write(host, cut + "\n")
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
 
 
 async def test_a_file_that_never_had_a_last_line_break_is_complete(host: Host) -> None:
@@ -112,7 +112,7 @@ async def test_a_file_that_never_had_a_last_line_break_is_complete(host: Host) -
     await host.run()
     write(host, GOOD.rstrip("\n"))
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
 
 
 async def test_deletion_waits_until_a_misspelt_key_is_fixed(host: Host) -> None:
@@ -122,7 +122,7 @@ async def test_deletion_waits_until_a_misspelt_key_is_fixed(host: Host) -> None:
     await keeps_everything(host, "did you mean 'delay_before_delete'?")
     write(host, GOOD)
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
 
 
 @pytest.mark.parametrize(
@@ -147,14 +147,14 @@ async def test_renamed_certificate_stays_until_it_is_deleted_manually(
     await host.run()
     write(host, MORE.replace(old, new))
     await keeps_everything(host, "did you mean" if "nmae" in new else f"'{instead}")
-    assert len(host.server.kept) == 3
+    assert len(host.server.stored) == 3
     write(host, MORE.replace(old, new.replace("nmae", "x-name")))
     await keeps_everything(host, f"'{instead}")
     # An intended change is not blocked.
     write(host, MORE.replace(old, new.replace("nmae", "x-name")).replace("domain: www", "domain: third"))
     assert (await host.run()).exit_code == INCOMPLETE
-    assert WWW not in host.server.kept
-    assert API in host.server.kept
+    assert WWW not in host.server.stored
+    assert API in host.server.stored
 
 
 async def test_rename_is_recorded_even_when_no_server_responds(host: Host) -> None:
@@ -174,7 +174,7 @@ async def test_reverted_rename_leaves_nothing_behind(host: Host) -> None:
     assert (await host.run()).exit_code == INCOMPLETE
     write(host, MORE)
     assert (await host.run()).exit_code == OK
-    assert sorted(host.server.kept) == [API, WWW]
+    assert sorted(host.server.stored) == [API, WWW]
 
 
 async def test_two_certificates_for_one_domain_are_not_a_rename(host: Host) -> None:
@@ -182,7 +182,7 @@ async def test_two_certificates_for_one_domain_are_not_a_rename(host: Host) -> N
     await host.run()
     write(host, MORE)
     assert (await host.run()).exit_code == OK
-    assert sorted(host.server.kept) == [API, WWW]
+    assert sorted(host.server.stored) == [API, WWW]
 
 
 async def test_completely_different_config_deletes_nothing(host: Host) -> None:
@@ -190,7 +190,7 @@ async def test_completely_different_config_deletes_nothing(host: Host) -> None:
     await host.run()
     write(host, GOOD.replace("www.", "db."))
     await keeps_everything(host, "lists 'ca/db.example.com' in its place")
-    assert len(host.server.kept) == 2
+    assert len(host.server.stored) == 2
 
 
 async def test_two_configurations_with_one_folder_leave_each_other_alone(host: Host) -> None:
@@ -200,12 +200,12 @@ async def test_two_configurations_with_one_folder_leave_each_other_alone(host: H
     assert (await host.run()).exit_code == OK
     await keeps_everything(host, f"certificate belongs to {host.folder}/client-config.yml", config_path=str(other))
     await keeps_everything(host, f"certificate belongs to {other}")
-    assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
+    assert sorted(host.server.stored) == [API, "ca/two.example.com", WWW]
     # With a folder of its own, the second one is of no concern any more.
     write(host, GOOD.replace("www", "two").replace("{folder}", str(host.folder / "two")), other.name)
     assert (await host.run(config_path=str(other))).exit_code == OK
     assert (await host.run()).exit_code == OK
-    assert sorted(host.server.kept) == [API, "ca/two.example.com", WWW]
+    assert sorted(host.server.stored) == [API, "ca/two.example.com", WWW]
 
 
 async def test_configs_sharing_a_folder_can_delete_their_own_certificates(host: Host) -> None:
@@ -215,7 +215,7 @@ async def test_configs_sharing_a_folder_can_delete_their_own_certificates(host: 
     await host.run(config_path=str(host.folder / "other.yml"))
     write(host, GOOD)
     assert (await host.run()).exit_code == INCOMPLETE
-    assert sorted(host.server.kept) == ["ca/two.example.com", WWW]
+    assert sorted(host.server.stored) == ["ca/two.example.com", WWW]
 
 
 async def test_certificate_in_two_configs_stays_when_one_drops_it(host: Host) -> None:
@@ -254,7 +254,7 @@ async def test_moved_config_keeps_ownership_and_a_copy_does_not_get_it(
     assert (await host.run(config_path=str(after))).exit_code == OK
     write(host, GOOD, after.name)
     assert (await host.run(config_path=str(after))).exit_code == OK
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
     assert list(json.loads(host.text(RECORD))["configurations"]) == [str(after)]
 
 
@@ -265,7 +265,7 @@ async def test_symlink_to_the_config_counts_as_the_same_config(host: Host) -> No
     assert (await host.run(config_path=str(host.folder / "link.yml"))).exit_code == OK
     write(host, GOOD)
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
 
 
 async def test_changing_certificate_dir_revokes_nothing_in_the_old_folder(host: Host) -> None:
@@ -322,7 +322,7 @@ async def test_empty_server_list_deletes_no_files(host: Host) -> None:
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"), certificate_deploy=False)
     await host.run(pull_only=True)
-    host.server.kept.clear()
+    host.server.stored.clear()
     for limit in ("1", "unlimited"):
         outcome = await host.run(pull_only=True, cleanup=True, max_deletions=limit)
         assert outcome.exit_code == INCOMPLETE
@@ -335,7 +335,7 @@ async def test_a_file_that_is_written_in_two_steps_is_read_to_its_end(
 ) -> None:
     write(host, MORE)
     await host.run()
-    before, now = dict(host.server.kept), host.clock.at.timestamp()
+    before, now = dict(host.server.stored), host.clock.at.timestamp()
     write(host, GOOD)
     os.utime(host.folder / "client-config.yml", (now, now))
 
@@ -349,7 +349,7 @@ async def test_a_file_that_is_written_in_two_steps_is_read_to_its_end(
     assert outcome.exit_code == INCOMPLETE
     assert outcome.problems == ["1 step(s) postponed to the next run, because the configuration file is being changed"]
     assert (await host.run()).exit_code == OK
-    assert host.server.kept == before
+    assert host.server.stored == before
 
 
 async def test_truncated_domain_is_not_ordered(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -367,7 +367,7 @@ async def test_truncated_domain_is_not_ordered(host: Host, monkeypatch: pytest.M
         waiting.setattr(trio, "sleep", second_step)
         assert (await host.run()).exit_code == INCOMPLETE
     assert (await host.run()).exit_code == OK
-    assert sorted(host.server.kept) == [API, WWW]
+    assert sorted(host.server.stored) == [API, WWW]
 
 
 @pytest.mark.parametrize(("age", "wait"), [(11, 0), (4, 6), (0, 10), (-3600, 10)])
@@ -382,7 +382,7 @@ async def test_deletion_waits_until_the_config_has_been_unchanged_for_a_while(
     began = trio.current_time()
     assert (await host.run()).exit_code == OK
     assert trio.current_time() - began == pytest.approx(wait, abs=0.001)
-    assert list(host.server.kept) == [WWW]
+    assert list(host.server.stored) == [WWW]
 
 
 async def test_a_pipe_is_not_read_twice(host: Host) -> None:

@@ -411,8 +411,8 @@ class Host:
     @asynccontextmanager
     async def prepare_run(self) -> AsyncIterator[Any]:
         situation = SimpleNamespace(server=self.server)
-        tools = SimpleNamespace(config=self.config, state_file=self.state_file, server_client=self)
-        yield SimpleNamespace(plan_input=situation, context=tools)
+        context = SimpleNamespace(config=self.config, state_file=self.state_file, server_client=self)
+        yield SimpleNamespace(plan_input=situation, context=context)
 
 
 @pytest.fixture

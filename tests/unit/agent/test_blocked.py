@@ -109,7 +109,7 @@ async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(h
     host.configure(STAYS)
     await incomplete(host, "2 deletions are due at once")
     assert (await host.run(max_deletions="0")).exit_code == OK
-    assert len(host.server.kept) == 3
+    assert len(host.server.stored) == 3
 
 
 async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
@@ -117,7 +117,7 @@ async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     await host.run()
     host.configure(certificate_dir=str(host.folder / "puller"))
     await host.run(pull_only=True)
-    host.server.kept.clear()
+    host.server.stored.clear()
     outcome = await host.run(pull_only=True, cleanup=True)
     assert outcome.exit_code == INCOMPLETE
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
@@ -128,7 +128,7 @@ async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -
     await host.run()
     host.configure(OTHER, STAYS, certificate_keyfile_no_generate=True)
     await incomplete(host, "1 deletion(s) postponed until the steps for all other certificates have succeeded")
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
 
 
 async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
@@ -160,7 +160,7 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
         )
         await incomplete(host, "caddy still serves the certificate: configure that service")
     assert (await host.run()).exit_code == OK
-    assert (NAME in host.server.kept, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
+    assert (NAME in host.server.stored, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
 
 async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
@@ -173,7 +173,7 @@ async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
     puller = host.folder / "puller"
     host.configure(WWW, STAYS, certificate_dir=str(puller))
     assert (await host.run(pull_only=True)).exit_code == OK
-    host.server.kept.clear()
+    host.server.stored.clear()
     await incomplete(host, "the server no longer lists the certificate for this agent: it was deleted", pull_only=True)
     await AgentSubcommands(runner=host.runner(pull_only=True)).run("status", ())
     assert "the server no longer lists the certificate for this agent" in capsys.readouterr().out

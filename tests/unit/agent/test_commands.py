@@ -22,8 +22,8 @@ from tests.parts.mounts import MOUNTS
 ENVIRON = {"PATH": "/usr/bin:/bin", "ACME_MANAGER_TOKEN": "secret"}
 
 
-async def run(text: str, *, patience: float = 30.0, shell: bool = False) -> str:
-    return await run_hook_command(HookCommand(text=text, timeout=patience, shell=shell), ["one", "two"], ENVIRON)
+async def run(text: str, *, timeout: float = 30.0, shell: bool = False) -> str:
+    return await run_hook_command(HookCommand(text=text, timeout=timeout, shell=shell), ["one", "two"], ENVIRON)
 
 
 async def test_arguments_are_split_without_running_a_shell(tmp_path: Path) -> None:
@@ -95,7 +95,7 @@ async def test_timeout_kills_all_child_processes(
             await trio.sleep(0.01)
 
     async with run_in_background(let_time_pass):
-        error = await run(f"sleep 10000 & echo $! > {file}; wait", patience=1000, shell=True)
+        error = await run(f"sleep 10000 & echo $! > {file}; wait", timeout=1000, shell=True)
     assert error.startswith("'sleep … & echo … ; wait' timed out and was terminated after 1000 s")
     with trio.fail_after(60):
         while _runs(int(file.read_text())):  # noqa: ASYNC110 the same
@@ -117,7 +117,7 @@ def _runs(pid: int) -> bool:
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("text", "expected_syntax"),
     [
         ("a && b", "'&&'"),
         ("a || b", "'||'"),
@@ -137,8 +137,8 @@ def _runs(pid: int) -> bool:
         ("a # b", "'#'"),
     ],
 )
-def test_shell_syntax_is_detected(text: str, found: str) -> None:
-    assert HookCommand(text=text, timeout=1).first_shell_syntax == found
+def test_shell_syntax_is_detected(text: str, expected_syntax: str) -> None:
+    assert HookCommand(text=text, timeout=1).first_shell_syntax == expected_syntax
     assert HookCommand(text=text, timeout=1, shell=True).first_shell_syntax == ""
 
 

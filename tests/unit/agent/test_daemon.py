@@ -44,14 +44,14 @@ async def signals(*numbers: int) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize(
-    ("failures", "longest"), [(0, 300.0), (1, 5.0), (2, 10.0), (4, 40.0), (9, 300.0), (1000, 300.0)]
+    ("failures", "max_delay"), [(0, 300.0), (1, 5.0), (2, 10.0), (4, 40.0), (9, 300.0), (1000, 300.0)]
 )
-def test_failed_run_is_retried_sooner_with_jitter(host: Host, failures: int, longest: float) -> None:
+def test_failed_run_is_retried_sooner_with_jitter(host: Host, failures: int, max_delay: float) -> None:
     agent = agent_of(host)
-    pauses = {agent.compute_next_run_delay(failures) for _ in range(50)}
+    delays = {agent.compute_next_run_delay(failures) for _ in range(50)}
     least = 0.5 if failures else 0.9
-    assert all(least * longest <= pause <= longest for pause in pauses)
-    assert len(pauses) > 1
+    assert all(least * max_delay <= pause <= max_delay for pause in delays)
+    assert len(delays) > 1
 
 
 async def until_a_run_was_good(host: Host) -> None:
@@ -67,13 +67,13 @@ async def test_result_of_the_last_run_is_sent_to_systemd(host: Host, tmp_path: P
         agent.systemd = SystemdNotifier(systemd.environ)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(agent.run_until_stopped)
-            messages = systemd.told()
+            messages = systemd.new_messages()
             with trio.fail_after(PATIENCE):
                 while len(messages) < 2:
                     await trio.sleep(0.01)
-                    messages += systemd.told()
+                    messages += systemd.new_messages()
             await agent.handle_signals(signals(signal.SIGHUP, signal.SIGTERM))
-        messages += systemd.told()
+        messages += systemd.new_messages()
     assert messages[:2] == [
         {"READY": "1", "STATUS": "the first run is in progress"},
         {"STATUS": "last run: no problems"},
@@ -135,7 +135,7 @@ async def test_signals_trigger_a_run_and_stop_the_service(host: Host) -> None:
             await until_a_run_was_good(host)
             host.configure(WWW)
             await agent.handle_signals(signals(signal.SIGUSR1))
-            while not host.server.kept:  # noqa: ASYNC110 the server has none
+            while not host.server.stored:  # noqa: ASYNC110 the server has none
                 await trio.sleep(0.01)
             await agent.handle_signals(signals(signal.SIGTERM))
     assert host.server.calls == ["create"]
@@ -247,11 +247,11 @@ async def test_a_service_goes_on_with_the_last_configuration_but_deletes_nothing
     assert (outcome.exit_code, host.counted("certificate_config_error")) == (INCOMPLETE, 1)
     assert str(file) in outcome.problems[0]
     assert host.text("ca/www.example.com.crt") == renewed.cert
-    assert host.server.kept.keys() == {"ca/www.example.com", "ca/other.example.org"}
+    assert host.server.stored.keys() == {"ca/www.example.com", "ca/other.example.org"}
     host.configure(WWW)
     assert (await runner.plan_and_apply()).exit_code == OK
     assert host.counted("certificate_config_error") == 0
-    assert host.server.kept.keys() == {"ca/www.example.com"}
+    assert host.server.stored.keys() == {"ca/www.example.com"}
 
 
 async def test_a_service_opens_vault_once_for_all_runs(host: Host, nursery: trio.Nursery) -> None:
@@ -272,11 +272,11 @@ async def test_pull_mode_does_not_start_without_certificate_dir(host: Host) -> N
 async def test_in_pull_mode_certificates_of_acme_clients_stay_with_their_clients(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
-    ((key, stored),) = host.server.kept.items()
+    ((key, stored),) = host.server.stored.items()
     theirs = replace(
         stored.certificate, name="theirs", quoted_csr=encode_quoted_text("of its host"), acme_account="an account"
     )
-    host.server.kept["theirs"] = attrs.evolve(stored, certificate=theirs, private_key="")
+    host.server.stored["theirs"] = attrs.evolve(stored, certificate=theirs, private_key="")
     host.configure(certificate_dir=str(host.folder / "puller"))
     outcome = await host.run(pull_only=True)
     assert outcome.exit_code == OK

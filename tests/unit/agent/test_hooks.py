@@ -158,7 +158,7 @@ async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) 
     await host.run()
     host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
     assert (await host.run()).exit_code == COMMAND_FAILED
-    assert list(host.server.kept) == [OTHERS_NAME]
+    assert list(host.server.stored) == [OTHERS_NAME]
     host.configure(OTHER, cmd_enabled=True, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert hook_log.read_text() == f"{NAME}\n"
@@ -219,14 +219,14 @@ async def test_new_version_stays_if_the_command_also_fails_with_the_previous_ver
     assert host.counted("local_certificate_rollbacks_total") == 0
 
 
-@pytest.mark.parametrize("wrong", ["no clock", "the host's clock"])
-async def test_no_rollback_to_a_certificate_that_expires_before_the_next_attempt(host: Host, wrong: str) -> None:
+@pytest.mark.parametrize("clock_fault", ["no clock", "the host's clock"])
+async def test_no_rollback_to_a_certificate_that_expires_before_the_next_attempt(host: Host, clock_fault: str) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
     command, host.server.ahead = host.only_with(NAME), timedelta(days=60)
     new, now = host.server.renew_by_itself(NAME).cert, host.clock.at + timedelta(days=89, hours=1)
-    host.clock.at = now if wrong == "no clock" else now - timedelta(days=2)
+    host.clock.at = now if clock_fault == "no clock" else now - timedelta(days=2)
     host.server.server_time = now
     host.configure(rolling, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
@@ -248,7 +248,7 @@ async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) 
     hook_log = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log, then="sleep 100"))
 
-    async def run_until_told() -> None:
+    async def run_until_hook_logs() -> None:
         before = hook_log.read_text() if hook_log.exists() else ""
         with trio.fail_after(60):
             async with trio.open_nursery() as agent:
@@ -258,7 +258,7 @@ async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) 
                 agent.cancel_scope.cancel()
 
     for minutes in (4, 8, 16):
-        await run_until_told()
+        await run_until_hook_logs()
         assert (await host.run()).exit_code == OK  # it may be another agent that runs the command
         host.clock.at += timedelta(minutes=minutes - 1)
         outcome = await host.run()
@@ -274,24 +274,24 @@ async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) 
     assert hook_log.read_text() == f"{NAME}\n" * 4
 
 
-@pytest.mark.parametrize("known", [True, False])
-async def test_no_rollback_to_a_revoked_certificate(host: Host, known: bool) -> None:
+@pytest.mark.parametrize("revocation_known", [True, False])
+async def test_no_rollback_to_a_revoked_certificate(host: Host, revocation_known: bool) -> None:
     """If the server can't report revocations, a version that the configuration revokes counts as revoked."""
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
     old, new = host.text(f"{NAME}.crt"), host.server.renew_by_itself(NAME).cert
-    host.configure(rolling, revoke_on_update=not known, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
-    if known:
+    host.configure(rolling, revoke_on_update=not revocation_known, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
+    if revocation_known:
         host.server.recalled.add(hash_pem_text(old))
     else:
-        host.server.tells_versions = False
+        host.server.reports_versions = False
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert host.text(f"{NAME}.crt") == new
 
 
-@pytest.mark.parametrize("why", ["revoked", "expires"])
-async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Host, why: str) -> None:
+@pytest.mark.parametrize("reason", ["revoked", "expires"])
+async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Host, reason: str) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
     await host.run()
@@ -301,7 +301,7 @@ async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Ho
     host.configure(rolling, cmd_enabled=True, post_cmd_run=host.only_with(NAME))
     assert [(await host.run()).exit_code for _ in range(2)] == [COMMAND_FAILED, INCOMPLETE]
     assert host.text(f"{NAME}.crt") == old
-    if why == "revoked":
+    if reason == "revoked":
         host.server.recalled.add(hash_pem_text(old))
     else:  # earlier releases also went back to what was about to expire
         host.clock.at += timedelta(days=19, hours=12)
@@ -376,7 +376,7 @@ async def test_key_of_a_rolled_back_version_is_not_mistaken_for_a_new_key(host: 
     command = host.only_with(NAME)
     host.configure({**entry, "san": "api.example.com"}, cmd_enabled=True, post_cmd_run=command)
     assert (await host.run()).exit_code == COMMAND_FAILED
-    given_up = host.server.kept[NAME].certificate.csr
+    given_up = host.server.stored[NAME].certificate.csr
     host.configure({**entry, "san": "shop.example.com"})
     assert (await host.run()).exit_code == OK
     assert not key_matches_csr(host.text(f"{NAME}.key"), given_up)

@@ -57,7 +57,7 @@ async def test_a_refused_key_is_replaced_in_the_same_run(host, monkeypatch, inst
     host.configure(WWW)
     if installed_before:
         await host.run()
-        host.server.kept.clear()
+        host.server.stored.clear()
     refused = refuse_first_key(monkeypatch)
     assert (await host.run()).exit_code == OK
     assert not key_matches_csr(host.text(KEY_FILE), refused[0])
@@ -67,7 +67,7 @@ async def test_a_key_that_the_agent_must_not_generate_stays_and_the_error_says_w
     host.configure(WWW)
     await host.run()
     key = host.text(KEY_FILE)
-    host.server.kept.clear()
+    host.server.stored.clear()
     host.configure(WWW, certificate_keyfile_no_generate=True)
     refuse_first_key(monkeypatch)
     [problem] = (await host.run()).problems

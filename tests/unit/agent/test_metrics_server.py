@@ -85,11 +85,11 @@ async def test_two_requests_at_once_get_two_answers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("said", "status"), [(b"hello\r\n\r\n", b"400"), (b"GET / HTTP/1.1\r\nx: " + b"x" * 20_000, b"431")]
+    ("raw_request", "status"), [(b"hello\r\n\r\n", b"400"), (b"GET / HTTP/1.1\r\nx: " + b"x" * 20_000, b"431")]
 )
-async def test_malformed_request_is_rejected(said: bytes, status: bytes) -> None:
+async def test_malformed_request_is_rejected(raw_request: bytes, status: bytes) -> None:
     async with serving() as port:
-        assert (await sent(port, said)).split()[1] == status
+        assert (await sent(port, raw_request)).split()[1] == status
 
 
 async def test_silent_client_times_out() -> None:

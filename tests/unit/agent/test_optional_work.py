@@ -36,7 +36,7 @@ async def assert_main_job_succeeds(host: Host, **entry) -> None:
     host.configure(WWW | entry, cmd_enabled=True, post_cmd_run=f"touch {reloaded}")
     result = await host.run()
     assert (result.exit_code, result.problems) == (OK, [])
-    assert host.server.kept[NAME].cert in host.text(f"{NAME}.crt")
+    assert host.server.stored[NAME].cert in host.text(f"{NAME}.crt")
     assert reloaded.exists()
 
 
@@ -89,7 +89,7 @@ async def test_failed_discovery_neither_stops_verification_nor_empties_the_inven
     assert [line["err"] for line in logged if line["event"].startswith("discovery failed")] == [
         "ZeroDivisionError: a bug"
     ]
-    assert host.server.found == {}
+    assert host.server.discovery_report == {}
 
 
 @pytest.mark.parametrize(("replacement", "reason"), [(crash, "error"), (hang, "timeout")])
@@ -115,7 +115,7 @@ async def test_nothing_is_deleted_while_its_users_are_unknown(host: Host, monkey
     with monkeypatch.context() as broken:
         broken.setattr(services, "find_tcp_listeners", crash)
         result = await host.run()
-    assert (result.exit_code, NAME in host.server.kept) == (INCOMPLETE, True)
+    assert (result.exit_code, NAME in host.server.stored) == (INCOMPLETE, True)
     assert "a service may still use the certificate" in result.problems[0]
     assert (await host.run()).exit_code == OK
-    assert NAME not in host.server.kept
+    assert NAME not in host.server.stored

@@ -43,9 +43,9 @@ async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_ho
     sharing.configure({**WWW, "san": "api.example.com"}, STAYS, backup=True)
     assert (await sharing.run()).exit_code == OK
     await remove_from_configuration(sharing, revoke_on_delete=True)
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
     await remove_from_configuration(host)
-    assert list(host.server.kept) == [STAYING]
+    assert list(host.server.stored) == [STAYING]
 
 
 async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -> None:
@@ -56,7 +56,7 @@ async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -
         assert (await host.run()).exit_code == OK
         host.server.renew_by_itself(NAME)
     await remove_from_configuration(host)
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
 
 
 async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) -> None:
@@ -66,7 +66,7 @@ async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) ->
     host.server.losing_answers = False
     assert (await host.run()).exit_code == OK
     await remove_from_configuration(host)
-    assert list(host.server.kept) == [STAYING]
+    assert list(host.server.stored) == [STAYING]
 
 
 async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: Host) -> None:
@@ -81,7 +81,7 @@ async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: H
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
     await remove_from_configuration(host)
-    assert list(host.server.kept) == [STAYING]
+    assert list(host.server.stored) == [STAYING]
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ async def test_certificate_stays_while_another_host_may_use_it(host: Host, other
     assert (host.certificates / f"{NAME}.crt").exists()
     host.server.others = {get_reported_host_name(): "f"}
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [STAYING]
+    assert list(host.server.stored) == [STAYING]
 
 
 async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -> None:
@@ -133,28 +133,28 @@ async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(
     await host.run()
     host.configure({**WWW, "san": "api.example.com"}, revoke_on_update=True)
     await host.run()
-    theirs = host.server.kept[NAME]
+    theirs = host.server.stored[NAME]
     host.server.others = {"web1": theirs.certificate.fingerprint}
 
     host.configure(WWW, revoke_on_update=True)  # this change is intended for both hosts
     host.server.revoked.clear()
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == []  # web1 still has it
-    host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
+    host.server.others = {"web1": host.server.stored[NAME].certificate.fingerprint}
     assert (await host.run()).exit_code == OK
     assert host.server.revoked == ["www.example.com"]
 
-    host.server.kept[NAME] = theirs  # changed directly on the server
+    host.server.stored[NAME] = theirs  # changed directly on the server
     theirs = host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
     assert "web1 lists the same certificate, and san on the server now differs" in (await host.run()).problems[0]
-    assert host.server.kept[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
+    assert host.server.stored[NAME].cert == theirs.cert == host.text(f"{NAME}.crt")
 
 
 async def test_conflict_with_another_host_reports_the_names_that_both_need(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    host.server.others = {"web1": host.server.kept[NAME].certificate.fingerprint}
+    host.server.others = {"web1": host.server.stored[NAME].certificate.fingerprint}
     (host.certificates / f"{NAME}.key").unlink()
     (step,) = [result.step for result in (await host.run()).step_results]
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
@@ -173,7 +173,7 @@ async def test_hosts_with_conflicting_configs_do_not_keep_replacing_a_certificat
     host.server.others = {"another": "has not reported yet"}
     ran = [await agent_host.run() for _ in range(3) for agent_host in (host, other)]
     assert host.server.calls == ["create", "update"]
-    assert host.server.kept[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
+    assert host.server.stored[NAME].cert == host.text(f"{NAME}.crt") == other.text(f"{NAME}.crt")
     assert {result.exit_code for result in ran[::2]} == {OK}
     assert ran[-1].exit_code == (OK if "labels" in changed else INCOMPLETE)
 
@@ -182,6 +182,6 @@ async def test_key_mismatch_names_the_host_that_has_replaced_the_key(host: Host)
     for agent_host in (host, another(host)):
         agent_host.configure(WWW)
         await agent_host.run()
-    host.server.others = {"second": "an earlier one", "third": host.server.kept[NAME].certificate.fingerprint}
+    host.server.others = {"second": "an earlier one", "third": host.server.stored[NAME].certificate.fingerprint}
     (problem,) = (await host.run()).problems
     assert "because third requests the same certificate" in problem

@@ -38,7 +38,7 @@ def check(host: Host, *, plain: bool = True) -> None:
     assert {path.is_symlink() for path in names(host)} == {not plain}
     certificate, key, chain, combined = (path.read_text() for path in names(host))
     validate_key_and_chain(certificate, chain, key)
-    assert certificate == host.server.kept[NAME].cert
+    assert certificate == host.server.stored[NAME].cert
     assert combined == key + certificate + chain
 
 

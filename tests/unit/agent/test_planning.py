@@ -39,7 +39,7 @@ from tests.fakes.secrets import pem
 
 NOW, DAY = 1_000_000_000.0, 86400.0
 NAME = "ca/example.com"
-WANTED = ConfiguredCertificate(issuer="ca", domain="example.com")
+CONFIGURED = ConfiguredCertificate(issuer="ca", domain="example.com")
 PRESENT = ListedCertificate(
     issuer="ca", domain="example.com", key_type="EC256", fingerprint="f", quoted_csr=encode_quoted_text("c")
 )
@@ -61,7 +61,7 @@ SAME: Changes = {}
 
 def situation(
     common: Changes = SAME,
-    wanted: Changes = SAME,
+    config_changes: Changes = SAME,
     present: Changes = SAME,
     disk: Changes = SAME,
     entry: Changes = SAME,
@@ -73,7 +73,7 @@ def situation(
     None means absent. With `alone`, no other certificate stays configured.
     """
     stays = {} if alone else {STAYS.identity: STAYS}
-    listed = stays if wanted is None else {NAME: attrs.evolve(WANTED, **wanted), **stays}
+    listed = stays if config_changes is None else {NAME: attrs.evolve(CONFIGURED, **config_changes), **stays}
     server = {identity: replace(PRESENT, domain=certificate.domain) for identity, certificate in stays.items()}
     facts = {
         "config": AgentConfig(
@@ -114,7 +114,7 @@ OTHER_KEY = {"key_type": "rsa2048"}
 IMPORTED = {"imported": ImportRecord(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
 GIVEN_UP = {"given_up": "f", "given_up_at": NOW}
 # Complete plan inputs.
-GONE = {"wanted": None}
+UNCONFIGURED = {"wanted": None}
 NOT_THERE = {"present": None}
 LOST = {"disk": {"key": MISSING}}
 OLD = {"entry": GIVEN_UP, "disk": {"fingerprint": "e"}}
@@ -122,10 +122,10 @@ UNSAVED = {"backup_enabled": True, "entry": {"unsaved": True}}
 UNCLEAR = {"config_doubt": "a typo"}
 IN_USE = {"in_use": {NAME: "/nginx.conf has its files: take them out there"}}
 SHARED = {"other_hosts": {NAME: {"b": "f"}}}
-AS_BEFORE = {"entry": {"asked": digest_configured_settings(CommonSection(certificate_deploy=True), WANTED)}}
+AS_BEFORE = {"entry": {"asked": digest_configured_settings(CommonSection(certificate_deploy=True), CONFIGURED)}}
 UNSURE = {"other_hosts": {NAME: FailedServerQuery("timed out")}}
 PULLED = {"pull_only": True}
-CLEANED = {**GONE, **NOT_THERE, **PULLED, "cleanup": True}
+CLEANED = {**UNCONFIGURED, **NOT_THERE, **PULLED, "cleanup": True}
 SILENT = {"server": FailedServerQuery("timed out")}
 BY_HAND = f"if no service on any host uses the certificate any more, run: acme-manager-client delete {NAME}$"
 
@@ -230,7 +230,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("keep", "", {"backup_enabled": True, "entry": None}),
         ("change", "", {**UNSAVED, "wanted": {"labels": "a=b"}}),
         ("keep blocked", "", {**UNSAVED, "disk": {"key": UNREADABLE}}),
-        ("keep", "", {**UNSAVED, **GONE, **PULLED}),
+        ("keep", "", {**UNSAVED, **UNCONFIGURED, **PULLED}),
         # The server's version was rolled back on this host.
         ("keep blocked", "rolled back because post_cmd_run", OLD),
         ("keep blocked", "rolled back", {"entry": GIVEN_UP, **LOST, "common": BACKUP}),
@@ -284,68 +284,68 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("remake new_key", "key_type changed$", {"wanted": OTHER_KEY, "other_hosts": {NAME: {"b": "e"}}}),
         ("keep", "^up to date$", {**SHARED, **IN_USE}),
         # The configuration does not list the certificate.
-        ("delete final", "^the certificate is no longer in the configuration$", GONE),
-        ("remove final", "and not on the server either$", {**GONE, **NOT_THERE}),
-        ("keep", "because this agent did not create it$", {**GONE, "entry": {"ours": False}}),
-        ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}}),
-        ("keep", "did not create it", {**GONE, **beside(OtherConfigStatus.MOVED)}),
+        ("delete final", "^the certificate is no longer in the configuration$", UNCONFIGURED),
+        ("remove final", "and not on the server either$", {**UNCONFIGURED, **NOT_THERE}),
+        ("keep", "because this agent did not create it$", {**UNCONFIGURED, "entry": {"ours": False}}),
+        ("nothing", "", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}}),
+        ("keep", "did not create it", {**UNCONFIGURED, **beside(OtherConfigStatus.MOVED)}),
         (
             "keep blocked held",
             "^the certificate belongs to /other.yml, which uses",
-            {**GONE, **beside(OtherConfigStatus.PRESENT)},
+            {**UNCONFIGURED, **beside(OtherConfigStatus.PRESENT)},
         ),
-        ("keep blocked held", f"configuration file /other.yml, .*; {BY_HAND}", {**GONE, **ORPHAN}),
+        ("keep blocked held", f"configuration file /other.yml, .*; {BY_HAND}", {**UNCONFIGURED, **ORPHAN}),
         (
             "delete final",
             "",
             {
-                **GONE,
+                **UNCONFIGURED,
                 "other_configs": [
                     OtherAgentConfig(path="/other.yml", state=OtherConfigStatus.PRESENT, identities=frozenset())
                 ],
             },
         ),
-        ("keep blocked held", "not in the configuration, but is kept because a typo$", {**GONE, **UNCLEAR}),
-        ("keep blocked held", f"lists no certificates at all; {BY_HAND}", {**GONE, "alone": True}),
+        ("keep blocked held", "not in the configuration, but is kept because a typo$", {**UNCONFIGURED, **UNCLEAR}),
+        ("keep blocked held", f"lists no certificates at all; {BY_HAND}", {**UNCONFIGURED, "alone": True}),
         (
             "keep blocked held",
             f"the configuration lists 'shop' in its place, .*; {BY_HAND}",
-            {**GONE, "entry": {"replaced_by": "shop"}},
+            {**UNCONFIGURED, "entry": {"replaced_by": "shop"}},
         ),
         (
             "keep blocked held",
             "^the certificate is no longer .*, but /nginx.conf has its files: take them out there$",
-            {**GONE, **IN_USE},
+            {**UNCONFIGURED, **IN_USE},
         ),
-        ("keep blocked held", f"whether another host uses it: timed out; {BY_HAND}", {**GONE, **UNSURE}),
-        ("keep blocked held", "no longer .*, but the host b still lists it: .* from b, ", {**GONE, **SHARED}),
-        ("keep blocked held", "no longer .*, but the host b", {**GONE, **UNCLEAR, **SHARED}),
+        ("keep blocked held", f"whether another host uses it: timed out; {BY_HAND}", {**UNCONFIGURED, **UNSURE}),
+        ("keep blocked held", "no longer .*, but the host b still lists it: .* from b, ", {**UNCONFIGURED, **SHARED}),
+        ("keep blocked held", "no longer .*, but the host b", {**UNCONFIGURED, **UNCLEAR, **SHARED}),
         (
             "keep blocked held",
             "is not in .* because a typo",
-            {**GONE, **UNCLEAR, "other_hosts": {NAME: FailedServerQuery("")}},
+            {**UNCONFIGURED, **UNCLEAR, "other_hosts": {NAME: FailedServerQuery("")}},
         ),
-        ("delete final", "", {**GONE, "other_hosts": {NAME: {}}}),
+        ("delete final", "", {**UNCONFIGURED, "other_hosts": {NAME: {}}}),
         (
             "keep",
             "configuration, but 1 deletions are due at once, more than -client.max-deletions=0 allows",
-            {**GONE, "max_deletions": 0},
+            {**UNCONFIGURED, "max_deletions": 0},
         ),
-        ("keep", "because a typo", {**GONE, "max_deletions": 0, **UNCLEAR}),
+        ("keep", "because a typo", {**UNCONFIGURED, "max_deletions": 0, **UNCLEAR}),
         # Files are cleaned up.
         ("keep", "", {"cleanup": True}),
-        ("remove final", "is neither on", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
+        ("remove final", "is neither on", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
         (
             "keep blocked held",
             f"lists no certificates at all, .*; {BY_HAND}",
-            {**GONE, **NOT_THERE, "alone": True, "cleanup": True, **PULLED},
+            {**UNCONFIGURED, **NOT_THERE, "alone": True, "cleanup": True, **PULLED},
         ),
         ("keep blocked held", "because a typo$", {**CLEANED, **UNCLEAR}),
         ("remove final", "", CLEANED),
         ("keep", "but 1 del", {**CLEANED, "max_deletions": 0}),
-        ("nothing", "", {**GONE, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
+        ("nothing", "", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
         # Pull-only mode: only existing certificates are installed.
-        ("keep", "^up to date$", {**PULLED, **GONE}),
+        ("keep", "^up to date$", {**PULLED, **UNCONFIGURED}),
         ("keep", "^up to date, but the certificate lacks x.org, y.org: ", {**PULLED, "wanted": {"san": "y.org,x.org"}}),
         (
             "fetch",
@@ -362,24 +362,24 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("nothing", "", {**PULLED, "wanted": DEVICE}),
         ("keep blocked", f"no longer lists .*; {BY_HAND}", {**PULLED, **NOT_THERE}),
         ("keep", "^the certificate is not on the server", {**PULLED, **NOT_THERE, "entry": None}),
-        ("nothing", "", {**PULLED, **NOT_THERE, **GONE}),
+        ("nothing", "", {**PULLED, **NOT_THERE, **UNCONFIGURED}),
         ("keep", "^up to date$", {**PULLED, **IN_USE}),
-        ("keep", "^up to date$", {**PULLED, **IN_USE, **GONE}),
+        ("keep", "^up to date$", {**PULLED, **IN_USE, **UNCONFIGURED}),
         ("keep blocked", "no longer lists", {**PULLED, **IN_USE, **NOT_THERE}),
         (
             "keep blocked held",
             "no longer lists .*, but /nginx.conf has",
-            {**PULLED, **IN_USE, **NOT_THERE, **GONE},
+            {**PULLED, **IN_USE, **NOT_THERE, **UNCONFIGURED},
         ),
         (
             "nothing",
             "",
-            {**PULLED, **IN_USE, **NOT_THERE, **GONE, **ORPHAN},
+            {**PULLED, **IN_USE, **NOT_THERE, **UNCONFIGURED, **ORPHAN},
         ),
         # The server does not answer.
         ("keep", "could not be fetched: timed out$", {**SILENT, "disk": None}),
-        ("keep", "could not be fetched", {**SILENT, **GONE}),
-        ("keep", "could not be fetched", {**SILENT, **GONE, "entry": None, **PULLED}),
+        ("keep", "could not be fetched", {**SILENT, **UNCONFIGURED}),
+        ("keep", "could not be fetched", {**SILENT, **UNCONFIGURED, "entry": None, **PULLED}),
         ("nothing", "", {**SILENT, "disk": None, **PULLED}),
     ],
 )
@@ -416,7 +416,7 @@ def test_deletion_is_due_by_both_clocks_and_ignores_dates_from_a_wrong_clock(
     recorded: float, servers: float | None, expected: tuple[StepAction, float]
 ) -> None:
     entry, common = {"delete_from": recorded}, {"delay_before_delete": 50.0}
-    step = step_for(NAME, situation(common, wanted=None, entry=entry, server_now=servers))
+    step = step_for(NAME, situation(common, config_changes=None, entry=entry, server_now=servers))
     assert step is not None
     assert (step.action, step.at) == expected
 
@@ -433,7 +433,7 @@ def test_deletion_is_due_by_both_clocks_and_ignores_dates_from_a_wrong_clock(
 )
 def test_certificate_stays_if_a_new_entry_may_be_a_rename(new: dict[str, str], alone: bool, suspected: bool) -> None:
     certificate = ConfiguredCertificate(**{"issuer": "ca", **new})
-    given = situation(wanted=None, alone=alone)
+    given = situation(config_changes=None, alone=alone)
     config = attrs.evolve(given.config, certificates=(*given.config.certificates, certificate))
     record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
     for listed in (
@@ -451,7 +451,7 @@ def test_certificate_stays_if_a_new_entry_may_be_a_rename(new: dict[str, str], a
 
 
 def test_all_deletions_are_made_or_none_if_there_are_too_many() -> None:
-    given = situation(wanted=None)
+    given = situation(config_changes=None)
     second, foreign = attrs.evolve(ENTRY, domain="b.org"), replace(PRESENT, domain="c.org")
     given = replace(given, record={NAME: ENTRY, "ca/b.org": second}, server={**given.server, "ca/c.org": foreign})
     held = ["keep", "keep", "keep blocked held", "keep blocked held"]

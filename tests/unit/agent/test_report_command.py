@@ -32,7 +32,10 @@ async def report(host: Host, *names: str, **environ: str) -> int:
 
 
 def reported_certificates(host: Host) -> list[tuple[str, str]]:
-    return [(discovered["place"], discovered["file"].partition(":")[2]) for discovered in host.server.found["found"]]
+    return [
+        (discovered["place"], discovered["file"].partition(":")[2])
+        for discovered in host.server.discovery_report["found"]
+    ]
 
 
 async def test_folder_reports_each_certificate_once_with_the_file_in_use(host: Host) -> None:
@@ -92,7 +95,7 @@ async def test_certspotter_hook_succeeds_and_queues_certificates_while_the_serve
     state = {"CERTSPOTTER_STATE_DIR": str(host.folder / "certspotter")}
     queue = host.folder / "certspotter/acme-manager-queue"
     assert await report(host, **state, **EVENT, CERT_FILENAME=str(saved)) == OK
-    assert host.server.found["by"] == "certspotter"
+    assert host.server.discovery_report["by"] == "certspotter"
     assert reported_certificates(host) == [("https://log.example/2026#7", str(saved))]
     assert await report(host, **state, EVENT="error", SUMMARY="a log is down") == OK
     assert "a log is down" in capsys.readouterr().err

@@ -21,13 +21,13 @@ __all__ = ["host"]
 async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
     """Replace a certificate, then restore the server's storage. Return the certificate that the host has."""
     await host.run()
-    snapshot = dict(host.server.kept)
+    snapshot = dict(host.server.stored)
     if new_key:
         (host.certificates / f"{NAME}.key").unlink()
     else:
         host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
-    host.server.kept = snapshot
+    host.server.stored = snapshot
     host.server.calls.clear()
     return installed(host)
 
@@ -49,7 +49,7 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
     assert (await host.run()).exit_code == OK
     latest, same = installed(host)
     assert same == key
-    assert hash_pem_text(latest) == host.server.kept[NAME].certificate.fingerprint != hash_pem_text(newer)
+    assert hash_pem_text(latest) == host.server.stored[NAME].certificate.fingerprint != hash_pem_text(newer)
     calls = len(host.server.calls)
     assert (await host.run()).exit_code == OK
     assert installed(host) == (latest, key)
@@ -73,13 +73,15 @@ async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host:
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    old = host.server.kept[NAME]
+    old = host.server.stored[NAME]
     host.server.ahead = timedelta(days=10)
     host.clock.at += host.server.ahead
     host.server.renew_by_itself(NAME)
     await host.run()
     newer = installed(host)
-    host.server.kept[NAME] = attrs.evolve(old, certificate=replace(old.certificate, issued_at=0))  # as the Go program's
+    host.server.stored[NAME] = attrs.evolve(
+        old, certificate=replace(old.certificate, issued_at=0)
+    )  # as the Go program's
     host.clock.at += timedelta(days=81)
     host.server.failing = True
     assert (await host.run()).exit_code == INCOMPLETE
@@ -120,7 +122,7 @@ async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_
     host.clock.at += timedelta(days=45)
     assert (await host.run()).exit_code == OK
     latest, key = installed(host)
-    assert (hash_pem_text(latest), key) == (host.server.kept[NAME].certificate.fingerprint, before[1])
+    assert (hash_pem_text(latest), key) == (host.server.stored[NAME].certificate.fingerprint, before[1])
     assert (await host.run()).exit_code == OK
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
 

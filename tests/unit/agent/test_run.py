@@ -132,8 +132,8 @@ async def test_renewal_keeps_the_key_and_metadata_changes_keep_the_certificate(h
     host.configure({**WWW, "labels": "env=prod", "renewal_days": "10-20"})
     assert (await host.run()).exit_code == OK
     assert installed(host) == second
-    assert host.server.kept[NAME].certificate.labels == "env=prod"
-    assert host.server.kept[NAME].certificate.renewal_days == "10-20"
+    assert host.server.stored[NAME].certificate.labels == "env=prod"
+    assert host.server.stored[NAME].certificate.renewal_days == "10-20"
     assert host.server.calls == ["create", "update"]
 
 
@@ -141,7 +141,7 @@ async def test_slow_ca_is_not_a_failure(host: Host) -> None:
     host.configure(WWW)
     host.server.slow = True
     outcome = await host.run()
-    assert (outcome.exit_code, outcome.problems, host.server.kept) == (OK, [], {})
+    assert (outcome.exit_code, outcome.problems, host.server.stored) == (OK, [], {})
     assert host.counted("local_steps_total", action="create", status="under way") == 1
     host.server.slow = False
     assert (await host.run()).exit_code == OK
@@ -179,9 +179,9 @@ async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     await host.run()
     host.configure(STAYS)
     assert (await host.run()).exit_code == INCOMPLETE
-    assert len(host.server.kept) == 3
+    assert len(host.server.stored) == 3
     assert (await host.run(max_deletions="unlimited")).exit_code == OK
-    assert list(host.server.kept) == ["ca/stays.example.com"]
+    assert list(host.server.stored) == ["ca/stays.example.com"]
     left = {path.name.partition(".")[0] for path in host.certificates.rglob("*") if not path.is_dir()}
     assert left == {"", "stays"}
     assert host.counted("local_certificate_deleted_total") == 2
@@ -200,7 +200,7 @@ async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> No
     host.server.failing = False
     assert (await host.run()).exit_code == OK
     installed(host, "ca/other.example.com")
-    assert list(host.server.kept) == ["ca/stays.example.com", "ca/other.example.com"]
+    assert list(host.server.stored) == ["ca/stays.example.com", "ca/other.example.com"]
     assert host.counted("client_deletions_held_back") == 0
 
 
@@ -210,7 +210,7 @@ async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(hos
     (host.certificates / RECORD).write_text("{")
     host.configure()
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == [NAME]
+    assert list(host.server.stored) == [NAME]
     installed(host)
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
 
@@ -223,10 +223,10 @@ async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_
         await host.run()
         host.clock.at += timedelta(hours=13)
     await host.run()
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
     host.clock.at += timedelta(hours=12)
     await host.run()
-    assert list(host.server.kept) == ["ca/stays.example.com"]
+    assert list(host.server.stored) == ["ca/stays.example.com"]
 
 
 @pytest.mark.parametrize("days", [365, -365])
@@ -239,13 +239,13 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
         host.clock.at, host.server.server_time = at, right
         await host.run()
         assert host.counted("client_clock_ahead_seconds") == (at - right).total_seconds()
-        assert NAME in host.server.kept
+        assert NAME in host.server.stored
     host.clock.at = host.server.server_time = right + timedelta(days=6)
     await host.run()
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
     host.clock.at = host.server.server_time = right + timedelta(days=7, minutes=1)
     await host.run()
-    assert NAME not in host.server.kept
+    assert NAME not in host.server.stored
 
 
 async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(host: Host) -> None:
@@ -410,8 +410,8 @@ async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Hos
 async def test_in_pull_mode_nothing_changes_on_the_server_and_names_stay_in_the_folder(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
-    evil = replace(host.server.kept[NAME].certificate, name="../../evil")
-    host.server.kept["evil"] = attrs.evolve(host.server.kept[NAME], certificate=evil)
+    evil = replace(host.server.stored[NAME].certificate, name="../../evil")
+    host.server.stored["evil"] = attrs.evolve(host.server.stored[NAME], certificate=evil)
     assert (await host.run(pull_only=True)).exit_code == OK
     assert list(host.folder.parent.glob("**/evil*")) == []
     assert host.server.calls == ["create"]
@@ -429,7 +429,7 @@ async def test_file_name_collisions_are_reported_in_pull_mode(host: Host) -> Non
     assert reasons == [
         "'shop' and 'shop.cer' would both have a file 'shop.cer.crt': give the newer certificate a different `name`"
     ]
-    assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.kept["shop.cer"].cert
+    assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.stored["shop.cer"].cert
 
 
 async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -439,7 +439,7 @@ async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsy
     await host.run(pull_only=True)
     foreign = host.folder / "puller/foreign.crt"
     foreign.write_text("not ours")
-    del host.server.kept[NAME]
+    del host.server.stored[NAME]
     await host.run(pull_only=True)
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
     runner = host.runner(pull_only=True, cleanup_enabled=True)
@@ -454,13 +454,13 @@ async def test_fingerprint_mismatch_is_installed_once_and_reported(host: Host) -
     hook_log = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c 'echo x >> {hook_log}'")
     await host.run()
-    stored = host.server.kept[NAME]
-    host.server.kept[NAME] = attrs.evolve(stored, certificate=replace(stored.certificate, fingerprint="f" * 64))
+    stored = host.server.stored[NAME]
+    host.server.stored[NAME] = attrs.evolve(stored, certificate=replace(stored.certificate, fingerprint="f" * 64))
     await host.run()
     labels = {"issuer": "ca", "name": "", "domain": WWW["domain"]}
     assert host.counted("local_certificate_metadata_mismatch", **labels) == 1
     assert hook_log.read_text() == "x\n"
-    del host.server.kept[NAME]
+    del host.server.stored[NAME]
     host.configure(WWW | {"domain": "other.example.com"})
     await host.run()
     assert host.counted("local_certificate_metadata_mismatch", **labels) == 0, "it is told of what is gone"
@@ -493,7 +493,7 @@ async def test_file_extension_may_equal_that_of_a_format(host: Host) -> None:
         host.configure({**WWW, "formats": formats}, certificate_file_ext=".fullchain.pem")
         assert (await host.run()).exit_code == OK
         assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
-        assert host.text(f"{NAME}.fullchain.pem") == host.server.kept[NAME].cert
+        assert host.text(f"{NAME}.fullchain.pem") == host.server.stored[NAME].cert
 
 
 async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> None:
@@ -581,7 +581,7 @@ async def test_nothing_is_requested_without_files_or_backup(host: Host) -> None:
 
 
 async def backed_up(host: Host) -> bool:
-    stored = host.server.kept[NAME]
+    stored = host.server.stored[NAME]
     backup = await host.vault.get(build_private_key_backup_path("certificates", stored.certificate.id))
     return key_matches_certificate(str((backup.value or {}).get("key")), stored.cert)
 
@@ -652,7 +652,7 @@ async def test_each_run_reports_the_installed_certificates(host: Host) -> None:
 async def test_certificate_lost_by_the_server_is_requested_again(host: Host, flags: dict[str, Any]) -> None:
     host.configure(WWW)
     await host.run()
-    host.server.kept.clear()
+    host.server.stored.clear()
     assert (await host.run(**flags)).exit_code == OK
     installed(host)
     assert host.server.calls == ["create", "create"]
@@ -661,10 +661,10 @@ async def test_certificate_lost_by_the_server_is_requested_again(host: Host, fla
 async def test_imported_certificate_follows_the_config_until_it_is_ordered(host: Host) -> None:
     certbot(host.folder / "letsencrypt")
     host.clock.at = NOW
-    wanted = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
-    host.configure(wanted)
+    configured = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
+    host.configure(configured)
     assert (await run_import_command(host.runner(), host.folder / "letsencrypt"))[0] == OK
-    host.configure({**wanted, "formats": ["der"]}, certificate_keyfile_perm=0o440)
+    host.configure({**configured, "formats": ["der"]}, certificate_keyfile_perm=0o440)
     for action in ("repair", "keep"):
         [done] = (await host.run()).step_results
         assert (done.step.action, done.problem) == (action, "")
@@ -708,13 +708,15 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
         host.server.renew_by_itself("ca/other.example.com")
         host.server.failing = True
         assert [(await host.run()).exit_code for _ in range(2)] == [OK, INCOMPLETE]
-        assert host.text("ca/other.example.com.crt") == host.server.kept["ca/other.example.com"].cert
+        assert host.text("ca/other.example.com.crt") == host.server.stored["ca/other.example.com"].cert
 
 
 async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
-    host.server.kept[NAME] = attrs.evolve(host.server.kept[NAME], ca_issuer="")  # as from a CA that signs with its root
+    host.server.stored[NAME] = attrs.evolve(
+        host.server.stored[NAME], ca_issuer=""
+    )  # as from a CA that signs with its root
     (host.certificates / f"{NAME}.ca.crt").unlink()
     (host.certificates / RECORD).unlink()
     steps = [result.step.action for _ in range(3) for result in (await host.run()).step_results]

@@ -89,10 +89,10 @@ async def test_services_reload_after_another_host_rolls_back(
     await run_host("b")
     command, old, go_back = host.only_with(NAME), host.text(f"{NAME}.crt"), hooks.roll_back_certificate
 
-    async def after_the_other(identity: str, tools: RunContext) -> PemBundle | None:
+    async def after_the_other(identity: str, context: RunContext) -> PemBundle | None:
         assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
-        return await go_back(identity, tools)
+        return await go_back(identity, context)
 
     host.server.renew_by_itself(NAME)
     monkeypatch.setattr(hooks, "roll_back_certificate", after_the_other)
@@ -111,11 +111,11 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     host.server.renew_by_itself(NAME)
     agent, install = host.runner(), PlanExecutor._install_and_record
 
-    async def after_the_other(*what: Any) -> bool:
+    async def after_the_other(*arguments: Any) -> bool:
         monkeypatch.setattr(PlanExecutor, "_install_and_record", install)
         assert await run_host("a") == (OK, "a")
         monkeypatch.setattr(socket, "gethostname", lambda: "b")
-        return await install(*what)
+        return await install(*arguments)
 
     async with agent.prepare_run() as view:
         if late:

@@ -87,7 +87,7 @@ async def test_files_stay_until_the_service_config_references_the_replacement(
     assert await delete(host, NAME) == INCOMPLETE
     advice = re.search(rf"{settings} refers to .* use the files of '(.+)' first", capsys.readouterr().out)
     assert advice
-    assert NAME in host.server.kept
+    assert NAME in host.server.stored
     settings.write_text(settings.read_text().replace(NAME, advice[1]))
     assert await delete(host, NAME) == OK
     assert settings.read_text().endswith(f"{host.certificates}/web.crt\n")
@@ -106,13 +106,13 @@ async def test_files_referenced_by_a_service_are_renewed_even_if_unconfigured(
     await host.run()
     host.configure(WWW | {"bundle": True})
     await host.run()
-    before = host.server.kept[NAME].ca_issuer
+    before = host.server.stored[NAME].ca_issuer
     assert chain.read_text() == before
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
-    host.server.kept[NAME] = attrs.evolve(host.server.renew_by_itself(NAME), ca_issuer="")  # its root has signed it
+    host.server.stored[NAME] = attrs.evolve(host.server.renew_by_itself(NAME), ca_issuer="")  # its root has signed it
     assert (await host.run()).exit_code == OK
     assert chain.read_text() == before
-    assert host.server.kept[NAME].cert in combined.read_text()
+    assert host.server.stored[NAME].cert in combined.read_text()
     settings.write_text("")
     await host.run()
     assert [path.suffix for path in chain.parent.iterdir()] == [".crt", ".key"]
@@ -140,7 +140,7 @@ async def test_json_output_is_one_document_separate_from_messages(
     assert await subcommands.run("renew", (NAME, "other")) == OK
     renewed = json.loads(capsys.readouterr().out)
     assert [(certificate["certificate"], certificate["result"], certificate["serial"]) for certificate in renewed] == [
-        (name, "renewed", host.server.kept[name].certificate.serial) for name in (NAME, "other")
+        (name, "renewed", host.server.stored[name].certificate.serial) for name in (NAME, "other")
     ]
     for command, name, result in (("revoke", "other", "revoked and deleted"), ("delete", NAME, "deleted")):
         assert await subcommands.run(command, (name,)) == OK
@@ -167,9 +167,9 @@ async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
     monkeypatch.setattr("builtins.input", lambda question: "other" if "Delete other?" in question else "no")
     with pytest.raises(ConfirmationMissing, match="was not changed"):
         await delete(host, NAME, yes=False)
-    assert len(host.server.kept) == 2
+    assert len(host.server.stored) == 2
     assert await delete(host, "other", yes=False) == OK
-    assert list(host.server.kept) == [NAME]
+    assert list(host.server.stored) == [NAME]
 
 
 async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode(host: Host) -> None:
@@ -179,7 +179,7 @@ async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode
     await host.run(pull_only=True)
     with pytest.raises(ConfirmationMissing, match="still exists on the server"):
         await delete(host, NAME, pull_only=True)
-    host.server.kept.clear()
+    host.server.stored.clear()
     assert await delete(host, NAME, pull_only=True) == OK
     assert not (host.folder / "puller" / f"{NAME}.crt").exists()
     assert host.server.calls == ["create"]
@@ -190,7 +190,7 @@ async def test_delete_without_a_config_removes_from_the_server(host: Host) -> No
     await host.run()
     (host.folder / "client-config.yml").unlink()
     assert await delete(host, NAME) == OK
-    assert host.server.kept == {}
+    assert host.server.stored == {}
 
 
 async def test_delete_keeps_unmanaged_files(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
@@ -213,7 +213,7 @@ async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host
     await host.run()
     host.configure(OTHER, cmd_enabled=True, post_cmd_run="false")
     assert await delete(host, NAME) == COMMAND_FAILED
-    assert list(host.server.kept) == ["other"]
+    assert list(host.server.stored) == ["other"]
 
 
 async def test_eab_prints_commands_for_the_named_acme_client(host: Host, capsys: pytest.CaptureFixture[str]) -> None:

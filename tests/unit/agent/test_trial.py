@@ -34,7 +34,7 @@ async def test_imported_certificate_is_ordered_installed_and_then_managed_normal
 ) -> None:
     assert await renew(moved) == OK
     assert "\nca/example.com renewed: expires" in capsys.readouterr().out
-    assert moved.text("ca/example.com.crt") == moved.server.kept["ca/example.com"].cert
+    assert moved.text("ca/example.com.crt") == moved.server.stored["ca/example.com"].cert
     assert (moved.folder / "reloaded").exists()
     assert await renew(moved) == OK
     assert moved.server.calls == ["create", "renew"]
@@ -48,12 +48,12 @@ async def test_preflight_failure_requires_yes(moved: Host) -> None:
     assert await renew(moved, yes=True) == OK
 
 
-@pytest.mark.parametrize(("trouble", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
-async def test_failed_trial_changes_nothing_and_is_not_retried(moved: Host, trouble: str, words: str) -> None:
-    setattr(moved.server, trouble, True)
+@pytest.mark.parametrize(("fault", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
+async def test_failed_trial_changes_nothing_and_is_not_retried(moved: Host, fault: str, words: str) -> None:
+    setattr(moved.server, fault, True)
     with pytest.raises(ImportedRenewalFailed, match=words):
         await renew(moved)
     assert moved.text("ca/example.com.crt") == NEW
-    setattr(moved.server, trouble, False)
+    setattr(moved.server, fault, False)
     assert (await moved.run()).exit_code == OK
     assert moved.server.calls == ["create"]

@@ -54,11 +54,11 @@ class Hands:
 class Server:
     """An in-memory `ServerClient`. `away`, `failing` and `losing_answers` inject failures."""
 
-    kept: dict[str, StoredCertificate] = attrs.field(factory=dict)
+    stored: dict[str, StoredCertificate] = attrs.field(factory=dict)
     calls: list[str] = attrs.field(factory=list)  # that changed something
     revoked: list[str] = attrs.field(factory=list)  # domains whose previous certificate an update revoked
     recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
-    tells_versions: bool = True  # the Go program does not
+    reports_versions: bool = True  # the Go program does not
     away: bool = False
     failing: bool = False  # to issue
     slow: bool = False  # to issue
@@ -67,7 +67,7 @@ class Server:
     _key: ec.EllipticCurvePrivateKey = attrs.field(factory=lambda: ec.generate_private_key(ec.SECP256R1()))
     reports: list[Mapping[str, Any]] = attrs.field(factory=list)
     others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # fingerprints on other hosts, by host name
-    found: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
+    discovery_report: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     renewal_due: bool = False
     node_urls: None = None
@@ -78,7 +78,7 @@ class Server:
     async def list_certificates(self) -> Sequence[Certificate]:
         if self.away:
             raise ServerUnavailable("no server answered")
-        return [stored.certificate for stored in self.kept.values()]
+        return [stored.certificate for stored in self.stored.values()]
 
     async def list_issuers(self) -> Sequence[str]:
         return ["ca"]
@@ -87,17 +87,17 @@ class Server:
         return EabCredentials("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
 
     async def fetch_certificate(self, certificate: Certificate) -> StoredCertificate:
-        return self.kept[_identity(certificate)]
+        return self.stored[_identity(certificate)]
 
     async def is_version_revoked(self, _entry: CertificateStateEntry, fingerprint: str) -> bool | None:
-        return fingerprint in self.recalled if self.tells_versions else None
+        return fingerprint in self.recalled if self.reports_versions else None
 
     async def list_hosts_using_certificate(
         self, certificate: Certificate, *, outdated: bool = False
     ) -> Mapping[str, str]:
         if isinstance(self.others, Exception):
             raise self.others
-        current = self.kept[_identity(certificate)].certificate.fingerprint if outdated else ""
+        current = self.stored[_identity(certificate)].certificate.fingerprint if outdated else ""
         return {host: seen for host, seen in self.others.items() if not outdated or seen != current}
 
     async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:
@@ -108,7 +108,7 @@ class Server:
     ) -> StoredCertificate:
         self.calls.append("create")
         stored = self._issue(params)
-        if _identity(stored.certificate) in self.kept:
+        if _identity(stored.certificate) in self.stored:
             raise ServerRejectedRequest("certificate already exists", 409)
         return self._answered(stored)
 
@@ -116,7 +116,7 @@ class Server:
         self.calls.append("update")
         if params.get("revoke"):
             self.revoked.append(params["domain"])
-        old = self.kept[params.get("name") or f"{params['issuer']}/{params['domain']}"]
+        old = self.stored[params.get("name") or f"{params['issuer']}/{params['domain']}"]
         if params.get("csr", "") == old.certificate.csr:
             facts = {name: params.get(name, "") for name in ("labels", "renewal_days")}
             return self._answered(attrs.evolve(old, certificate=replace(old.certificate, **facts)))
@@ -124,7 +124,7 @@ class Server:
 
     async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         self.calls.append("revoke" if revoke else "delete")
-        del self.kept[_identity(certificate)]
+        del self.stored[_identity(certificate)]
 
     async def fetch_roots_and_crls(self, issuer: str) -> tuple[str, str]:
         if self.away:
@@ -132,7 +132,7 @@ class Server:
         return self.trust_bundle
 
     async def report_discovered_certificates(self, document: Mapping[str, Any]) -> None:
-        self.found = document
+        self.discovery_report = document
 
     async def send_host_report(self, document: Mapping[str, Any]) -> None:
         self.reports.append(document)
@@ -143,10 +143,10 @@ class Server:
 
     def renew_by_itself(self, identity: str) -> StoredCertificate:
         """Renew a certificate on the server, with the stored CSR."""
-        return self._answered(self._issue(certificate_to_json(self.kept[identity].certificate)), lose=False)
+        return self._answered(self._issue(certificate_to_json(self.stored[identity].certificate)), lose=False)
 
     def _answered(self, stored: StoredCertificate, *, lose: bool | None = None) -> StoredCertificate:
-        self.kept[_identity(stored.certificate)] = stored
+        self.stored[_identity(stored.certificate)] = stored
         if self.losing_answers if lose is None else lose:
             raise ServerUnavailable("its outcome is unknown")
         return stored

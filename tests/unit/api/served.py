@@ -47,9 +47,9 @@ class Serving:
         return httpx.AsyncClient(base_url=self.url, verify=verify, trust_env=False, timeout=SOON, **options)
 
 
-async def reject_challenge_lookup(asked: str) -> bytes:
+async def reject_challenge_lookup(requested_name: str) -> bytes:
     """Raise ChallengeNotFound, like a server without a pending tls-alpn-01 challenge."""
-    raise ChallengeNotFound(asked)
+    raise ChallengeNotFound(requested_name)
 
 
 @attrs.frozen(kw_only=True)
@@ -114,10 +114,10 @@ async def open_server(
 class Follower(SingleNode):
     """A cluster in which another node is the leader, or no node if `url` is None."""
 
-    def __init__(self, url: str | None = None, why: Unavailable | None = None) -> None:
+    def __init__(self, url: str | None = None, write_error: Unavailable | None = None) -> None:
         super().__init__("node-a")
         self.leading, self.url, self.leader_name = False, url, "node-b"
-        self.why = why or NotLeader("no node leads yet")
+        self.write_error = write_error or NotLeader("no node leads yet")
         self.awaited: list[str] = []
         self.caught_up = trio.Event()
         self.caught_up.set()
@@ -129,7 +129,7 @@ class Follower(SingleNode):
         return self.url
 
     def explain_why_not_writable(self) -> Unavailable:
-        return self.storage.error or self.why
+        return self.storage.error or self.write_error
 
     async def wait_for_stamp(self, stamp: str) -> None:
         self.awaited.append(stamp)

@@ -27,11 +27,11 @@ ANSWER = "token.thumbprint"
 ACME = ("acme-tls/1",)
 
 
-async def find_challenge_certificate(asked: str) -> bytes:
+async def find_challenge_certificate(requested_name: str) -> bytes:
     for name in (NAME, "192.0.2.1", "2001:db8::1"):
-        if asked == sni_name_for_identifier(parse_identifier(name)):
+        if requested_name == sni_name_for_identifier(parse_identifier(name)):
             return make_validation_certificate(parse_identifier(name), ANSWER)
-    raise ChallengeNotFound(asked)
+    raise ChallengeNotFound(requested_name)
 
 
 @asynccontextmanager

@@ -84,8 +84,8 @@ async def test_response_urls_are_absolute_paths_without_proxy() -> None:
             services.settings.apply_config(attrs.evolve(services.settings.config, ui=ui))
 
 
-@pytest.mark.parametrize("asked", ["/acme", "/acme/"])
-async def test_prefix_without_trailing_slash_redirects_to_ui(asked: str) -> None:
+@pytest.mark.parametrize("request_path", ["/acme", "/acme/"])
+async def test_prefix_without_trailing_slash_redirects_to_ui(request_path: str) -> None:
     """As below Traefik's `StripPrefix`, and nginx's `location /acme`."""
     async with open_server() as server:
         external_url = f"{server.url}/acme"
@@ -93,7 +93,7 @@ async def test_prefix_without_trailing_slash_redirects_to_ui(asked: str) -> None
         server.api.services.settings.apply_config(config)
         async with server.client() as client:
             redirect = await client.get("/", headers=PROXIED[0])
-            assert urljoin(f"{server.url}{asked}", redirect.headers["Location"]) == f"{external_url}/ui/"
+            assert urljoin(f"{server.url}{request_path}", redirect.headers["Location"]) == f"{external_url}/ui/"
             assert (await client.get("/")).headers["Location"] == "ui/"  # direct access to the node
 
 

@@ -295,7 +295,7 @@ async def test_issuance_error_reaches_caller(error: Exception, status: int, wait
 async def test_conflicting_concurrent_request_is_rejected() -> None:
     reached, go = trio.Event(), trio.Event()
 
-    async def before(_what: str) -> None:
+    async def before(_step: str) -> None:
         reached.set()
         await go.wait()
 

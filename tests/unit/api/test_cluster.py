@@ -83,7 +83,7 @@ async def test_node_with_mismatched_storage_is_ready_only_without_better_node(le
 
 async def test_missing_leader_is_reported_with_reason() -> None:
     reason = NoQuorum("1 of 3 voters in reach")
-    async with open_api(replaced={"cluster": Follower(why=reason)}) as api:
+    async with open_api(replaced={"cluster": Follower(write_error=reason)}) as api:
         shards = (await (await api.client.get("/ring", headers=JSON)).get_json())["shards"]
         assert not any(shard["leader"] for shard in shards)
         response = await api.client.get("/ring/leader")
@@ -156,9 +156,9 @@ async def test_only_leader_forgets_member() -> None:
     [
         (SingleNode(), 200, "ok"),
         (Follower("http://127.0.0.1:1"), 200, "ok"),
-        (Follower(why=NoQuorum("1 of 3 voters in reach")), 200, "read-only: 1 of 3 voters in reach"),
+        (Follower(write_error=NoQuorum("1 of 3 voters in reach")), 200, "read-only: 1 of 3 voters in reach"),
         (Follower(), 200, "read-only: no node leads yet"),
-        (Follower(why=ClusterNotReady("nobody found yet")), 503, "nobody found yet"),
+        (Follower(write_error=ClusterNotReady("nobody found yet")), 503, "nobody found yet"),
     ],
 )
 async def test_node_is_ready_while_it_can_serve_reads(cluster: SingleNode, status: int, words: str) -> None:

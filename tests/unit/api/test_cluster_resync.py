@@ -53,7 +53,7 @@ async def test_admin_accepts_different_storage_on_affected_node() -> None:
 
 
 async def test_accept_storage_reports_missing_leader(autojump_clock: MockClock) -> None:
-    cluster = Follower(why=NoQuorum("only 0 of 1 voters can be reached; unreachable: old-host"))
+    cluster = Follower(write_error=NoQuorum("only 0 of 1 voters can be reached; unreachable: old-host"))
 
     async def accept() -> None:
         await trio.lowlevel.checkpoint()

@@ -142,8 +142,8 @@ async def test_broken_dependency_is_forecast_before_first_renewal_fails(api: Api
     for part, certificate in (("dns route53", SHOP), ("dns other", None), ("plugin approval", SHOP)):
         failures: dict[str, str | None] = {part: "it can't be run"}
 
-        async def check_health(found: dict[str, str | None] = failures) -> dict[str, str | None]:
-            return found
+        async def check_health(results: dict[str, str | None] = failures) -> dict[str, str | None]:
+            return results
 
         await dependencies.run_probe(check_health)
         assert (await forecast(api)).get("certificate", {}).get("domain") == certificate

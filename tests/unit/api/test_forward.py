@@ -57,13 +57,14 @@ async def follower(cluster: Follower, **options: Any) -> AsyncIterator[httpx.Asy
         yield client
 
 
-def are_responses_equal(one: httpx.Response, other: httpx.Response) -> bool:
+def are_responses_equal(first: httpx.Response, other: httpx.Response) -> bool:
     """Return True if two responses are equal apart from their per-request headers."""
     differing = {"date", "x-request-id", "x-acme-manager-stamp"}
     headers = [
-        sorted(item for item in response.headers.multi_items() if item[0] not in differing) for response in (one, other)
+        sorted(item for item in response.headers.multi_items() if item[0] not in differing)
+        for response in (first, other)
     ]
-    return one.status_code == other.status_code and headers[0] == headers[1] and one.content == other.content
+    return first.status_code == other.status_code and headers[0] == headers[1] and first.content == other.content
 
 
 async def test_writes_are_forwarded_and_reads_are_local() -> None:
@@ -322,17 +323,17 @@ async def test_forwarding_loop_stops_after_one_hop() -> None:
 
 
 @pytest.mark.parametrize(
-    ("why", "type"),
+    ("write_error", "type"),
     [
         (NoQuorum("1 of 3 voters in reach, 2 needed", 7), "no-quorum"),
         (ClusterNotReady("the members to join do not answer", 7), "ring-not-ready"),
     ],
 )
-async def test_write_without_leader_fails_immediately_with_reason(why: Any, type: str) -> None:
-    async with follower(Follower(why=why), waits=ForwardingTimeouts(leader_election=3600)) as client:
+async def test_write_without_leader_fails_immediately_with_reason(write_error: Any, type: str) -> None:
+    async with follower(Follower(write_error=write_error), waits=ForwardingTimeouts(leader_election=3600)) as client:
         response = await client.post("/api/v1/certificate", json=BODY)
         assert (response.status_code, response.headers["Retry-After"]) == (503, "7")
-        assert (response.json()["type"], response.json()["detail"]) == (f"/problems/{type}", str(why))
+        assert (response.json()["type"], response.json()["detail"]) == (f"/problems/{type}", str(write_error))
 
 
 async def test_node_with_mismatched_storage_rejects_writes_with_reason() -> None:

@@ -31,16 +31,16 @@ OF_ANOTHER_NAME = {
 }
 """Requests whose CSR is not for the names that they ask for."""
 
-EMPTY, FOUND = "200 application/json, 0 entries", "200 application/json"
+EMPTY, NON_EMPTY = "200 application/json, 0 entries", "200 application/json"
 MEANT: Mapping[str, Mapping[str, str]] = {
     "a list is a list, also when it is empty": {"list, empty": EMPTY, "list, another owner": EMPTY},
     "names are the same in capitals and small letters": {
         "create in capitals": "201 application/json",
-        "get in capitals": FOUND,
+        "get in capitals": NON_EMPTY,
     },
     "a request may leave the key to the server": {
         "create without a CSR": "201 application/json",
-        "update, no CSR": FOUND,
+        "update, no CSR": NON_EMPTY,
     },
     "so there are two certificates more": {
         "list": "200 application/json, 10 entries",
@@ -107,10 +107,10 @@ MEANT: Mapping[str, Mapping[str, str]] = {
     },
     "people have pages of their own, below /ui": {
         "page /": "303",
-        "page /ring": FOUND,
-        "page /memberlist": FOUND,
+        "page /ring": NON_EMPTY,
+        "page /memberlist": NON_EMPTY,
     },
-    "JSON is called JSON": {"page /ring/leader": FOUND},
+    "JSON is called JSON": {"page /ring/leader": NON_EMPTY},
     "who sees data has to say who they are": {
         "page /certificates": "401 log in first",
         "page /tokens": "401 log in first",
@@ -219,8 +219,8 @@ def with_issuer(api: Api, name: str) -> None:
     settings.apply_config(attrs.evolve(settings.config, issuers={name: config}))
     issuers.replace_all({name: ConfiguredIssuer(config, api.world.ca)})
     original_solver, others = issuers._dns_solver, unreachable_dns()
-    issuers._dns_solver = lambda one, owner: (
-        original_solver(one, owner) if one == "memory" else others.create_solver(one, owner)
+    issuers._dns_solver = lambda provider, owner: (
+        original_solver(provider, owner) if provider == "memory" else others.create_solver(provider, owner)
     )
 
 

@@ -90,7 +90,7 @@ async def test_hosts_require_ownership_and_scope() -> None:
 
 
 @pytest.mark.parametrize(
-    ("report", "complaints"),
+    ("report", "invalid_fields"),
     [
         ({}, {"host"}),
         ({"host": "a", "certificates": {}}, {"certificates"}),
@@ -101,11 +101,11 @@ async def test_hosts_require_ownership_and_scope() -> None:
         ({"host": "a", "certificates": [{"serial": 1}] * 300}, {f"certificates/{n}/serial" for n in range(100)}),
     ],
 )
-async def test_every_invalid_report_field_is_named(report: dict[str, Any], complaints: set[str]) -> None:
+async def test_every_invalid_report_field_is_named(report: dict[str, Any], invalid_fields: set[str]) -> None:
     async with open_api() as api:
         response = await api.client.post(REPORT, json=report, headers=api.token())
         assert response.status_code == 400
-        assert {error["field"] for error in (await response.get_json())["complaints"]} == complaints
+        assert {error["field"] for error in (await response.get_json())["complaints"]} == invalid_fields
 
 
 async def test_report_fields_follow_common_decoding_rules() -> None:

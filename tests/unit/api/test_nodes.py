@@ -26,7 +26,7 @@ class ThreeNodeCluster(SingleNode):
 
 
 @pytest.mark.parametrize(
-    ("scheme", "headers", "outside", "told"),
+    ("scheme", "headers", "outside", "expected_nodes"),
     [
         ("https", {}, "", "https://10.0.0.1:8989,https://10.0.0.2:8989"),
         ("http", {}, "", ""),
@@ -35,10 +35,10 @@ class ThreeNodeCluster(SingleNode):
     ],
 )
 async def test_agents_get_authenticated_node_urls_unless_behind_proxy(
-    scheme: str, headers: dict[str, str], outside: str, told: str
+    scheme: str, headers: dict[str, str], outside: str, expected_nodes: str
 ) -> None:
     async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(external_url=outside)))
         response = await api.client.get(LIST, headers=api.token() | headers, scheme=scheme)
-        assert (response.status_code, response.headers[NODES]) == (200, told)
+        assert (response.status_code, response.headers[NODES]) == (200, expected_nodes)

@@ -102,11 +102,11 @@ async def test_handshake_is_skipped_for_disconnected_client(context: ssl.SSLCont
 
 
 @pytest.mark.parametrize(
-    ("ends", "told"),
+    ("ends", "expected_message"),
     [(None, CLIENT_CERTIFICATE_REQUIRED_MESSAGE), (PAST, "it refuses the client certificate, which has expired")],
 )
 async def test_client_gets_certificate_required_alert(
-    context: ssl.SSLContext, ends: datetime | None, told: str
+    context: ssl.SSLContext, ends: datetime | None, expected_message: str
 ) -> None:
     context.verify_mode, clients = ssl.CERT_REQUIRED, trustme.CA()
     clients.configure_trust(context)
@@ -126,7 +126,7 @@ async def test_client_gets_certificate_required_alert(
             nursery.start_soon(serve)
             with pytest.raises(trio.BrokenResourceError) as caught:
                 await trio.SSLStream(stream, trust).receive_some()
-    assert describe_connection_error(caught.value) == told
+    assert describe_connection_error(caught.value) == expected_message
 
 
 async def test_newest_queued_handshake_runs_first() -> None:

@@ -183,8 +183,8 @@ async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
             assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 
-async def create_token(api: Api, **wish: Any) -> dict[str, Any]:
-    response = await api.client.post(PATH, json={**TOKEN_BODY, **wish}, headers=ADMIN)
+async def create_token(api: Api, **fields: Any) -> dict[str, Any]:
+    response = await api.client.post(PATH, json={**TOKEN_BODY, **fields}, headers=ADMIN)
     assert response.status_code == 201
     return dict(await response.get_json())
 

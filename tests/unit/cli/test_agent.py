@@ -78,7 +78,7 @@ def test_config_check_starts_the_programs_of_destinations(
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected_message"),
     [
         (["stats"], "unknown command 'stats', did you mean 'acme-manager-client status'?"),
         (["-client.max-deletions=many"], "invalid value for flag -client.max-deletions"),
@@ -86,11 +86,13 @@ def test_config_check_starts_the_programs_of_destinations(
         (["list", "-json", "true"], "write -json=true"),
     ],
 )
-def test_invalid_command_line_exits_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_exits_with_2(
+    words: list[str], expected_message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as caught:
         main(words)
     assert caught.value.code == 2
-    assert said in capsys.readouterr().err
+    assert expected_message in capsys.readouterr().err
 
 
 def test_plan_without_a_server_exits_with_3(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -146,4 +148,4 @@ def test_certificate_argument_is_resolved(host: Host, capsys: pytest.CaptureFixt
         with pytest.raises(AcmeManagerError, match=message):
             trio.run(subcommands.run, command, names)
     assert trio.run(AgentSubcommands(runner=host.runner(yes=True)).run, "revoke", ["web"]) == 0
-    assert list(host.server.kept) == ["ca/www.example.com"]
+    assert list(host.server.stored) == ["ca/www.example.com"]

@@ -41,9 +41,9 @@ def fixture_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
     return run
 
 
-def printed_key(said: str) -> str:
-    match = re.search(r"shown only now:\n\n +(\S{43})\n", said)
-    assert match, said
+def printed_key(output: str) -> str:
+    match = re.search(r"shown only now:\n\n +(\S{43})\n", output)
+    assert match, output
     return hash_secret(match[1])
 
 
@@ -60,7 +60,7 @@ def test_only_the_selected_key_is_replaced(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "expected_message"),
     [
         (
             (),
@@ -71,9 +71,9 @@ def test_only_the_selected_key_is_replaced(run: Run) -> None:
         (("-end-old",), "Vault is unavailable"),
     ],
 )
-def test_failure_changes_nothing(run: Run, words: tuple[str, ...], told: str) -> None:
+def test_failure_changes_nothing(run: Run, words: tuple[str, ...], expected_message: str) -> None:
     code, output = run(*words, "-api-key-file=key")
-    assert (code, told in output, "-offline" in output) == (1, True, words == ("anna",)), output
+    assert (code, expected_message in output, "-offline" in output) == (1, True, words == ("anna",)), output
     assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=SECOND)
     assert [path.name for path in Path().iterdir()] == ["config.yml"]
 

@@ -76,7 +76,7 @@ async def test_server_with_tls_from_its_config_file_is_healthy(
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "expected_message"),
     [
         (b"HTTP/1.1 502 Bad Gateway\r\n\r\n", "answers HTTP/1.1 502 Bad Gateway"),
         (b"", "answers nothing"),
@@ -84,21 +84,21 @@ async def test_server_with_tls_from_its_config_file_is_healthy(
     ],
 )
 async def test_unexpected_or_missing_response_is_unhealthy(
-    answer: bytes | None, said: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    answer: bytes | None, expected_message: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("acme_manager.cli.health._HEALTH_CHECK_TIMEOUT_SECONDS", 0.5)
     async with answering(answer) as port:
         assert await probe(Flags(), port) == 1
     printed = capsys.readouterr().out
     assert printed.startswith("unhealthy: ")
-    assert said in printed
+    assert expected_message in printed
 
 
 @pytest.mark.parametrize(
-    ("address", "said"),
+    ("address", "expected_message"),
     [(f"127.0.0.1:{free_port()}", "refused"), ("127.0.0.1", "is not an address"), (":0", "must include the port")],
 )
-def test_failure_is_reported_without_importing_the_server(address: str, said: str) -> None:
+def test_failure_is_reported_without_importing_the_server(address: str, expected_message: str) -> None:
     run = (
         "import sys; from acme_manager.cli import start; code = start.server();"
         "sys.exit(code if not {'trio', 'httpx', 'yaml', 'structlog'} & set(sys.modules) else 9)"
@@ -109,4 +109,4 @@ def test_failure_is_reported_without_importing_the_server(address: str, said: st
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (1, "")
     assert done.stdout.startswith("unhealthy: ")
-    assert said in done.stdout
+    assert expected_message in done.stdout

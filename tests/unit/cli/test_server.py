@@ -416,7 +416,7 @@ def test_cleanup_preview_is_shown_instead_of_serving(
 ) -> None:
     previews: list[str] = []
 
-    async def show_cleanup(config: Config, flags: Flags, _wanted: bool) -> None:
+    async def show_cleanup(config: Config, flags: Flags, _requested: bool) -> None:
         previews.append(config.vault.certificate_prefix)
 
     monkeypatch.setattr(cleanup, "show_cleanup", show_cleanup)
@@ -442,17 +442,19 @@ def test_a_command_gets_its_file_and_the_usual_flags(
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected_message"),
     [
         (["backup"], "FILE is missing; usage: acme-manager-server backup FILE"),
         (["restore", "a", "b"], "unexpected argument 'b'; usage: acme-manager-server restore FILE"),
         (["back-up", "a"], "did you mean 'acme-manager-server backup'?"),
     ],
 )
-def test_invalid_command_exits_with_2(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_exits_with_2(
+    words: list[str], expected_message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit) as ended:
         server.main(words)
-    assert (ended.value.code, said in capsys.readouterr().err) == (2, True)
+    assert (ended.value.code, expected_message in capsys.readouterr().err) == (2, True)
 
 
 @pytest.mark.parametrize("command", ["backup", "restore"])

@@ -32,8 +32,8 @@ def fixture_setup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytes
     monkeypatch.setattr(setup_host, "SYSTEMD_RUNTIME_DIR", tmp_path / "none")
     monkeypatch.setattr(setup_host, "_LOOPBACK_HOSTS", ())  # whatever this machine has there
 
-    def use(_host: object, _code: str, for_good: bool = False, trouble: str = "") -> HostEnrollment:
-        assert trouble or not for_good, "the code is used"
+    def use(_host: object, _code: str, for_good: bool = False, error: str = "") -> HostEnrollment:
+        assert error or not for_good, "the code is used"
         return HostEnrollment("alice", ["a.test"], entry, "")
 
     monkeypatch.setattr(setup_host.HostEnroller, "submit_enrollment_token", use)

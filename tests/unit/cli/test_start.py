@@ -24,15 +24,17 @@ def test_version_is_printed_without_importing_dependencies(name: str) -> None:
     assert done.stdout.startswith(f"acme-manager-{name}, version ")
 
 
-@pytest.mark.parametrize(("name", "flag", "shown"), [("server", "-dns.list", "雨云"), ("client", "renew -help", "…")])
-def test_non_unicode_locale_works(name: str, flag: str, shown: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "flag", "expected_output"), [("server", "-dns.list", "雨云"), ("client", "renew -help", "…")]
+)
+def test_non_unicode_locale_works(name: str, flag: str, expected_output: str) -> None:
     body = f"import sys; from acme_manager.cli.start import {name}; sys.exit({name}())"
     ascii_only = {**os.environ, "LC_ALL": "POSIX", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
     done = subprocess.run(
         [sys.executable, "-c", body, *flag.split()], capture_output=True, env=ascii_only, timeout=120, check=False
     )
     assert (done.returncode, done.stderr) == (0, b"")
-    assert shown in done.stdout.decode()
+    assert expected_output in done.stdout.decode()
 
 
 @pytest.mark.parametrize("name", ["server", "client"])

@@ -35,7 +35,7 @@ def test_acme_server_is_disabled_without_its_section(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("section", "where", "said"),
+    ("section", "where", "expected_message"),
     [
         ({"issuer": "le"}, "acme_server.url", "is missing: the https URL at which ACME clients reach this server"),
         ({"url": "http://127.0.0.1"}, "acme_server.url", "must be an https URL without a path"),
@@ -44,7 +44,7 @@ def test_acme_server_is_disabled_without_its_section(tmp_path: Path) -> None:
         ({"url": "https://a.example", "listen_address": "8443"}, "acme_server.listen_address", "must be an address"),
     ],
 )
-def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, said: str) -> None:
+def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, expected_message: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {error.where: said in error.message for error in caught.value.validation_errors} == {where: True}
+    assert {error.where: expected_message in error.message for error in caught.value.validation_errors} == {where: True}

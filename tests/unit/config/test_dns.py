@@ -75,7 +75,7 @@ def test_a_zone_is_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sections", "where", "what"),
+    ("sections", "where", "expected_message"),
     [
         ({"dns_credentials": {"x": {"env": {"A": "1"}}}}, "dns_credentials.x.provider", "is missing"),
         ({"dns_credentials": {"x": {"provider": "p"}}}, "dns_credentials.x", "has no variables"),
@@ -112,13 +112,13 @@ def test_a_zone_is_read(tmp_path: Path) -> None:
     ],
 )
 def test_errors_give_the_location_and_no_values(
-    tmp_path: Path, sections: dict[str, Any], where: str, what: str
+    tmp_path: Path, sections: dict[str, Any], where: str, expected_message: str
 ) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, **sections)
     (error,) = caught.value.validation_errors
     assert error.where == where
-    assert what in error.message
+    assert expected_message in error.message
     assert "s3cret" not in str(caught.value)
 
 

@@ -50,7 +50,7 @@ def test_valid_settings_are_accepted(challenge: str, config: Any, expected: Http
 
 
 @pytest.mark.parametrize(
-    ("challenge", "config", "told"),
+    ("challenge", "config", "expected_message"),
     [
         ("webroot", "var/www", "http_challenge_config.roots must be an absolute path"),
         ("webroot", {"roots": ["/a\n/b"]}, "http_challenge_config.roots must be paths without line breaks"),
@@ -73,7 +73,7 @@ def test_valid_settings_are_accepted(challenge: str, config: Any, expected: Http
         ("kvring", {"folder": "/a"}, "http_challenge_config must be a mapping with one of 'roots' (webroot)"),
     ],
 )
-def test_errors_give_the_path_and_the_fix(challenge: str, config: Any, told: str) -> None:
+def test_errors_give_the_path_and_the_fix(challenge: str, config: Any, expected_message: str) -> None:
     value, problems = read(config, http_challenge=challenge)
     assert value is None
-    assert [problem for problem in problems if problem.startswith(told)], problems
+    assert [problem for problem in problems if problem.startswith(expected_message)], problems

@@ -19,18 +19,18 @@ ANNA, BEN = ApiKey(hash="a0", purpose="Anna"), ApiKey(hash="b0", purpose="Ben")
 NOTHING: ApiKeyReplacements = {}
 
 
-def replaced(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> ApiKeyReplacements:
+def replaced(replacements: ApiKeyReplacements, *hashes: str, day: float = 0) -> ApiKeyReplacements:
     """Replace each key with the next, with one day in which both are valid."""
     at = NOW + day * DAY
     for old, new in pairwise(hashes):
-        known = add_key_replacement(known, old=old, new=new, until=at + DAY)
-    return known
+        replacements = add_key_replacement(replacements, old=old, new=new, until=at + DAY)
+    return replacements
 
 
-def valid(known: ApiKeyReplacements, *hashes: str, day: float = 0) -> dict[str, str]:
+def valid(replacements: ApiKeyReplacements, *hashes: str, day: float = 0) -> dict[str, str]:
     """Return the owners of the valid keys, given the keys in the configuration file."""
     keys = list_valid_api_keys(
-        [ApiKey(hash=key_hash, purpose=f"file {key_hash}") for key_hash in hashes], known, NOW + day * DAY
+        [ApiKey(hash=key_hash, purpose=f"file {key_hash}") for key_hash in hashes], replacements, NOW + day * DAY
     )
     return {key.hash: key.purpose for key in keys}
 

@@ -102,7 +102,9 @@ class File:
         self.path.write_text(yaml.safe_dump(self.content, sort_keys=False) if text is None else text)
         return load_config(self.path, environ or {}, **how)
 
-    def complaints(self, text: str | None = None, environ: dict[str, str] | None = None, **how: bool) -> dict[str, str]:
+    def validation_errors(
+        self, text: str | None = None, environ: dict[str, str] | None = None, **how: bool
+    ) -> dict[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load(text, environ, **{"strict": True, **how})
         return {error.where: error.message for error in caught.value.validation_errors}
@@ -199,7 +201,7 @@ def test_quoted_or_numeric_booleans_are_accepted(file: File, written: object, *,
 def test_values_in_quotes_are_checked_against_others_like_any(file: File) -> None:
     file.issuer["eab"] = "true"
     file.common.update(http_client_retry_wait_min="9", http_client_retry_wait_max="8")
-    assert {"issuer.le.kid", "issuer.le.hmac", "common.http_client_retry_wait_min"} == set(file.complaints())
+    assert {"issuer.le.kid", "issuer.le.hmac", "common.http_client_retry_wait_min"} == set(file.validation_errors())
 
 
 @pytest.mark.parametrize(
@@ -237,7 +239,7 @@ def test_a_checksum_may_have_a_prefix_and_capitals(file: File, plugin: Path) -> 
 
 def test_a_plugin_without_checksum_loads_only_where_that_is_allowed(file: File, plugin: Path) -> None:
     file.common["plugins"] = [{"name": "p", "path": str(plugin)}]
-    assert "-allow-unverified-plugins" in file.complaints()["common.plugins[0].checksum"]
+    assert "-allow-unverified-plugins" in file.validation_errors()["common.plugins[0].checksum"]
     assert file.load(allow_unverified_plugins=True).common.plugins[0].timeout == 30
 
 
@@ -338,7 +340,7 @@ def test_invalid_value_error_says_what_is_expected(
 ) -> None:
     place = {"common": file.common, "issuer.le": file.issuer, "storage.vault": file.vault}[section]
     place[key] = value
-    errors = file.complaints()
+    errors = file.validation_errors()
     assert remedy in errors[f"{section}.{key}"]
     assert "hidden" not in str(errors)
     assert len(errors) == 1
@@ -349,7 +351,7 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
     file.common["api_keys"] = [{"hash": hashed, "purpose": "Anna, laptop"}]
     assert [(key.hash, key.purpose) for key in file.load().common.administrators] == [(hashed, "Anna, laptop")]
     file.common["api_keys"] += [{"hash": "abc", "purpose": "Bob"}, {"hash": hashed.upper()}]
-    errors = file.complaints()
+    errors = file.validation_errors()
     assert "64 hex digits" in errors["common.api_keys[1].hash"]
     assert "the holder or purpose of the API key" in errors["common.api_keys[2].purpose"]
     assert "is the same as in entry 1" in errors["common.api_keys[2].hash"]
@@ -378,7 +380,7 @@ def test_each_api_key_has_a_purpose_and_a_hash_of_its_own(file: File) -> None:
 )
 def test_invalid_limit_error_says_what_is_expected(file: File, key: str, value: object, remedy: str) -> None:
     file.issuer["limits"] = {"preset": "none", key: value}
-    errors = file.complaints()
+    errors = file.validation_errors()
     assert remedy in errors[f"issuer.le.limits.{key}"]
     assert len(errors) == 1
 
@@ -410,7 +412,7 @@ def test_limits_are_a_preset_with_optional_overrides(file: File) -> None:
 
 
 def test_all_errors_are_reported_together_with_line_numbers(file: File) -> None:
-    errors = file.complaints(
+    errors = file.validation_errors(
         "comon: {}\n"
         "common:\n"
         "  cert_timeout: fast\n"
@@ -460,7 +462,7 @@ def test_all_errors_are_reported_together_with_line_numbers(file: File) -> None:
 
 def test_two_challenge_types_are_rejected_with_the_message_of_the_go_implementation(file: File) -> None:
     file.issuer.update(dns_challenge="rfc2136", http_challenge="kvring")
-    assert file.complaints()["issuer.le"].startswith(
+    assert file.validation_errors()["issuer.le"].startswith(
         "invalid config in 'le' issuer, 'dns_challenge' and 'http_challenge' are mutually exclusive"
     )
 
@@ -468,7 +470,7 @@ def test_two_challenge_types_are_rejected_with_the_message_of_the_go_implementat
 def test_challenge_store_without_settings_is_rejected(file: File) -> None:
     file.issuer.pop("dns_challenge", None)
     file.issuer.update(http_challenge="s3")
-    message = file.complaints()["issuer.le.http_challenge_config"]
+    message = file.validation_errors()["issuer.le.http_challenge_config"]
     assert message.startswith("is missing: http_challenge 's3' requires 'bucket' in this setting")
 
 
@@ -483,7 +485,7 @@ def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
 
 @pytest.mark.parametrize("text", ["", "# nothing\n", "{}", "common:\nissuer:\nstorage:\n"])
 def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
-    errors = file.complaints(text)
+    errors = file.validation_errors(text)
     assert errors["issuer"].startswith("is empty: configure at least one CA")
     assert "storage.vault.url" in errors
 
@@ -505,14 +507,14 @@ def test_an_empty_file_lacks_every_part(file: File, text: str) -> None:
     ],
 )
 def test_non_config_file_is_rejected_without_showing_its_content(file: File, text: str, remedy: str) -> None:
-    errors = file.complaints(text)
+    errors = file.validation_errors(text)
     assert remedy in errors[str(file.path)]
     assert "hidden" not in str(errors)
 
 
 def test_a_key_given_twice_is_refused_with_both_lines(file: File) -> None:
     text = yaml.safe_dump(MINIMAL, sort_keys=False) + "common:\n  cert_timeout: fast\n"
-    errors = file.complaints(text)
+    errors = file.validation_errors(text)
     assert errors["common"] == "is set twice: first on line 1, again on line 13. Remove one of the two"
     assert "common.cert_timeout" in errors  # of the one that YAML has kept
 
@@ -527,7 +529,7 @@ def test_a_merge_key_is_no_key_given_twice(file: File) -> None:
 
 def test_exponential_yaml_aliases_are_cheap(file: File) -> None:
     levels = "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30))
-    assert "a29" in file.complaints(f"a0: &a0 [x]\n{levels}loop: &loop [*loop]\n")
+    assert "a29" in file.validation_errors(f"a0: &a0 [x]\n{levels}loop: &loop [*loop]\n")
 
 
 def test_a_missing_file_is_named_with_the_flag_that_names_it(tmp_path: Path) -> None:
@@ -549,20 +551,20 @@ def test_a_fallback_has_to_be_another_issuer_of_the_file(file: File) -> None:
     file.content["issuer"]["le"]["fallback"] = ["other"]
     assert file.load().issuers["le"].fallback == ("other",)
     file.content["issuer"]["le"]["fallback"] = ["othre"]
-    assert file.complaints()["issuer.le.fallback[0]"].count("; did you mean 'other'?")
+    assert file.validation_errors()["issuer.le.fallback[0]"].count("; did you mean 'other'?")
     file.content["issuer"]["le"]["fallback"] = ["other", "le", "nobody"]
-    errors = file.complaints()
+    errors = file.validation_errors()
     assert sorted(errors) == ["issuer.le.fallback[1]", "issuer.le.fallback[2]"]
     assert errors["issuer.le.fallback[1]"].startswith("must be a different issuer")
     assert errors["issuer.le.fallback[2]"].startswith("'nobody' is not an issuer in this file; choose one of: other")
     del file.content["issuer"]["other"]
-    assert "choose" not in file.complaints()["issuer.le.fallback[2]"]
+    assert "choose" not in file.validation_errors()["issuer.le.fallback[2]"]
 
 
 def test_restricted_issuer_is_a_fallback_only_for_restricted_issuers(file):
     file.content["issuer"]["private"] = {"type": "vault-pki", "role": "servers", "restricted": True}
     file.content["issuer"]["le"]["fallback"] = ["private"]
-    assert "set 'restricted: true' for 'le' too" in file.complaints()["issuer.le.fallback[0]"]
+    assert "set 'restricted: true' for 'le' too" in file.validation_errors()["issuer.le.fallback[0]"]
     file.content["issuer"]["le"]["restricted"] = True
     assert file.load().issuers["le"].fallback == ("private",)
 
@@ -570,7 +572,7 @@ def test_restricted_issuer_is_a_fallback_only_for_restricted_issuers(file):
 def test_invalid_issuer_still_counts_as_defined(file: File) -> None:
     file.content["issuer"]["other"] = {}
     file.content["tls"] = {"issuer": "other"}
-    assert list(file.complaints()) == ["issuer.other.ca_dir_url"]
+    assert list(file.validation_errors()) == ["issuer.other.ca_dir_url"]
 
 
 CONFIG = """

@@ -37,7 +37,7 @@ class File:
         (plugin,) = load_config(self.config, {}, strict=strict).common.plugins
         return plugin
 
-    def complaint(self) -> tuple[str, str]:
+    def validation_error(self) -> tuple[str, str]:
         with pytest.raises(ConfigInvalid) as caught:
             self.load()
         (error,) = caught.value.validation_errors
@@ -78,7 +78,7 @@ def test_type_user_and_limits_are_read(file: File) -> None:
 )
 def test_invalid_value_error_says_what_is_expected(file: File, key: str, value: object, remedy: str) -> None:
     file.plugin[key] = value
-    where, message = file.complaint()
+    where, message = file.validation_error()
     assert where == f"common.plugins[0].{key}"
     assert remedy in message
 
@@ -86,7 +86,7 @@ def test_invalid_value_error_says_what_is_expected(file: File, key: str, value: 
 def test_only_root_may_raise_a_resource_limit(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     file.plugin["limits"] = {"nofile": 2**40}
-    _, message = file.complaint()
+    _, message = file.validation_error()
     assert "has 'nofile' above " in message
     assert "or raise the server's own limit" in message
 
@@ -103,14 +103,14 @@ def test_only_root_may_raise_a_resource_limit(file: File, monkeypatch: pytest.Mo
 def test_non_executable_plugin_is_rejected_immediately(file: File, make: Any, words: str) -> None:
     file.program.unlink()
     make(file.program)
-    where, message = file.complaint()
+    where, message = file.validation_error()
     assert where == "common.plugins[0].path"
     assert words in message
 
 
 def test_a_file_that_was_changed_is_refused_with_its_checksum_but_a_server_starts_without_it(file: File) -> None:
     file.program.write_bytes(b"#!/bin/bash\n")
-    where, message = file.complaint()
+    where, message = file.validation_error()
     assert where == "common.plugins[0].checksum"
     assert hashlib.sha256(b"#!/bin/bash\n").hexdigest() in message
     file.plugin["user"] = "gone"
@@ -119,11 +119,11 @@ def test_a_file_that_was_changed_is_refused_with_its_checksum_but_a_server_start
 
 def test_a_host_that_can_run_no_plugins_says_what_is_missing(file: File, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "which", lambda _name: None)
-    where, message = file.complaint()
+    where, message = file.validation_error()
     assert where == "common.plugins"
     assert "plugins need the program prlimit, which is missing; install the package util-linux" in message
     monkeypatch.undo()
     monkeypatch.setattr(run, "_get_available_rlimit_markers", lambda: range(0))
-    where, message = file.complaint()
+    where, message = file.validation_error()
     assert where == "common.plugins"
     assert "RLIMIT_MSGQUEUE" in message

@@ -38,7 +38,7 @@ def test_pasted_names_are_normalized(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("section", "where", "said"),
+    ("section", "where", "expected_message"),
     [
         ({"names": ["a.example"]}, "tls.secret", "is missing: 32 random bytes in base64, the same on every node"),
         ({"secret": "short"}, "tls.secret", "must be 32 random bytes in base64"),
@@ -53,10 +53,10 @@ def test_pasted_names_are_normalized(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, said: str) -> None:
+def test_invalid_settings_are_reported(tmp_path: Path, section: Any, where: str, expected_message: str) -> None:
     with pytest.raises(ConfigInvalid) as caught:
         read(tmp_path, section)
-    assert {error.where: said in error.message for error in caught.value.validation_errors} == {where: True}
+    assert {error.where: expected_message in error.message for error in caught.value.validation_errors} == {where: True}
 
 
 def test_flags_override_the_config() -> None:

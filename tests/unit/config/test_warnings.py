@@ -49,7 +49,7 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "where", "said"),
+    ("old", "new", "where", "expected_message"),
     [
         ("role_id: role", "role_id: “role”", "storage.vault.role_id", "typographic quotes"),
         ("secret_id: secret", "secret_id: \u2018secret\u2019", "storage.vault.secret_id", "typographic quotes"),
@@ -81,10 +81,12 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(t
         ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not expanded"),
     ],
 )
-def test_misleading_settings_cause_warnings(tmp_path: Path, old: str, new: str, where: str, said: str) -> None:
+def test_misleading_settings_cause_warnings(
+    tmp_path: Path, old: str, new: str, where: str, expected_message: str
+) -> None:
     [warning] = read(tmp_path, old, new).warnings
     assert warning.where == where
-    assert said in warning.message
+    assert expected_message in warning.message
     assert "secret" not in warning.message
 
 

@@ -33,7 +33,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def render_banner(*, kept: bool) -> str:
+def render_banner(*, persistent: bool) -> str:
     acme = {"kid": "KID", "hmac_key": "HMAC", "directory": "https://localhost:3/acme/directory"}
     state = PersistedDevState(bearer="TOKEN==", api_key="KEY")
     return format_welcome_banner(
@@ -41,7 +41,7 @@ def render_banner(*, kept: bool) -> str:
         state,
         RunningOpenBao("http://127.0.0.1:2", 2),
         acme,
-        DevDataFolder(Path("/data"), kept=kept),
+        DevDataFolder(Path("/data"), kept=persistent),
     )
 
 
@@ -85,12 +85,12 @@ def test_progress_without_steps_leaves_no_empty_line() -> None:
 
 
 def test_the_banner_says_what_becomes_of_the_data() -> None:
-    assert "deleted at the end" in render_banner(kept=False)
-    assert "kept for the next run" in render_banner(kept=True)
+    assert "deleted at the end" in render_banner(persistent=False)
+    assert "kept for the next run" in render_banner(persistent=True)
 
 
 def test_the_curl_lines_are_whole_shell_commands() -> None:
-    lines = [line.strip() for line in render_banner(kept=True).splitlines() if line.strip().startswith("curl ")]
+    lines = [line.strip() for line in render_banner(persistent=True).splitlines() if line.strip().startswith("curl ")]
     issue, read = map(shlex.split, lines)
     assert "http://127.0.0.1:1/api/v1/certificate" in issue
     assert '{"domain": "www.example.test", "issuer": "dev"}' in issue

@@ -21,8 +21,8 @@ def node_status(
     return NodeStatus(name=name, url=url, pid=pid, answer={"members": member_list, "statistics": own})
 
 
-def cells(looks: list[NodeStatus], name: str) -> list[str]:
-    (row,) = (line for line in describe(looks).splitlines() if line.startswith(name))
+def cells(statuses: list[NodeStatus], name: str) -> list[str]:
+    (row,) = (line for line in describe(statuses).splitlines() if line.startswith(name))
     return row.split()
 
 

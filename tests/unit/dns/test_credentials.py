@@ -184,9 +184,9 @@ async def test_nothing_is_written_unless_every_secret_can_be_read() -> None:
 async def test_failure_of_additional_credentials_does_not_fail_order() -> None:
     recorder = RecordingProviderFactory()
     good = make_credentials("a", "a.test", env={"WHO": "a"})
-    gone = make_credentials("b", "a.test", env={"WHO": "b"})
+    unusable = make_credentials("b", "a.test", env={"WHO": "b"})
     unread = make_credentials("c", "a.test", env_from={"TOKEN": SecretSource("/nowhere/token")})
-    solver = recorder.solvers(good, gone, unread).create_solver("memory")
+    solver = recorder.solvers(good, unusable, unread).create_solver("memory")
     planned = await solver.plan_records([Challenge(parse_identifier("a.test"), "dns-01", "t", "t.key")])
     recorder.providers["b"] = MemoryProvider(foreign={"_acme-challenge.a.test"})
     with capture_logs() as logs:
@@ -280,9 +280,9 @@ async def test_reload_with_invalid_credentials_is_rejected_without_leaking_secre
     bad = make_credentials(
         "corp", provider="rfc2136", env={"RFC2136_NAMESERVER": "a b", "RFC2136_TSIG_SECRET": "s3cret"}
     )
-    gone = make_credentials("lost", provider="nope", vault="v")
+    unusable = make_credentials("lost", provider="nope", vault="v")
     with pytest.raises(ConfigInvalid) as caught, capture_logs() as logs:
-        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=by_name(bad, gone))):
+        async with factory.prepare_reconfiguration(old, attrs.evolve(old, dns_credentials=by_name(bad, unusable))):
             pytest.fail("it was taken to be ready")
     assert sorted(error.where for error in caught.value.validation_errors) == [
         "dns_credentials.corp.env",

@@ -50,11 +50,11 @@ async def test_dns_example_describes_itself(tmp_path: Path) -> None:
 
 
 @asynccontextmanager
-async def api(status: int, asked: list[str]) -> AsyncIterator[str]:
+async def api(status: int, requests: list[str]) -> AsyncIterator[str]:
     """Run an HTTP server that responds to each request with `status`, and yield its URL."""
 
     async def respond(stream: trio.SocketStream) -> None:
-        asked.append((await stream.receive_some(65536)).decode())
+        requests.append((await stream.receive_some(65536)).decode())
         await stream.send_all(f"HTTP/1.1 {status} X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode())
         await stream.aclose()
 

@@ -16,7 +16,7 @@ class Echo:
     """An echo server that counts its connections, and closes each after `max_responses` responses."""
 
     place: HostAndPort
-    most: int = 100
+    max_queries: int = 100
     connections: int = 0
     open: int = 0
 
@@ -27,7 +27,7 @@ async def echo() -> AsyncIterator[Echo]:
         server.connections += 1
         server.open += 1
         async with stream:
-            for _ in range(server.most):
+            for _ in range(server.max_queries):
                 if not (octets := await stream.receive_some()):
                     break
                 await stream.send_all(octets)
@@ -70,7 +70,7 @@ async def test_connections_are_kept_until_the_last_order_has_ended(echo: Echo) -
 
 
 async def test_a_connection_that_the_server_has_closed_is_not_used_again(echo: Echo) -> None:
-    echo.most = 1
+    echo.max_queries = 1
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         for _ in range(3):
@@ -94,7 +94,7 @@ async def fail(_stream: trio.SocketStream) -> None:
 async def test_a_connection_that_the_server_closes_as_it_is_used_is_replaced(
     echo: Echo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    echo.most = 1
+    echo.max_queries = 1
     streams = DnsTcpConnectionPool()
     with streams.keep_alive():
         await send_echo_request(streams, echo)

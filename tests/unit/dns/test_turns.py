@@ -107,18 +107,18 @@ def challenge_records(*values: str, name: str = ALIAS, provider: str = "small") 
 
 
 async def take_turns(
-    shared: DnsSolverFactory, wanted: Sequence[ChallengeRecord], looks: float = 1.0
+    shared: DnsSolverFactory, pending_records: Sequence[ChallengeRecord], check_seconds: float = 1.0
 ) -> list[list[str]]:
     """Present the records as an order does, and return the values that a CA could validate in each turn."""
     turns_seen = []
     solver = shared.create_solver("small")
-    while wanted:
-        async with solver.present(wanted) as remaining:
-            presented = [entry for entry in wanted if entry not in remaining]
+    while pending_records:
+        async with solver.present(pending_records) as remaining:
+            presented = [entry for entry in pending_records if entry not in remaining]
             assert all(entry["value"] in shared.lookup.provider.of(entry["name"]) for entry in presented)  # type: ignore[attr-defined]
             turns_seen.append([entry["value"] for entry in presented])
-            await trio.sleep(looks)
-        wanted = remaining
+            await trio.sleep(check_seconds)
+        pending_records = remaining
     return turns_seen
 
 

@@ -100,8 +100,8 @@ def test_active_alert_is_notified_again_for_each_expired_certificate() -> None:
     assert (nothing, soon, len(again)) == ([], [], 1)
     assert len({first.id, second.id, third.id}) == 3
     assert len({sent_notification.id.partition("-")[0] for sent_notification in (first, second, third)}) == 1
-    gone = track_active_alerts(state, {}, START + 40 * MINUTE, DELAY_SECONDS)
-    (resolved,) = list_due_notifications(gone, {}, START + 40 * 60 * MINUTE, DELAY_SECONDS)
+    without_alerts = track_active_alerts(state, {}, START + 40 * MINUTE, DELAY_SECONDS)
+    (resolved,) = list_due_notifications(without_alerts, {}, START + 40 * 60 * MINUTE, DELAY_SECONDS)
     assert (resolved.id, resolved.title) == (first.id + "-over", "Resolved: 3 have expired")
     assert ["clients will get TLS errors from" in sent_notification.text for sent_notification in (first, second)] == [
         True,

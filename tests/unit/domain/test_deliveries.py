@@ -39,12 +39,12 @@ class Receiver:
     received: list[tuple[str, str]] = attrs.field(factory=list)
     ids: list[tuple[str, str]] = attrs.field(factory=list)
 
-    def look(
-        self, *troubles: str, ann: bool = True, joe: NotificationSendResult = SENT, later: float = MINUTE
+    def check_alerts(
+        self, *alert_keys: str, ann: bool = True, joe: NotificationSendResult = SENT, later: float = MINUTE
     ) -> list[tuple[str, str]]:
         """Advance the clock, and send due notifications to Ann (reachable if `ann`) and Joe (with result `joe`)."""
         self.now += later
-        alerts = {key: Alert(key=key, tone=Severity.BAD, title=key) for key in troubles}
+        alerts = {key: Alert(key=key, tone=Severity.BAD, title=key) for key in alert_keys}
         self.state = prune_lagging_targets(track_active_alerts(self.state, alerts, self.now, 0.0))
         before = len(self.received)
         for target, state in {"": self.state, **self.state.apart}.items():
@@ -66,23 +66,23 @@ class Receiver:
 def test_permanent_refusal_by_one_target_does_not_block_others() -> None:
     refused = NotificationSendResult(reached=False, refused=True)
     receiver = Receiver()
-    assert receiver.look("a", joe=refused) == [("ann", "a")]
-    assert receiver.look("a", "b", joe=refused) == [("ann", "b")]
-    assert receiver.look("a", "b", joe=refused, later=DAY) == []
+    assert receiver.check_alerts("a", joe=refused) == [("ann", "a")]
+    assert receiver.check_alerts("a", "b", joe=refused) == [("ann", "b")]
+    assert receiver.check_alerts("a", "b", joe=refused, later=DAY) == []
     assert not receiver.state.apart
-    assert receiver.look("a", "b", "c", joe=UNREACHABLE) == [("ann", "c")]
-    assert receiver.look("a", "b", "c", joe=refused) == receiver.look("a", "b", "c", later=DAY) == []
+    assert receiver.check_alerts("a", "b", "c", joe=UNREACHABLE) == [("ann", "c")]
+    assert receiver.check_alerts("a", "b", "c", joe=refused) == receiver.check_alerts("a", "b", "c", later=DAY) == []
 
 
 def test_unreachable_target_catches_up_without_duplicates_for_others() -> None:
     receiver = Receiver()
-    assert receiver.look("a", joe=UNREACHABLE) == [("ann", "a")]
-    assert receiver.look("a", "b", joe=UNREACHABLE, later=1) == [("ann", "b")]
-    assert receiver.look("a", "b", "c", later=1) == [("ann", "c")]  # Joe is in backoff
-    assert receiver.look("a", "b", "c") == [("joe", "a"), ("joe", "b"), ("joe", "c")]
-    assert receiver.look("b", "c", joe=UNREACHABLE) == [("ann", "Resolved: a")]
-    assert receiver.look("b", "c") == [("joe", "Resolved: a")]
-    assert receiver.look("b", "c", later=DAY / 2) == []
+    assert receiver.check_alerts("a", joe=UNREACHABLE) == [("ann", "a")]
+    assert receiver.check_alerts("a", "b", joe=UNREACHABLE, later=1) == [("ann", "b")]
+    assert receiver.check_alerts("a", "b", "c", later=1) == [("ann", "c")]  # Joe is in backoff
+    assert receiver.check_alerts("a", "b", "c") == [("joe", "a"), ("joe", "b"), ("joe", "c")]
+    assert receiver.check_alerts("b", "c", joe=UNREACHABLE) == [("ann", "Resolved: a")]
+    assert receiver.check_alerts("b", "c") == [("joe", "Resolved: a")]
+    assert receiver.check_alerts("b", "c", later=DAY / 2) == []
     assert not receiver.state.apart
 
 
@@ -103,19 +103,19 @@ def test_no_target_gets_duplicates_and_state_ends_empty(
 ) -> None:
     receiver = Receiver()
     for alert_keys, ann, joe, later in steps:
-        receiver.look(*sorted(alert_keys), ann=ann, joe=joe, later=later)
+        receiver.check_alerts(*sorted(alert_keys), ann=ann, joe=joe, later=later)
         assert all(
             state.attempts.keys() <= state.problems.keys() for state in (receiver.state, *receiver.state.apart.values())
         )
     assert len(set(receiver.ids)) == len(receiver.ids)
     for _ in range(4):
-        receiver.look(later=DAY)
+        receiver.check_alerts(later=DAY)
     assert receiver.state == NotificationState()
 
 
 def test_state_is_filtered_to_one_alert() -> None:
     receiver = Receiver()
-    receiver.look("a", "b", joe=UNREACHABLE)
+    receiver.check_alerts("a", "b", joe=UNREACHABLE)
     filtered = filter_state_by_alert(receiver.state, "a")
     assert [list(ledger.problems) for ledger in (filtered, filtered.apart["joe"])] == [["a"], ["a"]]
     assert list(filtered.apart["joe"].attempts) == ["a"]
@@ -123,41 +123,44 @@ def test_state_is_filtered_to_one_alert() -> None:
 
 def test_alert_resolved_before_delivery_is_not_sent() -> None:
     receiver = Receiver()
-    receiver.look("a", joe=UNREACHABLE)
-    assert receiver.look(joe=UNREACHABLE) == [("ann", "Resolved: a")]
-    assert receiver.look(later=DAY / 2) == []
-    receiver.look("a", joe=UNREACHABLE)
-    receiver.look(joe=UNREACHABLE)
-    assert receiver.look("a", later=60 * MINUTE) == [("ann", "a"), ("joe", "a")]
+    receiver.check_alerts("a", joe=UNREACHABLE)
+    assert receiver.check_alerts(joe=UNREACHABLE) == [("ann", "Resolved: a")]
+    assert receiver.check_alerts(later=DAY / 2) == []
+    receiver.check_alerts("a", joe=UNREACHABLE)
+    receiver.check_alerts(joe=UNREACHABLE)
+    assert receiver.check_alerts("a", later=60 * MINUTE) == [("ann", "a"), ("joe", "a")]
 
 
 def test_uncertain_delivery_is_retried_a_limited_number_of_times() -> None:
     uncertain = NotificationSendResult(reached=False, uncertain=True)
     receiver = Receiver()
     while len(receiver.received) < 6:
-        receiver.look("a", joe=uncertain)
+        receiver.check_alerts("a", joe=uncertain)
     assert 40 * MINUTE < receiver.now - 1e9 < 50 * MINUTE
     assert receiver.received == [("ann", "a"), *[("joe", "a")] * 5]
-    assert receiver.look("a", joe=uncertain, later=DAY) == []
+    assert receiver.check_alerts("a", joe=uncertain, later=DAY) == []
     alone = Receiver()
     for alert_keys, title in (["a"], "a"), ([], "Resolved: a"):
         for _ in range(1000):
-            alone.look(*alert_keys, ann=False, joe=UNREACHABLE)
+            alone.check_alerts(*alert_keys, ann=False, joe=UNREACHABLE)
         assert 15 < alone.state.attempts["a"].number < 30  # retried hourly, indefinitely
-        assert alone.look(*alert_keys, later=3600) == [("ann", title), ("joe", title)]
+        assert alone.check_alerts(*alert_keys, later=3600) == [("ann", title), ("joe", title)]
         assert not alone.state.attempts
 
 
 def test_incident_is_resolved_when_all_its_alerts_are() -> None:
     many = [f"problem {number}" for number in range(12)]
     receiver = Receiver(incidents=True)
-    assert receiver.look(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
-    assert receiver.look(*many[:1]) == []
+    assert receiver.check_alerts(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
+    assert receiver.check_alerts(*many[:1]) == []
     (incident_id,) = {tracked.within for tracked in receiver.state.problems.values()}
     state = track_active_alerts(receiver.state, {}, receiver.now + 1, 0.0)
     (resolved,) = list_due_notifications(state, {}, receiver.now + 2, 0.0, incidents=True)
     assert resolved.id == f"{incident_id}-over"
-    assert receiver.look() == [("ann", "Resolved: problem 0, and 11 more"), ("joe", "Resolved: problem 0, and 11 more")]
+    assert receiver.check_alerts() == [
+        ("ann", "Resolved: problem 0, and 11 more"),
+        ("joe", "Resolved: problem 0, and 11 more"),
+    ]
 
 
 def test_digest_is_resent_to_targets_that_missed_it() -> None:

@@ -369,13 +369,14 @@ def test_issued_certificate_converts_to_stored_certificate() -> None:
 
 def test_csr_with_wrong_version_from_old_clients_is_accepted() -> None:
     right = create_csr(KEY, parse_san("a.example"))
-    wrong = right.replace(b"\x02\x01\0", b"\x02\x01\x02", 1)
+    malformed = right.replace(b"\x02\x01\0", b"\x02\x01\x02", 1)
     pem = (
-        f"-----BEGIN CERTIFICATE REQUEST-----\n{base64.encodebytes(wrong).decode()}-----END CERTIFICATE REQUEST-----\n"
+        f"-----BEGIN CERTIFICATE REQUEST-----\n{base64.encodebytes(malformed).decode()}-----END CERTIFICATE "
+        "REQUEST-----\n"
     )
     csr = parse_csr(base64.b64encode(pem.encode()).decode())
-    assert (csr.der, csr.common_name) == (wrong, "a.example")
-    assert (has_wrong_version(wrong), has_wrong_version(right)) == (True, False)
+    assert (csr.der, csr.common_name) == (malformed, "a.example")
+    assert (has_wrong_version(malformed), has_wrong_version(right)) == (True, False)
 
 
 def test_csr_key_comparison_ignores_names() -> None:

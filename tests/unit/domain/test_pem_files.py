@@ -64,10 +64,10 @@ def indented(text: str, by: str) -> str:
     return "".join(f"{by}{line}\n" for line in text.splitlines())
 
 
-def scan(shown: str, *, old: bool = False) -> str:
+def scan(certificate_text: str, *, old: bool = False) -> str:
     """Return nmap XML output. Releases before 7 (`old`) have the certificate only in `output`, and escape hyphens."""
-    text = quoteattr(f"Subject: commonName=x\n{shown if old else ''}").replace("-", "&#45;")
-    elements = "" if old else f'<table key="validity"/><elem key="pem">{shown}</elem>'
+    text = quoteattr(f"Subject: commonName=x\n{certificate_text if old else ''}").replace("-", "&#45;")
+    elements = "" if old else f'<table key="validity"/><elem key="pem">{certificate_text}</elem>'
     return f"""<?xml version="1.0" encoding="UTF-8"?>
 <!DOCTYPE nmaprun>
 <nmaprun scanner="nmap"><host><status state="up"/><address addr="10.0.0.4" addrtype="ipv4"/>

@@ -181,7 +181,7 @@ class FakeCa(httpx.AsyncBaseTransport):
 
     def _fixed_response(self, to: str) -> httpx.Response | None:
         """Return the CA's fixed response to an action, if it has one."""
-        return as_response(self.habits.says[to]) if to in self.habits.says else None
+        return as_response(self.habits.canned_responses[to]) if to in self.habits.canned_responses else None
 
     def _missing_field_response(self, doing: str, given: Mapping[str, Any]) -> httpx.Response | None:
         """Return the error response if the request lacks a field that this CA requires for the action."""

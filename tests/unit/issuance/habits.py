@@ -31,7 +31,7 @@ class CaQuirks:
     """The answer to a request without `contact` or `externalAccountBinding`: by what it is for (`find`, `register`,
     `finalize`) and the field, as in `find contact`."""
     binding_used: Answer | None = None  # the answer to a second registration with a binding, even for the same key
-    says: Mapping[str, Answer] = attrs.field(factory=dict)
+    canned_responses: Mapping[str, Answer] = attrs.field(factory=dict)
     """Fixed answers: to `read account`, `update account`, `keyChange`, an order with `notAfter` or `replaces`, or
     its CSR (`finalize notAfter`), and to all that an `unknown account` asks for."""
     unknown_account: int = 400
@@ -63,7 +63,7 @@ CAS: Mapping[str, CaQuirks] = {
         },
         challenges=ALL_THREE,
         renewal_info=True,
-        says={"notAfter": refusal("malformed", "NotBefore and NotAfter are not supported")},
+        canned_responses={"notAfter": refusal("malformed", "NotBefore and NotAfter are not supported")},
         reuses=True,  # boulder, ra/ra.go: NewOrder
         limited=True,  # https://letsencrypt.org/docs/rate-limits/
         lags=1,  # cert-manager issue 8939
@@ -77,7 +77,9 @@ CAS: Mapping[str, CaQuirks] = {
             "register contact": _NO_BINDING,
             "register externalAccountBinding": _NO_BINDING,
         },
-        says={"keyChange": refusal("serverInternal", "Not yet implemented", 500)},  # acme.sh pull request 7080
+        canned_responses={
+            "keyChange": refusal("serverInternal", "Not yet implemented", 500)
+        },  # acme.sh pull request 7080
         processing=14,
         retry_after="15",  # acme.sh issue 3802
         rate=7,  # lego, certificate/certificates.go; the page: node-acme-client issue 89
@@ -89,11 +91,11 @@ CAS: Mapping[str, CaQuirks] = {
             "find externalAccountBinding": refusal("externalAccountRequired", "external account binding required"),
             "register externalAccountBinding": refusal("externalAccountRequired", "external account binding required"),
         },
-        says={"read account": (400, '"Invalid request"')},
+        canned_responses={"read account": (400, '"Invalid request"')},
         validated=True,  # simple-acme issue 547
     ),
     "SwissSign": CaQuirks(
-        says={"read account": (403, "<html>Sorry, invitees only</html>")},  # mod_md issue 409
+        canned_responses={"read account": (403, "<html>Sorry, invitees only</html>")},  # mod_md issue 409
     ),
     "Sectigo": CaQuirks(
         meta={"externalAccountRequired": True},
@@ -110,7 +112,7 @@ CAS: Mapping[str, CaQuirks] = {
             "register externalAccountBinding": _NO_BINDING,
             "finalize contact": refusal("badCSR", "The CSR is unacceptable"),  # Posh-ACME, ACME-CA-Comparison.md
         },
-        says={  # Posh-ACME issues 372 and 483
+        canned_responses={  # Posh-ACME issues 372 and 483
             "read account": refusal("serverInternal", "Please try again later or contact support@ssl.com", 500),
             "update account": refusal("serverInternal", "Please try again later or contact support@ssl.com", 500),
             "keyChange": (403, {"message": "Missing Authentication Token"}),
@@ -120,7 +122,7 @@ CAS: Mapping[str, CaQuirks] = {
     "DigiCert": CaQuirks(
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
-        says={"read account": (405, "")},  # Posh-ACME issue 394
+        canned_responses={"read account": (405, "")},  # Posh-ACME issue 394
         unknown_account=404,  # community.crypto, module_utils/_acme/account.py
         silent=True,  # community.crypto issue 614
         validated=True,  # cert-manager issue 2700
@@ -144,7 +146,7 @@ CAS: Mapping[str, CaQuirks] = {
         meta={"externalAccountRequired": True},
         needs={"register externalAccountBinding": _NO_BINDING},
         renewal_info=True,
-        says={  # acme.sh issue 6964
+        canned_responses={  # acme.sh issue 6964
             "replaces": refusal("malformed", "Cannot find any certificate to replace for given AKI and Serial Number")
         },
     ),
@@ -157,7 +159,7 @@ CAS: Mapping[str, CaQuirks] = {
         once=True,  # smallstep/certificates, acme/challenge.go: storeError
         lists="array",  # smallstep/certificates, acme/api/account.go: GetOrdersByAccountID
         # smallstep/certificates, acme/order.go: Finalize; a lifetime beyond the provisioner's limit
-        says={
+        canned_responses={
             "finalize notAfter": refusal("serverInternal", "The server experienced an internal error", 500),
             "unknown account": (500, {}),  # smallstep/certificates issue 1472
         },

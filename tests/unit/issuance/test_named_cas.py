@@ -49,7 +49,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
         await issuer.revoke_certificate(leaf)
         assert len(ca.revoked) == 1
 
-        if "keyChange" in {*ca.habits.says, *ca.habits.lacks}:
+        if "keyChange" in {*ca.habits.canned_responses, *ca.habits.lacks}:
             with pytest.raises(AcmeManagerError):
                 await issuer.accounts.rotate_account_key()
         else:

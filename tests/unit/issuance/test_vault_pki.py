@@ -88,11 +88,11 @@ async def test_an_address_that_is_written_as_a_domain_is_refused_in_new_certific
     assert "with IP:10.1.2.3 in subjectAltName" in logs[0]["reason"]
 
 
-async def check(engine: AsyncMock, request: OrderRequest, wrong: str) -> None:
+async def check(engine: AsyncMock, request: OrderRequest, expected_error: str) -> None:
     issuer = issuer_of(engine)
     order = await issuer.place_order(request, math.inf)
-    if not wrong:
+    if not expected_error:
         assert (await issuer.finalize_order(order, request, math.inf)).certificate
         return
-    with pytest.raises(IssuanceFailed, match=wrong):
+    with pytest.raises(IssuanceFailed, match=expected_error):
         await issuer.finalize_order(order, request, math.inf)

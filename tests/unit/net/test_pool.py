@@ -21,7 +21,7 @@ class RecordingServer:
     """A local HTTP server that records requests. It also acts as a proxy for any address."""
 
     url: str
-    asked: list[bytes] = attrs.field(factory=list)
+    request_heads: list[bytes] = attrs.field(factory=list)
     connections: int = 0
 
 
@@ -33,7 +33,7 @@ async def recording_server(
         server.connections += 1
         async with stream:
             while head := bytes(await stream.receive_some(65536)):
-                server.asked.append(head)
+                server.request_heads.append(head)
                 await stream.send_all(answer)
 
     async with trio.open_nursery() as nursery:
@@ -76,9 +76,9 @@ async def test_proxy_is_selected_per_request() -> None:
             assert (await client.get(f"{server.url}/a", headers=secret)).text == "ok"
             assert (await client.get("http://acme.test/b")).text == "ok"
             assert (await client.get(f"{server.url}/c", headers=secret)).text == "ok"
-        assert [head.split()[1] for head in server.asked] == [b"/a", b"/c"]
-        assert [head.split()[1] for head in proxy.asked] == [b"http://acme.test/b"]
-        assert b"hush" not in b"".join(proxy.asked)
+        assert [head.split()[1] for head in server.request_heads] == [b"/a", b"/c"]
+        assert [head.split()[1] for head in proxy.request_heads] == [b"http://acme.test/b"]
+        assert b"hush" not in b"".join(proxy.request_heads)
 
 
 @pytest.mark.parametrize(("max_age", "needed"), [(600, 1), (0, 3)])
@@ -235,4 +235,4 @@ async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
 async def test_whitespace_around_a_header_value_is_removed():
     async with recording_server() as server, connections({}) as client:
         await client.get(server.url, headers={"X-Vault-Token": " token "})
-        assert b"\r\nX-Vault-Token: token\r\n" in server.asked[0]
+        assert b"\r\nX-Vault-Token: token\r\n" in server.request_heads[0]

@@ -10,7 +10,7 @@ from acme_manager.notifiers.send import NotificationFailed, compute_webhook_sign
 
 
 @pytest.mark.parametrize(
-    ("url", "said", "shown"),
+    ("url", "message", "masked"),
     [
         ("mailto://joe:pass%20word@mail.test", "no pass word for joe at mail.test", "no *** for joe at mail.test"),
         ("ntfy://joe:p@ss.word@ntfy.test/x", "ntfy.test, ss.word: no", "***, ***: no"),
@@ -20,8 +20,8 @@ from acme_manager.notifiers.send import NotificationFailed, compute_webhook_sign
         ("https://h.test/hooks/abcdef?key=topsecret", "h.test: topsecret", "h.test: ***"),
     ],
 )
-def test_errors_have_no_part_of_an_address_that_may_be_secret(url: str, said: str, shown: str) -> None:
-    assert mask_url_secrets(said, url) == shown
+def test_errors_have_no_part_of_an_address_that_may_be_secret(url: str, message: str, masked: str) -> None:
+    assert mask_url_secrets(message, url) == masked
 
 
 def test_the_signature_is_that_of_standard_webhooks() -> None:

@@ -235,11 +235,11 @@ def test_the_journal_knows_the_level_of_each_line(format: str, tmp_path: Path, m
 
 
 def test_broken_pipe_does_not_raise(out: Any) -> None:
-    class Gone(Lines):
+    class BrokenPipeLines(Lines):
         def flush(self) -> None:
             raise BrokenPipeError
 
-    logs.configure_logging("info", "logfmt", Gone())  # type: ignore[arg-type]
+    logs.configure_logging("info", "logfmt", BrokenPipeLines())  # type: ignore[arg-type]
     structlog.get_logger().info("x")
     logging.getLogger("library").warning("x")
 

@@ -86,17 +86,17 @@ async def test_unreachable_source_is_named_and_the_other_is_still_queried(
 
 
 @pytest.mark.parametrize(
-    ("response", "why"),
+    ("response", "reason"),
     [
         (httpx.Response(503), "status 503"),
         (httpx.Response(200, html="<a href='x'>x</a>"), "the answer is not JSON"),
     ],
 )
 async def test_unexpected_response_is_not_treated_as_no_findings(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], response: httpx.Response, why: str
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], response: httpx.Response, reason: str
 ) -> None:
     assert await audited(monkeypatch, {"alive": {"1.0"}}, lambda _: response) == 2
-    assert capsys.readouterr().out.count(f"can't be asked: {why}\n") == 2
+    assert capsys.readouterr().out.count(f"can't be asked: {reason}\n") == 2
 
 
 def test_libraries_are_asked_for_by_their_normalized_names() -> None:

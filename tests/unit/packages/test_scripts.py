@@ -37,7 +37,7 @@ def of_rpm(section: str) -> str:
     return spec.partition(f"\n%{section}\n")[2].partition("\n%")[0]
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda one: one.role)
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.role)
 def test_new_installation_prints_the_next_steps_and_protects_the_config(
     program: Program, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -107,27 +107,27 @@ async def test_busy_fault_sends_retry_after(proxy: FaultProxy, client: httpx.Asy
     assert (await client.get("/")).headers["Retry-After"] == "7"
 
 
-@pytest.mark.parametrize(("after", "heard"), [(False, []), (True, ["GET /a"])])
+@pytest.mark.parametrize(("after", "expected_requests"), [(False, []), (True, ["GET /a"])])
 async def test_a_hang_up_gives_no_answer_before_or_after_the_server_did_its_part(
-    proxy: FaultProxy, upstream: Upstream, client: httpx.AsyncClient, after: bool, heard: list[str]
+    proxy: FaultProxy, upstream: Upstream, client: httpx.AsyncClient, after: bool, expected_requests: list[str]
 ) -> None:
     proxy.plan(HangUp(after=after))
     with pytest.raises(httpx.RemoteProtocolError):
         await client.get("/a")
-    assert upstream.requests == heard
+    assert upstream.requests == expected_requests
     assert (await client.get("/b")).status_code == 200
 
 
 async def test_a_delay_without_end_never_answers(
     proxy: FaultProxy, client: httpx.AsyncClient, forward_clock: MockClock
 ) -> None:
-    async def lose_patience() -> None:
+    async def cancel_after_request() -> None:
         while not proxy.count("GET /a"):  # noqa: ASYNC110 the proxy tells nobody
             await trio.sleep(0.01)
         forward_clock.jump(PATIENCE)
 
     proxy.plan(Delay())
-    async with run_in_background(lose_patience):
+    async with run_in_background(cancel_after_request):
         with pytest.raises(httpx.ReadTimeout):
             await client.get("/a")
 

@@ -25,6 +25,8 @@ def quick_starts(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPa
         pytest.MonkeyPatch.context() as patched,
     ):
         patched.setattr(
-            helpers, "locate_shipped_plugin", lambda wanted: script if wanted == name else locate_shipped_plugin(wanted)
+            helpers,
+            "locate_shipped_plugin",
+            lambda plugin_name: script if plugin_name == name else locate_shipped_plugin(plugin_name),
         )
         yield

@@ -19,19 +19,19 @@ SECRET = ("KEY", "TOKEN", "PASSWORD")  # in the names of variables
 
 @attrs.frozen
 class Outcome:
-    """How a run ended. `said` is the document on its standard output."""
+    """How a run ended. `response` is the document on its standard output."""
 
     code: int
-    said: dict[str, Any]
+    response: dict[str, Any]
     stderr: str
 
     @property
     def error(self) -> str:
-        return str(self.said.get("error", ""))
+        return str(self.response.get("error", ""))
 
     @property
     def cause(self) -> str:
-        return str(self.said.get("cause", ""))
+        return str(self.response.get("cause", ""))
 
 
 async def run(
@@ -57,7 +57,7 @@ async def run(
 async def good(plugin: str, action: str, *arguments: str, env: Mapping[str, str]) -> None:
     """Run a plugin, and assert that it succeeds."""
     outcome = await run(plugin, action, *arguments, env=env)
-    assert (outcome.code, outcome.said, outcome.stderr) == (0, {}, "")
+    assert (outcome.code, outcome.response, outcome.stderr) == (0, {}, "")
 
 
 @attrs.frozen

@@ -23,7 +23,7 @@ class Server:
     def env(self, **more: str) -> dict[str, str]:
         return {"ACME_DNS_API_BASE": self.at.url, "ACME_DNS_STORAGE_PATH": str(self.file), **more}
 
-    def known(self, domain: str, **spelled: str) -> str:
+    def register_account(self, domain: str, **spelled: str) -> str:
         """Register an account and write it into the file; returns its name."""
         account = self.api.account()
         self.file.write_text(json.dumps({domain: {spelled.get(key, key): value for key, value in account.items()}}))
@@ -45,7 +45,7 @@ def wants_alias(outcome: Outcome, target: str) -> bool:
     "spelled", [{}, {"fulldomain": "FullDomain", "subdomain": "SubDomain", "password": "Password"}]
 )
 async def test_the_account_that_the_alias_points_to_is_used(server: Server, spelled: dict[str, str]) -> None:
-    target = server.known("www.example.test", **spelled)
+    target = server.register_account("www.example.test", **spelled)
     await good("acmedns", "present", f"{target}.", VALUE, "auth.test.", env=server.env())
     await good("acmedns", "present", f"{target}.", "w" * 43, "auth.test.", env=server.env())
     assert server.dns.records == {target: [f'"{VALUE}"', f'"{"w" * 43}"']}
@@ -73,7 +73,7 @@ async def test_domains_that_register_at_once_all_stay_in_the_file(server: Server
 
 
 async def test_domain_selects_the_account_when_cnames_are_not_followed(server: Server) -> None:
-    target = server.known("www.example.test")
+    target = server.register_account("www.example.test")
     await good("acmedns", "present", NAME, VALUE, env=server.env(LEGO_DISABLE_CNAME_SUPPORT="true"))
     assert server.dns.records == {target: [f'"{VALUE}"']}
 
@@ -93,7 +93,7 @@ async def test_disabled_registration_is_reported(server: Server) -> None:
 
 
 async def test_rejected_password_is_reported_but_not_shown(server: Server) -> None:
-    target = server.known("www.example.test")
+    target = server.register_account("www.example.test")
     accounts = json.loads(server.file.read_text())
     accounts["www.example.test"]["password"] = "another-secret-word"
     server.file.write_text(json.dumps(accounts))
@@ -104,7 +104,7 @@ async def test_rejected_password_is_reported_but_not_shown(server: Server) -> No
 
 
 async def test_a_failing_server_is_unavailable(server: Server) -> None:
-    target = server.known("www.example.test")
+    target = server.register_account("www.example.test")
     server.at.plan(Answer(500, (), b'{"error": "db_error"}'))
     outcome = await run("acmedns", "present", f"{target}.", VALUE, env=server.env())
     assert outcome.cause == "unavailable"

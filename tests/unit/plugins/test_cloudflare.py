@@ -27,7 +27,7 @@ class Server:
         return {"CLOUDFLARE_BASE_URL": f"{self.at.url}/client/v4", "TMPDIR": str(self.memory)}
 
     @property
-    def shown(self) -> list[str]:
+    def txt_values(self) -> list[str]:
         return self.dns.records.get(NAME.rstrip("."), [])
 
 
@@ -41,19 +41,19 @@ async def server(tmp_path: Path) -> AsyncIterator[Server]:
 async def test_a_token_in_curly_quotes_works(server: Server) -> None:
     damaged = f"\ufeff\u201c{server.api.token('zone dns')}\u201d\n"
     await good("cloudflare", "present", NAME, VALUE, env={"CLOUDFLARE_DNS_API_TOKEN": damaged, **server.bare()})
-    assert server.shown != []
+    assert server.txt_values != []
 
 
 async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env(CLOUDFLARE_TTL="300"))
     await good("cloudflare", "present", NAME, "w" * 43, "example.test.", env=server.env())
-    assert server.shown == [f'"{VALUE}"', f'"{"w" * 43}"']
+    assert server.txt_values == [f'"{VALUE}"', f'"{"w" * 43}"']
     for ttl in ("1", "2"):  # Cloudflare takes no others below 60
         await good("cloudflare", "present", f"{ttl}.{NAME}", VALUE, "example.test.", env=server.env(CLOUDFLARE_TTL=ttl))
     ttls = [record["ttl"] for records in server.api.records.values() for record in records.values()]
     assert ttls == [300, 120, 1, 60]
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=server.env())
-    assert server.shown == [f'"{"w" * 43}"']
+    assert server.txt_values == [f'"{"w" * 43}"']
 
 
 async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(server: Server) -> None:
@@ -69,7 +69,7 @@ async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         for _ in range(2):
             await good("cloudflare", action, NAME, VALUE, "example.test.", env=server.env())
-        assert server.shown == left
+        assert server.txt_values == left
 
 
 async def test_a_record_costs_two_requests_and_its_zone_one_more(server: Server) -> None:
@@ -77,7 +77,7 @@ async def test_a_record_costs_two_requests_and_its_zone_one_more(server: Server)
     for value in ("a" * 43, "b" * 43):
         for action in ("present", "cleanup"):
             await good("cloudflare", action, NAME, value, "example.test.", env=env)
-    assert server.shown == []
+    assert server.txt_values == []
     assert [request.line.split()[0] for request in server.at.seen] == ["GET", "POST", "DELETE", "POST", "DELETE"]
 
 
@@ -89,7 +89,7 @@ async def test_stale_cache_entry_is_looked_up_again(server: Server) -> None:
     (record,) = server.api.records.pop(old).values()
     server.api.records["new"] = {"other": {**record, "id": "other"}}
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=env)
-    assert server.shown == []
+    assert server.txt_values == []
 
 
 async def test_invalid_zone_hint_does_not_affect_other_names(server: Server) -> None:
@@ -113,7 +113,7 @@ async def test_requests_are_spread_when_little_of_the_quota_is_left(server: Serv
     before = len(server.at.seen)
     outcome = await run("cloudflare", "present", NAME, "f" * 43, "example.test.", env=env)
     assert (outcome.code, outcome.cause) == (1, "unavailable")
-    assert 90 <= outcome.said["retry_after"] <= 150
+    assert 90 <= outcome.response["retry_after"] <= 150
     assert len(server.at.seen) == before
 
 
@@ -122,7 +122,7 @@ async def test_nothing_is_cached_without_a_private_folder(server: Server) -> Non
     env = server.env()
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         await good("cloudflare", action, NAME, VALUE, "example.test.", env=env)
-        assert server.shown == left
+        assert server.txt_values == left
     assert [path.name for path in server.memory.iterdir()] == [f"acme-manager-cloudflare-{os.getuid()}"]
 
 
@@ -133,7 +133,7 @@ async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     assert server.at.count("^GET .*page=3") == 0
     await good("cloudflare", "cleanup", NAME, values[-1], "example.test.", env=server.env())  # another token
     assert server.at.count("^GET .*page=3") == 1
-    assert server.shown == [f'"{value}"' for value in values[:-1]]
+    assert server.txt_values == [f'"{value}"' for value in values[:-1]]
 
 
 async def test_concurrent_identical_change_is_not_an_error(server: Server) -> None:
@@ -147,13 +147,13 @@ async def test_concurrent_identical_change_is_not_an_error(server: Server) -> No
 @pytest.mark.parametrize("hint", ["", "test.", "elsewhere.test."])
 async def test_without_a_good_hint_the_zone_is_looked_for(server: Server, hint: str) -> None:
     await good("cloudflare", "present", NAME, VALUE, hint, env=server.env())
-    assert server.shown == [f'"{VALUE}"']
+    assert server.txt_values == [f'"{VALUE}"']
 
 
 async def test_of_two_zones_of_one_name_the_active_one_is_taken(server: Server) -> None:
     server.api.zones = {"moved": {"id": "moved", "name": "example.test", "status": "moved"}, **server.api.zones}
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
-    assert server.shown == [f'"{VALUE}"']
+    assert server.txt_values == [f'"{VALUE}"']
 
 
 async def test_zones_may_be_looked_up_with_another_token(server: Server) -> None:
@@ -199,7 +199,7 @@ async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     body = b'{"success": false, "errors": [{"code": 971, "message": "Please wait."}]}'
     server.at.plan(Answer(429, ((b"Retry-After", b"42"),), body))
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.env())
-    assert (outcome.cause, outcome.said["retry_after"]) == ("unavailable", 42)
+    assert (outcome.cause, outcome.response["retry_after"]) == ("unavailable", 42)
 
 
 async def test_missing_credentials_error_names_the_variables(server: Server) -> None:

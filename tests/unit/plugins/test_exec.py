@@ -27,7 +27,7 @@ async def test_the_program_gets_legos_arguments_and_its_output_is_for_the_log(sc
     env = {"EXEC_PATH": str(script), "EXTRA": "word", "PATH": "/usr/bin:/bin"}
     for action in ("present", "cleanup"):
         outcome = await run("exec", action, NAME, VALUE, "example.test.", env=env, stdin=MADE_FROM)
-        assert (outcome.code, outcome.said) == (0, {})
+        assert (outcome.code, outcome.response) == (0, {})
         assert outcome.stderr == f"{action}|{NAME}|{VALUE}|word"
 
 
@@ -39,7 +39,7 @@ async def test_raw_mode_passes_domain_token_and_key_authorization(script: Path) 
 
 async def test_exit_code_is_passed_through(script: Path) -> None:
     outcome = await run("exec", "present", NAME, VALUE, env={"EXEC_PATH": str(script), "CODE": "7"})
-    assert (outcome.code, outcome.said) == (7, {})
+    assert (outcome.code, outcome.response) == (7, {})
 
 
 async def test_bare_program_name_is_searched_in_path(script: Path) -> None:

@@ -104,16 +104,17 @@ async def test_existing_values_are_preserved(server: Server) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "kept"), [("4.9.11", False), ("4.9.12", True), ("5.0.1", False), ("5.0.2", True), ("5.1.0-rc1", True)]
+    ("version", "is_preserved"),
+    [("4.9.11", False), ("4.9.12", True), ("5.0.1", False), ("5.0.2", True), ("5.1.0-rc1", True)],
 )
 async def test_a_server_that_changes_single_records_keeps_what_another_host_writes_at_the_same_time(
-    server: Server, version: str, kept: bool
+    server: Server, version: str, is_preserved: bool
 ) -> None:
     server.api.version, server.api.records = version, [record("theirs")]
     for action, ours in (("present", [record("ours")]), ("cleanup", [])):
         server.api.meanwhile = lambda api: api.records.append(record("late"))
         await good("pdns", action, NAME, "ours", "example.test.", env=server.env())
-        assert server.api.records == [record("theirs"), *[record("late")] * kept, *ours]
+        assert server.api.records == [record("theirs"), *[record("late")] * is_preserved, *ours]
         server.api.records = [record("theirs"), *ours]
 
 
@@ -185,7 +186,7 @@ async def test_secondaries_are_notified(server: Server) -> None:
 async def test_busy_server_error_has_retry_after(server: Server) -> None:
     server.at.plan(Answer(503, ((b"Retry-After", b"17"),)))
     outcome = await run("pdns", "present", NAME, "ours", env=server.env())
-    assert outcome.said == {
+    assert outcome.response == {
         "error": f"PowerDNS at {server.at.url.removeprefix('http://')} responded with HTTP status 503",
         "cause": "unavailable",
         "retry_after": 17,

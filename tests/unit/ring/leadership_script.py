@@ -48,15 +48,15 @@ class Script:
         self.down.discard(name)
         self.statuses[name] = MemberStatus.ALIVE
         self.cores[name] = ElectionStateMachine(CONFIG, name, random.Random(f"{name} {self.now}"), self.now)
-        self.tell_members()
+        self.notify_members()
         return self.cores[name]
 
     def stop(self, name: str, status: MemberStatus = MemberStatus.DEAD) -> None:
         self.down.add(name)
         self.statuses[name] = status
-        self.tell_members()
+        self.notify_members()
 
-    def tell_members(self) -> None:
+    def notify_members(self) -> None:
         peers = [
             ElectionPeer(name=name, status=status, since=self.now, joined_at=float(name[-1]))
             for name, status in self.statuses.items()

@@ -124,10 +124,10 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
         with pytest.raises(Unavailable):
             old.ring.put("certificate/b", b"lost")
 
-        def says_no_quorum() -> bool:
+        def reports_no_quorum() -> bool:
             return isinstance(old.ring.explain_why_not_writable(), NoQuorum)
 
-        await until(says_no_quorum, 10.0)
+        await until(reports_no_quorum, 10.0)
         with pytest.raises(NoQuorum, match=r"1 of 3"):
             old.ring.put("certificate/b", b"lost")
         assert old.ring.get("certificate/a") == b"1"
@@ -160,7 +160,7 @@ def test_a_leader_that_stops_hands_over_in_less_than_a_second(seed: int) -> None
         await until(lambda: all(state(node, old.name) == "LEAVING" for node in rest), 1.0)
         term, since = new.ring.election.leader_term(), new.ring.get_statistics()["leader_since"]
         assert since
-        await until(lambda: {told_of_leader(node) for node in rest} == {(term, since)}, 5.0)
+        await until(lambda: {reported_leader(node) for node in rest} == {(term, since)}, 5.0)
 
     virtually(scenario, seed)
 
@@ -181,7 +181,7 @@ def test_last_of_three_keeps_leading_after_others_stop_in_turn(seed: int) -> Non
     virtually(scenario, seed)
 
 
-def told_of_leader(node: Running) -> tuple[int | None, str | None]:
+def reported_leader(node: Running) -> tuple[int | None, str | None]:
     figures = node.ring.get_statistics()
     return figures["leader_term"], figures["leader_since"]
 
@@ -268,19 +268,19 @@ def test_permanently_lost_member_can_be_forgotten() -> None:
     async def scenario(world: World) -> None:
         await world.cluster()
         leader = await world.agreed()
-        gone, other = world.followers()
+        lost_member, other = world.followers()
         with pytest.raises(Conflict):
-            leader.ring.forget_member(gone.name)
+            leader.ring.forget_member(lost_member.name)
         with pytest.raises(NotFound):
             leader.ring.forget_member("n9")
-        world.kill(gone)
-        await until(lambda: state(leader, gone.name) == "Unhealthy", 60.0)
-        await until(lambda: status(leader, gone.name) == "dead", 60.0)
+        world.kill(lost_member)
+        await until(lambda: state(leader, lost_member.name) == "Unhealthy", 60.0)
+        await until(lambda: status(leader, lost_member.name) == "dead", 60.0)
         with pytest.raises(NotLeader):
-            other.ring.forget_member(gone.name)
-        leader.ring.forget_member(gone.name)
+            other.ring.forget_member(lost_member.name)
+        leader.ring.forget_member(lost_member.name)
         await until(lambda: leader.ring.get_statistics()["voters"] == sorted([leader.name, other.name]), 5.0)
-        await until(lambda: status(other, gone.name) == "left", 5.0)
+        await until(lambda: status(other, lost_member.name) == "left", 5.0)
 
     virtually(scenario)
 

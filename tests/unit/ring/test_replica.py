@@ -9,7 +9,7 @@ from acme_manager.ring.replica import MapChangeAnnouncer
 from tests.fakes.clock import elapsed
 
 
-class Told:
+class AnnouncementRecorder:
     """What was announced, and when."""
 
     def __init__(self) -> None:
@@ -22,29 +22,29 @@ class Told:
 async def test_change_is_announced_immediately_and_repeated_twice(
     autojump_clock: MockClock, nursery: trio.Nursery
 ) -> None:
-    told = Told()
-    announcements = MapChangeAnnouncer(told)
+    recorder = AnnouncementRecorder()
+    announcements = MapChangeAnnouncer(recorder)
     nursery.start_soon(announcements.run)
     await trio.sleep(1)
     announcements.schedule_announcement(is_local_change=True)
     announcements.schedule_announcement(is_local_change=False)
     await trio.sleep(10)
-    assert told.at == [(1.0, True), (1.2, True), (1.4, True)]
+    assert recorder.at == [(1.0, True), (1.2, True), (1.4, True)]
     announcements.schedule_announcement(is_local_change=False)
     await trio.sleep(0.05)
-    assert told.at[3:] == [(11.0, False)]
+    assert recorder.at[3:] == [(11.0, False)]
 
 
 async def test_announcements_back_off_under_load_and_recover(autojump_clock: MockClock, nursery: trio.Nursery) -> None:
-    told = Told()
-    announcements = MapChangeAnnouncer(told)
+    recorder = AnnouncementRecorder()
+    announcements = MapChangeAnnouncer(recorder)
     nursery.start_soon(announcements.run)
     for _ in range(500):
         announcements.schedule_announcement(is_local_change=True)
         await trio.sleep(0.01)
-    assert [at for at, _ in told.at] == [0.0, 0.2, 0.6, 1.4, 2.4, 3.4, 4.4]
+    assert [at for at, _ in recorder.at] == [0.0, 0.2, 0.6, 1.4, 2.4, 3.4, 4.4]
     await trio.sleep(10)
-    told.at.clear()
+    recorder.at.clear()
     announcements.schedule_announcement(is_local_change=True)
     await trio.sleep(0.3)
-    assert len(told.at) == 2
+    assert len(recorder.at) == 2

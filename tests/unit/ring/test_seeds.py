@@ -63,7 +63,7 @@ def test_without_any_flag_a_node_listens_on_its_first_real_ipv4_address(host: No
 
 
 @pytest.mark.parametrize(
-    ("names", "found"),
+    ("names", "expected_host"),
     [
         ("eth1", "203.0.113.10"),
         ("idle,eth1", "203.0.113.10"),
@@ -73,8 +73,8 @@ def test_without_any_flag_a_node_listens_on_its_first_real_ipv4_address(host: No
         ("idle, six", "2001:db8::5"),
     ],
 )
-def test_only_named_interfaces_are_considered(host: None, names: str, found: str) -> None:
-    assert resolve_ring_address(flags(ring_instance_interface_names=names)).host == found
+def test_only_named_interfaces_are_considered(host: None, names: str, expected_host: str) -> None:
+    assert resolve_ring_address(flags(ring_instance_interface_names=names)).host == expected_host
 
 
 def test_missing_interface_error_lists_available_interfaces(host: None) -> None:

@@ -23,7 +23,7 @@ OURS, THEIRS = ClusterOrigin("ours", joined=True), ClusterOrigin("theirs", joine
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "excludes"),
+    ("first", "other", "excludes"),
     [
         (OURS, THEIRS, True),
         (OURS, ClusterOrigin("theirs"), True),
@@ -34,12 +34,12 @@ OURS, THEIRS = ClusterOrigin("ours", joined=True), ClusterOrigin("theirs", joine
     ],
 )
 def test_only_clusters_with_storages_that_are_known_to_differ_exclude_each_other(
-    one: ClusterOrigin, other: ClusterOrigin, excludes: bool
+    first: ClusterOrigin, other: ClusterOrigin, excludes: bool
 ) -> None:
-    assert one.is_different_cluster(other) is excludes
-    assert other.is_different_cluster(one) is excludes
+    assert first.is_different_cluster(other) is excludes
+    assert other.is_different_cluster(first) is excludes
     here, there = ClusterIdentity(lambda _: None), ClusterIdentity(lambda _: None)
-    here.origin, there.origin = one, other
+    here.origin, there.origin = first, other
     for belonging in (here, there):
         belonging.update_origin_header_support([])
     assert there.strip_origin_header_untrusted(here.add_origin_header(b"vote")) == (None if excludes else b"vote")

@@ -58,11 +58,11 @@ def test_any_node_recovers_cluster_after_simultaneous_stop() -> None:
 def test_last_node_takes_over_and_reports_when(size: int) -> None:
     async def scenario(world: World) -> None:
         await cluster(world, size)
-        *gone, last = sorted(world.nodes.values(), key=lambda node: node.ring.is_leader())
+        *dead_nodes, last = sorted(world.nodes.values(), key=lambda node: node.ring.is_leader())
         if size == 1:  # a container that has another name after a crash
             world.kill(last)
             last = await world.start(4)
-        for node in gone:
+        for node in dead_nodes:
             world.kill(node)
         await trio.sleep(30)
         reason = last.ring.explain_why_not_writable()
@@ -78,8 +78,8 @@ def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> Non
     async def scenario(world: World) -> None:
         nodes = [await world.start(number) for number in (1, 2, 3)]
         leader = await until(lambda: next((node for node in nodes if node.ring.is_leader()), None), 20)
-        *gone, last = sorted(nodes, key=lambda node: node is not leader)
-        for node in gone:
+        *dead_nodes, last = sorted(nodes, key=lambda node: node is not leader)
+        for node in dead_nodes:
             world.kill(node)
         await until(last.ring.is_leader, TAKEN_OVER)
 

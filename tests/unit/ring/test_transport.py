@@ -41,9 +41,9 @@ async def pair(request: pytest.FixtureRequest) -> AsyncIterator[Pair]:
 
 
 def serving(
-    transport: Transport, handle: ConnectionHandler, patience: float = 5.0
+    transport: Transport, handle: ConnectionHandler, timeout: float = 5.0
 ) -> AbstractAsyncContextManager[trio.Nursery]:
-    return run_in_background(partial(transport.serve, handle, patience))
+    return run_in_background(partial(transport.serve, handle, timeout))
 
 
 async def echo(stream: trio.abc.Stream, peer: Address) -> None:
@@ -52,9 +52,9 @@ async def echo(stream: trio.abc.Stream, peer: Address) -> None:
 
 async def test_packet_arrives_intact_with_source_address(pair: Pair) -> None:
     here, there = pair
-    longest = bytes(60_000)
-    here.send(there.address, longest)
-    assert await there.receive() == (longest, here.address)
+    largest_packet = bytes(60_000)
+    here.send(there.address, largest_packet)
+    assert await there.receive() == (largest_packet, here.address)
     assert (here.traffic.packets_out, here.traffic.bytes_out) == (1, 60_000)
     assert (there.traffic.packets_in, there.traffic.bytes_in) == (1, 60_000)
 
@@ -87,7 +87,7 @@ async def test_a_handler_that_raises_closes_its_connection_and_nothing_else(pair
 
 async def test_silent_peer_is_disconnected(pair: Pair) -> None:
     here, there = pair
-    async with serving(there, echo, patience=0.05), await here.dial(there.address) as stream:
+    async with serving(there, echo, timeout=0.05), await here.dial(there.address) as stream:
         assert await stream.receive_some(100) == b""
     assert there.traffic.streams_failed == 1
 
@@ -226,9 +226,9 @@ def test_a_cut_is_one_way_and_heals() -> None:
         there.send(here.address, b"arrives")
         assert [datagram for _, datagram in await _drain(here, 1)] == [b"arrives"]
         assert await _drain(there, 1) == []
-        with trio.move_on_after(60) as patience:
+        with trio.move_on_after(60) as timeout_scope:
             await there.dial(here.address)
-        assert patience.cancelled_caught
+        assert timeout_scope.cancelled_caught
         network.heal()
         here.send(there.address, b"again")
         assert [datagram for _, datagram in await _drain(there, 1)] == [b"again"]
@@ -243,8 +243,8 @@ def test_groups_of_a_partition_only_talk_among_themselves() -> None:
         for source in ends.values():
             for target in ends.values():
                 source.send(target.address, source.address[0].encode())
-        heard = {name: {datagram.decode() for _, datagram in await _drain(end, 1)} for name, end in ends.items()}
-        assert heard == {"a": set("ax"), "b": set("bcx"), "c": set("bcx"), "x": set("abcx")}
+        received = {name: {datagram.decode() for _, datagram in await _drain(end, 1)} for name, end in ends.items()}
+        assert received == {"a": set("ax"), "b": set("bcx"), "c": set("bcx"), "x": set("abcx")}
 
     virtually(body)
 

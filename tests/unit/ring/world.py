@@ -122,13 +122,13 @@ class World:
     async def agreed(self, *nodes: Running, within: float = 15.0, instead: Running | None = None) -> Running:
         """Wait until these nodes (or all) know the same leader, and it knows it too. `instead`: of that one."""
 
-        def found() -> Running | None:
+        def agreed_leader() -> Running | None:
             these = nodes or tuple(self.nodes.values())
             leaders = {node.ring.get_leader_name() for node in these}
             leader = self.nodes.get(next(iter(leaders)) or "") if len(leaders) == 1 else None
             return leader if leader not in {None, instead} and leader.ring.is_leader() else None
 
-        leader: Running = await until(found, within)
+        leader: Running = await until(agreed_leader, within)
         return leader
 
     def followers(self) -> list[Running]:
@@ -144,18 +144,18 @@ async def restart(world: World, node: Running, fences: MemoryFence, **changes: A
     return await world.start(int(node.name[1:]), fences=fences, **changes)
 
 
-async def until(found: Callable[[], Any], within: float) -> Any:
+async def until(condition: Callable[[], Any], within: float) -> Any:
     """The first true value, looked for every 50 ms of virtual time."""
     with trio.fail_after(within):
-        while not (value := found()):  # noqa: ASYNC110 what is looked for sets no event
+        while not (value := condition()):  # noqa: ASYNC110 what is looked for sets no event
             await trio.sleep(0.05)
     return value
 
 
-def virtually(story: Callable[[World], Awaitable[None]], seed: int = 1) -> None:
+def virtually(scenario: Callable[[World], Awaitable[None]], seed: int = 1) -> None:
     async def body() -> None:
         async with trio.open_nursery() as nursery:
-            await story(World(nursery, seed))
+            await scenario(World(nursery, seed))
             nursery.cancel_scope.cancel()
 
     trio.run(body, clock=virtual_clock())

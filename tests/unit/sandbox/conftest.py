@@ -19,6 +19,6 @@ def temporary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Path]
 
 
 @pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_cleanup_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raise the cleanup timeout above the timeout of any test."""
     monkeypatch.setattr(run, "_CLEANUP_TIMEOUT_SECONDS", 1000.0)

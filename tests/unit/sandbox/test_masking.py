@@ -72,7 +72,7 @@ def test_non_utf_8_value_is_masked() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "shown"),
+    ("name", "value", "is_visible"),
     [
         ("LEGO_PROVIDER", "route53", True),
         ("LEXICON_PROVIDER", "gandiv5", True),
@@ -81,5 +81,5 @@ def test_non_utf_8_value_is_masked() -> None:
         ("MY_PROVIDER", "https://user:hunter22@dns.example.com", False),
     ],
 )
-def test_provider_and_region_names_are_not_masked(name, value, shown):
-    assert (SecretMasker({name: value}).mask_text(value) == value) is shown
+def test_provider_and_region_names_are_not_masked(name, value, is_visible):
+    assert (SecretMasker({name: value}).mask_text(value) == value) is is_visible

@@ -57,12 +57,12 @@ class CatalogueSetup:
         for published in certificates:
             self.state.publish_certificate(published)
 
-    def fail(self, one: Certificate, error: str = "no such name") -> None:
-        self.know(one, failures=1, error=error, cause="dns", cure="time", retry_at=self.clock.at + DAY)
+    def fail(self, certificate: Certificate, error: str = "no such name") -> None:
+        self.know(certificate, failures=1, error=error, cause="dns", cure="time", retry_at=self.clock.at + DAY)
 
-    def know(self, one: Certificate, **state: Any) -> None:
-        renewal_state = RenewalState(leaf=one.fingerprint, **state) if state else EMPTY_RENEWAL_STATE
-        self.state.publish_renewal_state(one.id.key, renewal_state)
+    def know(self, certificate: Certificate, **state: Any) -> None:
+        renewal_state = RenewalState(leaf=certificate.fingerprint, **state) if state else EMPTY_RENEWAL_STATE
+        self.state.publish_renewal_state(certificate.id.key, renewal_state)
 
     def attempt(self, key: str, outcome: str, *, began: datetime | None = None, **facts: Any) -> None:
         record = {"outcome": outcome, "began": format_rfc3339(began or self.clock.at), "reason": "requested", **facts}

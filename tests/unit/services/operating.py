@@ -51,7 +51,7 @@ class Operating:
         operations = self.renewing.world.operations
         return await operations.start_operation(BulkOperationKind(kind), OperationParams(**params), "a test")
 
-    async def look(self, id: str = "1") -> tuple[str, BulkOperationProgress]:
+    async def get_status(self, id: str = "1") -> tuple[str, BulkOperationProgress]:
         operation = self.renewing.world.operations.get_operation(id)
         return operation.state.value, await self.renewing.world.operations.get_progress(operation)
 

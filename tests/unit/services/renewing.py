@@ -46,10 +46,10 @@ class FakeBudget:
 
     def __init__(self) -> None:
         self.full: tuple[float, str] = (0.0, "")
-        self.asked = 0
+        self.query_count = 0
 
-    def delay_for_order(self, _issuer: str, _wanted: PlannedOrder) -> tuple[float, str]:
-        self.asked += 1
+    def delay_for_order(self, _issuer: str, _planned_order: PlannedOrder) -> tuple[float, str]:
+        self.query_count += 1
         return self.full
 
 

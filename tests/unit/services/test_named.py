@@ -47,16 +47,18 @@ def test_index_search_for_a_limited_token_matches_a_full_scan(seed: int) -> None
     """Covers additions, changes and removals before and after the first search."""
     chance, state = random.Random(seed), ClusterState(SingleNode())
     for _ in range(60):
-        one = certificate(chance.choice(NAMES), chance.choice(("alice", "bob")), san=chance.choice(("", "b.example")))
+        issued = certificate(
+            chance.choice(NAMES), chance.choice(("alice", "bob")), san=chance.choice(("", "b.example"))
+        )
         if chance.random() < 0.3:
-            state.certificates.remove(one.key)
+            state.certificates.remove(issued.key)
         else:
-            state.certificates.put(one.key, one)
+            state.certificates.put(issued.key, issued)
         access = CertificateAccessFilter("alice", tuple(chance.sample(PATTERNS, chance.randint(0, 3))), ("le",))
         chosen = CertificateAccessFilter("alice", keys=tuple(f"alice/le/{name}" for name in chance.sample(NAMES, 3)))
-        for one in (access, chosen):
-            assert state.access_index.find_accessible(one) == [
-                it for it in state.certificates.records_of_owner("alice") if one.covers(it)
+        for issued in (access, chosen):
+            assert state.access_index.find_accessible(issued) == [
+                candidate for candidate in state.certificates.records_of_owner("alice") if issued.covers(candidate)
             ]
 
 
@@ -64,8 +66,8 @@ async def test_incrementally_built_index_includes_concurrent_changes(monkeypatch
     monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
     state, access = ClusterState(SingleNode()), CertificateAccessFilter("alice", ("*.example",))
     for number in range(100):
-        one = certificate(f"{number}.example")
-        state.certificates.put(one.key, one)
+        issued = certificate(f"{number}.example")
+        state.certificates.put(issued.key, issued)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(state.access_index.prepare_lookup, access)
         nursery.start_soon(state.access_index.prepare_lookup, access)
@@ -94,13 +96,13 @@ async def test_broad_pattern_is_searched_incrementally_and_stays_current(
     state, chance = ClusterState(SingleNode()), random.Random(7)
 
     def change() -> None:
-        one = certificate(
+        issued = certificate(
             f"{chance.randrange(100)}.{chance.choice(('example', 'test'))}", chance.choice(("alice", "bob"))
         )
-        if state.certificates.get(one.key) is None:
-            state.certificates.put(one.key, one)
+        if state.certificates.get(issued.key) is None:
+            state.certificates.put(issued.key, issued)
         else:
-            state.certificates.remove(one.key)
+            state.certificates.remove(issued.key)
 
     for _ in range(200):
         change()
@@ -126,8 +128,8 @@ async def test_a_search_while_an_index_is_made_leaves_nothing_behind(monkeypatch
     monkeypatch.setattr(concurrency, "_TIME_SLICE_SECONDS", 0.0)
     state, access = ClusterState(SingleNode()), CertificateAccessFilter("alice", ("*.example",))
     for number in range(10):
-        one = certificate(f"{number}.example")
-        state.certificates.put(one.key, one)
+        issued = certificate(f"{number}.example")
+        state.certificates.put(issued.key, issued)
     listeners = state.certificates._listeners[:]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(state.access_index.prepare_lookup, access)

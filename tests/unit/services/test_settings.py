@@ -19,7 +19,7 @@ class Recorder:
     """A component that records its reconfiguration steps."""
 
     name: str
-    told: list[str]
+    events: list[str]
     fails: bool = False
 
     @asynccontextmanager
@@ -28,11 +28,11 @@ class Recorder:
         await trio.lowlevel.checkpoint()
         if self.fails:
             raise ValueError(self.name)
-        self.told.append(f"{self.name} ready")
+        self.events.append(f"{self.name} ready")
         try:
-            yield lambda: self.told.append(f"{self.name} goes")
+            yield lambda: self.events.append(f"{self.name} goes")
         finally:
-            self.told.append(f"{self.name} left")
+            self.events.append(f"{self.name} left")
 
 
 async def test_all_components_prepare_before_any_switches() -> None:

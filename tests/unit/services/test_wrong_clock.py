@@ -193,7 +193,7 @@ async def test_operation_replaces_all_certificates_regardless_of_clock_errors(
         clock.ahead = timedelta()
         await trio.sleep(600)
         assert [certificate.renewal_count for certificate in operating.certificates] == [1, 1, 1]
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
 
 
 async def test_login_during_clock_error_does_not_last_a_year() -> None:

@@ -107,9 +107,9 @@ def test_caddy_serves_the_plain_site_under_the_name_and_an_own_site_gets_the_fil
         caddy.plan_caddy_certificate_change(["*.example.com"], files)
 
 
-@pytest.mark.parametrize("asked", ["apachectl", "httpd"])
+@pytest.mark.parametrize("control_program", ["apachectl", "httpd"])
 def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, asked: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, control_program: str
 ) -> None:
     site, config = tmp_path / "site.conf", tmp_path / "apache2.conf"
     site.write_text("# site\n<VirtualHost *:80>\n\tServerName www.example.com\n\tDocumentRoot /tmp\n</VirtualHost>\n")
@@ -123,7 +123,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
         raise NotInstalled("apache2")
 
     def run(command: list[str]) -> str:
-        assert command[0] == asked  # Red Hat's `apachectl` takes no arguments
+        assert command[0] == control_program  # Red Hat's `apachectl` takes no arguments
         done = subprocess.run(
             [str(program), "-f", str(config), *command[1:]], capture_output=True, text=True, timeout=60, check=False
         )
@@ -131,7 +131,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
         return done.stdout
 
     monkeypatch.setattr(apache, "run_host_command", run)
-    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path if asked == "httpd" else tmp_path / "absent")
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path if control_program == "httpd" else tmp_path / "absent")
     before = site.read_text()
     files, others = (list(map(str, pem(tmp_path, name))) for name in ("www.example.com", "other"))
     first = apache.plan_apache_certificate_change(["www.example.com"], files)
@@ -139,15 +139,15 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     applied(first)
     assert site.read_text().startswith(before)
     assert f"<VirtualHost *:443>\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
-    run([asked, "-t"])
+    run([control_program, "-t"])
     assert not apache.plan_apache_certificate_change(["www.example.com"], files).edits
     applied(apache.plan_apache_certificate_change(["www.example.com"], others))
-    run([asked, "-t"])
+    run([control_program, "-t"])
     assert files[0] not in site.read_text()
     site.write_text(site.read_text().replace("*:443>", "[::1]:8443 *:8443>"))  # behind another program
     assert apache.plan_apache_certificate_change(["www.example.com"], files).check == "127.0.0.1:8443"
     applied(apache.plan_apache_certificate_change(["*.a.test"], files))
-    run([asked, "-t"])
+    run([control_program, "-t"])
     assert "\tServerName www.a.test\n\tServerAlias *.a.test\n" in site.read_text()
     assert not apache.plan_apache_certificate_change(["*.a.test"], files).edits
     site.write_text(

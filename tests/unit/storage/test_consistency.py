@@ -78,11 +78,11 @@ class Server:
 
     health: Mapping[str, Any] = attrs.field(factory=lambda: {"version": "2.6.2"})
     leader: str = "http://one:8200/"
-    asked: int = 0
+    request_count: int = 0
 
     async def ask(self, path: str) -> Mapping[str, Any]:
         await trio.lowlevel.checkpoint()
-        self.asked += 1
+        self.request_count += 1
         return self.health if path.startswith("sys/health") else {"leader_address": self.leader}
 
 
@@ -114,7 +114,7 @@ async def test_other_servers_are_used_at_their_url(server: Server, autojump_cloc
     for _ in range(3):
         assert await node.resolve_url() == URL
         await trio.sleep(10)
-    assert server.asked <= 2
+    assert server.request_count <= 2
 
 
 async def test_an_active_node_that_can_not_be_reached_or_has_no_tls_is_not_used(autojump_clock: MockClock) -> None:

@@ -18,7 +18,7 @@ from acme_manager.storage.login import VaultCredentialCache, VaultLoginManager
 from acme_manager.storage.metrics import StorageMetrics
 from acme_manager.storage.transport import RequestBuilder, VaultTransport
 
-WRONG = VaultConfig(url="https://v", role_id="r", secret_id="wrong", secret_engine="e", certificate_prefix="c")
+INVALID_LOGIN = VaultConfig(url="https://v", role_id="r", secret_id="wrong", secret_engine="e", certificate_prefix="c")
 
 
 class Vault(VaultTransport):
@@ -28,7 +28,7 @@ class Vault(VaultTransport):
     """
 
     def __init__(self) -> None:
-        super().__init__(WRONG, io_timeout=5.0, max_connections=1)
+        super().__init__(INVALID_LOGIN, io_timeout=5.0, max_connections=1)
         self.logins: list[float] = []
         self.locked = False
         self.takes = 0.0
@@ -54,7 +54,7 @@ class Vault(VaultTransport):
 async def test_rejected_credentials_are_retried_rarely_until_they_change(autojump_clock: MockClock) -> None:
     vault = Vault()
     registry = CollectorRegistry()
-    login = VaultLoginManager(WRONG, vault, StorageMetrics(registry), VaultCredentialCache())
+    login = VaultLoginManager(INVALID_LOGIN, vault, StorageMetrics(registry), VaultCredentialCache())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(login.keep_logged_in)
         for _ in range(1000):
@@ -68,7 +68,7 @@ async def test_rejected_credentials_are_retried_rarely_until_they_change(autojum
         assert failed > 150, "alerts need more than one failure an hour"
 
         vault.locked = True  # by other nodes
-        right = attrs.evolve(WRONG, secret_id="right")
+        right = attrs.evolve(INVALID_LOGIN, secret_id="right")
         with pytest.raises(ConfigInvalid, match="may have locked the role ID"):
             async with login.prepare_reconfiguration(right):
                 pass
@@ -83,7 +83,7 @@ async def test_rejected_credentials_are_retried_rarely_until_they_change(autojum
 async def test_old_credentials_work_while_reconfiguration_is_pending(autojump_clock: MockClock) -> None:
     vault = Vault()
     registry = CollectorRegistry()
-    old, new = (attrs.evolve(WRONG, secret_id=secret) for secret in ("right, old", "right, new"))
+    old, new = (attrs.evolve(INVALID_LOGIN, secret_id=secret) for secret in ("right, old", "right, new"))
     login = VaultLoginManager(old, vault, StorageMetrics(registry), VaultCredentialCache())
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery, login.prepare_reconfiguration(new) as step:

@@ -56,7 +56,7 @@ class SealedVault(FakeVault):
 
     async def send_request(self, build_request: RequestBuilder, *, abandon_on_cancel: bool) -> dict[str, Any]:
         if build_request().url.path.endswith(FENCE):
-            self.asked = [*getattr(self, "asked", ()), trio.current_time()]
+            self.request_times = [*getattr(self, "request_times", ()), trio.current_time()]
             if self.sealed:
                 raise VaultResponseError(503, ["Vault is sealed"], {})
         return await super().send_request(build_request, abandon_on_cancel=abandon_on_cancel)
@@ -72,7 +72,7 @@ async def test_fence_request_is_retried_as_soon_as_vault_responds(autojump_clock
         await trio.sleep(0.7)
         vault.sealed = False
         await storage.get("c/one")
-    assert [round(at - began, 3) for at in vault.asked] == [0, 0.5, 0.7]
+    assert [round(at - began, 3) for at in vault.request_times] == [0, 0.5, 0.7]
 
 
 @pytest.fixture

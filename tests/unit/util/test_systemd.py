@@ -21,7 +21,7 @@ class Manager:
         self._socket.bind(address)
         self._socket.setblocking(False)
 
-    def told(self) -> list[dict[str, str]]:
+    def new_messages(self) -> list[dict[str, str]]:
         """Return the messages received since the last call."""
         messages = []
         while True:
@@ -48,7 +48,7 @@ def test_startup_extends_timeout_and_reports_ready_once(manager: Manager) -> Non
     systemd.notify_starting("Vault is sealed\nREADY=1")
     systemd.notify_running("works")
     systemd.notify_running("read-only")
-    assert manager.told() == [
+    assert manager.new_messages() == [
         {"STATUS": "Vault is sealed READY=1", "EXTEND_TIMEOUT_USEC": "60000000"},
         {"READY": "1", "STATUS": "works"},
         {"STATUS": "read-only"},
@@ -59,20 +59,20 @@ def test_a_reload_is_announced_with_its_time_and_ends(manager: Manager) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_reloading()  # during the start, which it must not end
     systemd.notify_reloaded()
-    assert manager.told() == []
+    assert manager.new_messages() == []
     systemd.notify_running("works")
     before = time.monotonic_ns() // 1000
     systemd.notify_reloading()
     systemd.notify_reloaded()
     systemd.notify_reloaded()  # a reload that systemd did not request
-    _, begun, done = manager.told()
+    _, begun, done = manager.new_messages()
     assert before <= int(begun.pop("MONOTONIC_USEC")) <= time.monotonic_ns() // 1000
     assert (begun, done) == ({"RELOADING": "1"}, {"READY": "1"})
 
 
 def test_long_status_is_truncated(manager: Manager) -> None:
     SystemdNotifier(manager.environ).notify_running("\N{LOCK}" * 5000)
-    (message,) = manager.told()
+    (message,) = manager.new_messages()
     assert message["READY"] == "1"
     assert 800 < len(message["STATUS"]) < len("".join(message.values()).encode()) < 4000
 
@@ -81,7 +81,7 @@ def test_nothing_follows_the_stop(manager: Manager) -> None:
     systemd = SystemdNotifier(manager.environ)
     systemd.notify_stopping()
     systemd.notify_running("works")
-    assert manager.told() == [{"STOPPING": "1", "STATUS": "stopping"}]
+    assert manager.new_messages() == [{"STOPPING": "1", "STATUS": "stopping"}]
 
 
 def test_missing_or_dead_notify_socket_is_ignored(tmp_path: Path) -> None:

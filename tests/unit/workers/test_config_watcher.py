@@ -34,14 +34,14 @@ BROKEN = ConfigInvalid("config.yml", [ValidationError("issuer", "is empty"), Val
 class FailingComponent:
     """A component whose reconfiguration can be delayed or made to fail."""
 
-    trouble: Exception | None = None
-    patience: float = 0.0
+    error: Exception | None = None
+    prepare_seconds: float = 0.0
 
     @asynccontextmanager
     async def prepare_reconfiguration(self, _old: Config, _new: Config) -> AsyncIterator[Callable[[], None]]:
-        await trio.sleep(self.patience)
-        if self.trouble is not None:
-            raise self.trouble
+        await trio.sleep(self.prepare_seconds)
+        if self.error is not None:
+            raise self.error
         yield lambda: None
 
 
@@ -53,8 +53,10 @@ class WatcherHarness:
         self.settings = Settings(FIRST)
         self.part = FailingComponent()
         self.registry = CollectorRegistry()
-        self.asked = WakeupEvent()
-        self.watcher = ConfigWatcher(self.settings, self._read, [self.part], self.registry, self.asked, audit_on())
+        self.reload_requested = WakeupEvent()
+        self.watcher = ConfigWatcher(
+            self.settings, self._read, [self.part], self.registry, self.reload_requested, audit_on()
+        )
 
     def _read(self) -> Config:
         config = self.files.pop(0) if len(self.files) > 1 else self.files[0]
@@ -62,7 +64,7 @@ class WatcherHarness:
             raise config
         return config
 
-    async def look(self, config: Config | ConfigInvalid | None = None) -> list[str]:
+    async def check_for_changes(self, config: Config | ConfigInvalid | None = None) -> list[str]:
         """Run one check for changes and return its log messages."""
         if config is not None:
             self.files = [config]
@@ -75,31 +77,31 @@ class WatcherHarness:
             if line["event"] != "audit"
         ]
 
-    def shown(self, name: str) -> float | None:
+    def metric_value(self, name: str) -> float | None:
         return self.registry.get_sample_value(f"acme_manager_config_{name}")
 
     def figures(self) -> tuple[float | None, ...]:
-        return self.shown("reload"), self.shown("error"), self.shown("restart_required")
+        return self.metric_value("reload"), self.metric_value("error"), self.metric_value("restart_required")
 
 
 async def test_change_is_applied_and_logged_without_secrets(autojump_clock: trio.testing.MockClock) -> None:
     harness = WatcherHarness(FIRST)
-    started = harness.shown("last_reload_timestamp_seconds") or 0
+    started = harness.metric_value("last_reload_timestamp_seconds") or 0
     assert started > 0
-    assert await harness.look() == []
-    assert (harness.figures(), harness.shown("hash")) == ((0, 0, 0), 0xA)
-    assert harness.shown("last_reload_timestamp_seconds") == started
+    assert await harness.check_for_changes() == []
+    assert (harness.figures(), harness.metric_value("hash")) == ((0, 0, 0), 0xA)
+    assert harness.metric_value("last_reload_timestamp_seconds") == started
     expected = "configuration applied common.cert_timeout: 240 -> 60; issuer.le.hmac: changed"
     # Remaining warnings are repeated, so that administrators don't assume that they are fixed.
-    warning, applied = await harness.look(SECOND)
+    warning, applied = await harness.check_for_changes(SECOND)
     assert (warning.partition(" common")[0], applied) == ("nobody can log in as an administrator", expected)
     (audited,) = harness.audited
     assert (audited["action"], audited["actor"]) == ("config.reload", "system")
     assert (audited["detail"], "error" in audited) == ("common.cert_timeout, issuer.le.hmac", False)
     assert harness.settings.config is SECOND
-    assert (harness.figures(), harness.shown("hash")) == ((1, 0, 0), 0xB)
-    assert (harness.shown("last_reload_timestamp_seconds") or 0) > started
-    assert await harness.look(SECOND) == []
+    assert (harness.figures(), harness.metric_value("hash")) == ((1, 0, 0), 0xB)
+    assert (harness.metric_value("last_reload_timestamp_seconds") or 0) > started
+    assert await harness.check_for_changes(SECOND) == []
     assert harness.figures() == (1, 0, 0)
 
 
@@ -111,33 +113,33 @@ async def test_invalid_config_is_not_applied_and_is_logged_once(
         "configuration not applied, keeping the old one until this error is fixed issuer is empty",
         "configuration not applied, keeping the old one until this error is fixed common is wrong",
     ]
-    assert await harness.look(BROKEN) == expected
-    assert await harness.look(BROKEN) == []
+    assert await harness.check_for_changes(BROKEN) == expected
+    assert await harness.check_for_changes(BROKEN) == []
     assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
-    harness.asked.notify()
-    assert await harness.look(BROKEN) == expected
-    assert (await harness.look(FIRST))[0] == "configuration in use matches the files"
+    harness.reload_requested.notify()
+    assert await harness.check_for_changes(BROKEN) == expected
+    assert (await harness.check_for_changes(FIRST))[0] == "configuration in use matches the files"
     assert harness.figures() == (0, 0, 0)
 
 
-@pytest.mark.parametrize("patience", [0.0, 61.0])
+@pytest.mark.parametrize("prepare_seconds", [0.0, 61.0])
 async def test_reload_waits_until_every_component_is_ready(
-    patience: float, autojump_clock: trio.testing.MockClock
+    prepare_seconds: float, autojump_clock: trio.testing.MockClock
 ) -> None:
     harness = WatcherHarness(FIRST)
-    harness.part.trouble = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
-    harness.part.patience = patience
+    harness.part.error = ConfigInvalid("config", [ValidationError("storage.vault", "the new login fails")])
+    harness.part.prepare_seconds = prepare_seconds
     reason = (
         "this node could not apply the new configuration within 60 s"
-        if patience
+        if prepare_seconds
         else "storage.vault the new login fails"
     )
-    *_, line = await harness.look(SECOND)
+    *_, line = await harness.check_for_changes(SECOND)
     assert line.split() == f"configuration not applied, keeping the old one until this error is fixed {reason}".split()
     assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
-    harness.part.trouble = None
-    harness.part.patience = 0.0
-    *_, line = await harness.look()
+    harness.part.error = None
+    harness.part.prepare_seconds = 0.0
+    *_, line = await harness.check_for_changes()
     assert line.startswith("configuration applied")
     assert harness.figures() == (1, 0, 0)
 
@@ -145,13 +147,13 @@ async def test_reload_waits_until_every_component_is_ready(
 async def test_setting_that_needs_a_restart_blocks_the_whole_reload(autojump_clock: trio.testing.MockClock) -> None:
     harness = WatcherHarness(FIRST)
     moved = attrs.evolve(SECOND, vault=attrs.evolve(VAULT, url="https://other", secret_id="t"))
-    (line,) = await harness.look(moved)
+    (line,) = await harness.check_for_changes(moved)
     assert line.endswith("to apply the changes storage.vault.url: https://vault -> https://other")
-    assert await harness.look() == []
-    assert (harness.settings.config, harness.figures(), harness.shown("hash")) == (FIRST, (0, 0, 1), 0xA)
-    await harness.look(BROKEN)
+    assert await harness.check_for_changes() == []
+    assert (harness.settings.config, harness.figures(), harness.metric_value("hash")) == (FIRST, (0, 0, 1), 0xA)
+    await harness.check_for_changes(BROKEN)
     assert harness.figures() == (0, 1, 0)
-    await harness.look(FIRST)
+    await harness.check_for_changes(FIRST)
     assert harness.figures() == (0, 0, 0)
 
 
@@ -160,14 +162,14 @@ async def test_partially_written_file_is_skipped_until_the_next_check(
 ) -> None:
     half = attrs.evolve(SECOND, issuers={})
     harness = WatcherHarness(half, SECOND)
-    assert await harness.look() == [
+    assert await harness.check_for_changes() == [
         "configuration is still being written, reading it again at the next check for changes"
     ]
     assert (harness.settings.config, harness.figures()) == (FIRST, (0, 0, 0))
     harness.files = [BROKEN, SECOND]
-    await harness.look()
+    await harness.check_for_changes()
     assert harness.figures() == (0, 0, 0)
-    await harness.look(SECOND)
+    await harness.check_for_changes(SECOND)
     assert harness.settings.config is SECOND
 
 
@@ -175,34 +177,34 @@ async def test_comment_change_updates_the_hash_without_a_reload(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     harness = WatcherHarness(attrs.evolve(FIRST, digest="00000000000c" + 52 * "f"))
-    assert await harness.look() == []
-    assert (harness.figures(), harness.shown("hash")) == ((0, 0, 0), 0xC)
+    assert await harness.check_for_changes() == []
+    assert (harness.figures(), harness.metric_value("hash")) == ((0, 0, 0), 0xC)
 
 
 async def test_component_exception_sets_the_config_error_metric(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     harness = WatcherHarness(SECOND)
-    harness.part.trouble = RuntimeError("boom")
+    harness.part.error = RuntimeError("boom")
     with pytest.raises(RuntimeError):
-        await harness.look()
+        await harness.check_for_changes()
     assert (harness.settings.config, harness.figures()) == (FIRST, (0, 1, 0))
 
 
 async def test_requested_reload_logs_a_result_even_without_changes() -> None:
     harness = WatcherHarness(FIRST)
-    harness.asked.notify()
-    result, warning = await harness.look()
+    harness.reload_requested.notify()
+    result, warning = await harness.check_for_changes()
     assert result == "configuration in use matches the files"
     assert warning.startswith("nobody can log in as an administrator")  # as before
-    assert await harness.look() == []
+    assert await harness.check_for_changes() == []
 
 
 async def test_reload_requested_during_a_write_is_answered_by_the_next_check(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     harness = WatcherHarness(attrs.evolve(SECOND, issuers={}), SECOND)
-    harness.asked.notify()
+    harness.reload_requested.notify()
     assert [await harness.watcher.check_and_apply_changes() for _ in range(3)] == [False, True, False]
 
 
@@ -211,26 +213,26 @@ async def test_settings_expose_reload_errors_until_they_are_fixed(
 ) -> None:
     harness = WatcherHarness(FIRST)
     settings = harness.settings
-    await harness.look(BROKEN)
+    await harness.check_for_changes(BROKEN)
     assert (settings.reload_error, settings.pending_restart) == ("issuer: is empty; common: is wrong", "")
-    await harness.look(attrs.evolve(FIRST, vault=attrs.evolve(VAULT, url="https://other")))
+    await harness.check_for_changes(attrs.evolve(FIRST, vault=attrs.evolve(VAULT, url="https://other")))
     assert (settings.reload_error, settings.pending_restart) == (
         "",
         "storage.vault.url: https://vault -> https://other",
     )
-    await harness.look(FIRST)
+    await harness.check_for_changes(FIRST)
     assert (settings.reload_error, settings.pending_restart) == ("", "")
 
 
 async def test_removing_the_last_api_key_warns_once(autojump_clock: None) -> None:
     harness = WatcherHarness(FIRST)
     with_key = attrs.evolve(FIRST, common=CommonConfig(api_key_hash="1" * 64))
-    assert await harness.look(with_key) == ["configuration applied common.api_key_hash: changed"]
-    assert harness.shown("locked_out") == 0
-    first, _ = await harness.look(FIRST)
+    assert await harness.check_for_changes(with_key) == ["configuration applied common.api_key_hash: changed"]
+    assert harness.metric_value("locked_out") == 0
+    first, _ = await harness.check_for_changes(FIRST)
     assert first.startswith("nobody can log in as an administrator common.api_keys is missing")
-    assert harness.shown("locked_out") == 1
-    assert await harness.look() == []
+    assert harness.metric_value("locked_out") == 1
+    assert await harness.check_for_changes() == []
 
 
 async def test_config_hash_is_equal_for_a_replaced_api_key_and_its_replacement(autojump_clock: None) -> None:
@@ -238,6 +240,6 @@ async def test_config_hash_is_equal_for_a_replaced_api_key_and_its_replacement(a
     hashes = list[float | None]()
     harness.settings.replaced_keys = {"1" * 64: ApiKeyReplacement("2" * 64, 0)}
     for key in "123":
-        await harness.look(attrs.evolve(FIRST, common=CommonConfig(api_key_hash=key * 64)))
-        hashes.append(harness.shown("hash"))
+        await harness.check_for_changes(attrs.evolve(FIRST, common=CommonConfig(api_key_hash=key * 64)))
+        hashes.append(harness.metric_value("hash"))
     assert hashes[0] == hashes[1] != hashes[2]

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from acme_manager.util.concurrency import run_in_background
 from acme_manager.workers.process import freeze_gc_periodically, measure_event_loop_delay
 from tests.bench import machine
-from tests.bench.event_loop import longest_steps
+from tests.bench.event_loop import measure_event_loop_stalls
 
 
 async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.testing.MockClock) -> None:
@@ -70,8 +70,8 @@ def test_nothing_holds_the_event_loop_for_long(certificates: int) -> None:
     shortest: dict[str, tuple[float, str]] = {}
     for _ in range(_RUNS):
         limit = _LIMIT * max(1.0, machine.slowness())
-        for scenario, holds in trio.run(longest_steps, certificates).items():
-            measurement = holds.longest, holds.task
+        for scenario, holds in trio.run(measure_event_loop_stalls, certificates).items():
+            measurement = holds.max_seconds, holds.task
             shortest[scenario] = min(shortest.get(scenario, measurement), measurement)
         slow = {scenario: measurement for scenario, measurement in shortest.items() if measurement[0] > limit}
         if not slow:

@@ -11,7 +11,7 @@ KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"
 
 
 @pytest.mark.parametrize(
-    ("variables", "why"),
+    ("variables", "reason"),
     [
         ({"DEPLOY_PROXMOXBS_SERVER": "pbs"}, f"needs {KEY} in 'env'"),
         ({KEY: "file:/x", "DEPLOY_PROXMOXBS_SEVER": "pbs"}, "did you mean DEPLOY_PROXMOXBS_SERVER?"),
@@ -19,8 +19,8 @@ KEY = "DEPLOY_PROXMOXBS_API_TOKEN_KEY"
         ({KEY: "file:/x", "HTTPS_INSECURE": "1"}, ""),
     ],
 )
-def test_acme_sh_hook_requires_its_variables_under_the_correct_names(variables: dict[str, str], why: str) -> None:
+def test_acme_sh_hook_requires_its_variables_under_the_correct_names(variables: dict[str, str], reason: str) -> None:
     missing = describe_missing_variables(
         Destination(name="backup", program="acmesh", env={"ACMESH_HOOK": "proxmoxbs", **variables})
     )
-    assert (why in missing, bool(missing)) == (True, bool(why))
+    assert (reason in missing, bool(missing)) == (True, bool(reason))

@@ -134,7 +134,7 @@ def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("common", "certificates", "where", "why"),
+    ("common", "certificates", "where", "reason"),
     [
         ({"post_cmd_run": "systemctl reload nginx && touch done"}, [A], "common.post_cmd_run", "'&&'"),
         ({}, [{**A, "post_cmd_run": "a > b"}], "certificate[0].post_cmd_run", "cmd_shell"),
@@ -152,11 +152,11 @@ def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
     ],
 )
 def test_misleading_settings_fail_the_check_but_still_load(
-    written: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str, why: str
+    written: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str, reason: str
 ) -> None:
     _, refused = read(written, common, *certificates)
     assert set(refused) == set(where.split())
-    assert all(why in message for message in refused.values())
+    assert all(reason in message for message in refused.values())
 
 
 @pytest.mark.parametrize(
@@ -234,7 +234,7 @@ async def test_private_key_is_never_sent_to_the_server(host: Host) -> None:
 async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     host.configure({**A, "name": "shop"}, certificate_file_ext="pem")
     assert (await host.run()).exit_code == OK
-    assert host.text("shoppem") == host.server.kept["shop"].cert
+    assert host.text("shoppem") == host.server.stored["shop"].cert
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "name": "shop"})
     await host.run()
@@ -242,7 +242,7 @@ async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "why"),
+    ("configured", "reason"),
     [
         ({**A, "owner": "no-such-user"}, "no user 'no-such-user'"),
         ({**A, "owner": "root:root"}, "no user 'root:root'"),
@@ -251,14 +251,14 @@ async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     ],
 )
 async def test_certificate_that_cannot_be_installed_is_not_ordered(
-    host: Host, wanted: dict[str, Any], why: str
+    host: Host, configured: dict[str, Any], reason: str
 ) -> None:
     host.configure({**B, "name": "other"})
     await host.run()
-    host.configure({**B, "name": "other"}, wanted)
+    host.configure({**B, "name": "other"}, configured)
     outcome = await host.run()
     assert outcome.exit_code == INCOMPLETE
-    assert why in outcome.problems[0]
+    assert reason in outcome.problems[0]
     assert host.server.calls == ["create"]
 
 
@@ -276,7 +276,7 @@ async def test_unknown_file_owner_does_not_stop_renewals(host: Host) -> None:
     assert (await host.run()).exit_code == OK
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
-    assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert
+    assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -291,7 +291,7 @@ async def test_hosts_with_colliding_file_names_keep_their_files(host: Host, plai
             host.server.renew_by_itself(name)
         assert (await host.run()).exit_code == OK
         for name in names:
-            assert host.text(f"{name}.crt") == host.server.kept[name].cert
+            assert host.text(f"{name}.crt") == host.server.stored[name].cert
         assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
 
 
@@ -307,7 +307,7 @@ async def test_truncated_command_is_never_run(host: Host, monkeypatch: pytest.Mo
         assert outcome.exit_code == COMMAND_FAILED
         assert "'touch' was not run" in outcome.problems[0]
     assert not (host.folder / "ran").exists()
-    assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert  # the new version is not to blame
+    assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert  # the new version is not to blame
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "rollback": True}, cmd_enabled=True, cmd_shell=True, post_cmd_run=command)
     assert (await host.run()).exit_code == OK

@@ -74,7 +74,7 @@ async def test_deployment_is_retried_when_the_device_reports_success_but_serves_
         later(host, minutes=5)
         assert (await host.run()).exit_code == OK
         assert reported(host, "fw")["served"]["ok"]
-        assert reported(host, "fw")["fingerprint"] == host.server.kept[NAME].certificate.fingerprint
+        assert reported(host, "fw")["fingerprint"] == host.server.stored[NAME].certificate.fingerprint
         later(host, days=1)
         await host.run()
         assert (fw.runs, host.server.calls) == (["deploy"] * 2, ["create"])
@@ -98,9 +98,13 @@ async def test_device_that_was_offline_for_two_days_is_deployed_to_in_the_next_r
 
 
 async def test_first_failure_pauses_the_rollout_for_a_day_and_is_reported_once(host: Host) -> None:
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
-        one.become("refuses")
-        configure(host, one, two, six)
+    async with (
+        device(host.folder, "one") as device_one,
+        device(host.folder, "two") as device_two,
+        device(host.folder, "six") as device_six,
+    ):
+        device_one.become("refuses")
+        configure(host, device_one, device_two, device_six)
         with capture_logs() as logs:
             first, *others = (await host.run()).problems
         assert "not served by one: the import was refused" in first
@@ -110,38 +114,42 @@ async def test_first_failure_pauses_the_rollout_for_a_day_and_is_reported_once(h
         assert "the key was ****" in str(logs)
         later(host, hours=20)
         await host.run(forced=True)
-        assert (len(one.runs), two.runs, six.runs) == (2, [], [])
+        assert (len(device_one.runs), device_two.runs, device_six.runs) == (2, [], [])
         later(host, hours=5)  # the failure has been reported by now, and the other certificates must not expire
         await host.run()
-        assert (two.runs, six.runs) == (["deploy"], ["deploy"])
+        assert (device_two.runs, device_six.runs) == (["deploy"], ["deploy"])
 
 
 async def test_requested_redeployment_skips_the_backoff_once(host: Host) -> None:
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two, device(host.folder, "six") as six:
-        one.become("refuses")
-        two.become("refuses")
-        configure(host, one, two, six)
+    async with (
+        device(host.folder, "one") as device_one,
+        device(host.folder, "two") as device_two,
+        device(host.folder, "six") as device_six,
+    ):
+        device_one.become("refuses")
+        device_two.become("refuses")
+        configure(host, device_one, device_two, device_six)
         runner = host.runner()
         await runner.plan_and_apply()
         for _ in range(2):  # the server says it again and again
             runner.redeliveries.add_redelivery_requests({"two": 1, "somebody else's": 1}, ["one", "two", "six"])
             await runner.plan_and_apply()
-        assert (one.runs, two.runs, six.runs) == (["deploy"], ["deploy"], [])
+        assert (device_one.runs, device_two.runs, device_six.runs) == (["deploy"], ["deploy"], [])
 
 
 async def test_a_wrong_password_affects_only_its_own_device_and_is_never_shown(host: Host) -> None:
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
-        configure(host, one, two)
+    async with device(host.folder, "one") as device_one, device(host.folder, "two") as device_two:
+        configure(host, device_one, device_two)
         program = program_in(host.folder)
-        wrong_entry = {**one.entry(program), "env": {"FOLDER": str(one.folder), "PASSWORD": "not it"}}
-        host.configure({**FW, "destinations": ["one", "two"]}, destinations=[wrong_entry, two.entry(program)])
+        wrong_entry = {**device_one.entry(program), "env": {"FOLDER": str(device_one.folder), "PASSWORD": "not it"}}
+        host.configure({**FW, "destinations": ["one", "two"]}, destinations=[wrong_entry, device_two.entry(program)])
         with capture_logs() as logs:
             (problem,) = (await host.run()).problems
         assert "not served by one: no access with ****" in problem
         assert reported(host, "two")["served"]["ok"]
         assert "not it" not in str([logs, host.server.reports, noted(host.certificates)])
         await host.run()
-        assert one.runs == ["deploy"]  # devices lock accounts after repeated failed logins
+        assert device_one.runs == ["deploy"]  # devices lock accounts after repeated failed logins
 
 
 async def test_hanging_program_is_killed_with_its_children_and_a_modified_program_is_not_run(
@@ -219,7 +227,7 @@ async def test_failed_verification_is_never_shown_as_served(host: Host, capsys: 
         assert await commands.run("status", ()) == INCOMPLETE
         (cloud.folder / "password").write_text("secret of cloud")
         assert await commands.run("deliver", ["cloud"]) == OK
-        assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
+        assert host.server.stored[NAME].cert in (cloud.folder / "served.pem").read_text()
         assert await commands.run("status", ()) == OK
 
 
@@ -248,7 +256,7 @@ async def test_unverified_deployment_is_repeated_on_request_and_revokes_nothing(
         assert (cloud.runs.count("deploy"), host.server.revoked) == (2, [])
         (cloud.folder / "served.pem").write_text("")  # it was reset
         await AgentSubcommands(runner=host.runner()).run("deliver", ["cloud"])
-        assert host.server.kept[NAME].cert in (cloud.folder / "served.pem").read_text()
+        assert host.server.stored[NAME].cert in (cloud.folder / "served.pem").read_text()
         runner = host.runner()
         runner.redeliveries.add_redelivery_requests({"cloud": 1}, ["cloud"])
         for _ in range(2):
@@ -263,21 +271,21 @@ async def test_manual_deployment_to_one_destination_after_a_dry_run(
         code = await AgentSubcommands(runner=host.runner(**flags)).run("deliver", names)
         return code, capsys.readouterr().out
 
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
-        one.become("refuses")
-        configure(host, one, two, env={"ACTIONS": "preview"})
+    async with device(host.folder, "one") as device_one, device(host.folder, "two") as device_two:
+        device_one.become("refuses")
+        configure(host, device_one, device_two, env={"ACTIONS": "preview"})
         await host.run()
         code, output = await deliver("two", dry_run=True)
-        assert (code, two.runs) == (OK, ["describe", "preview"])
+        assert (code, device_two.runs) == (OK, ["describe", "preview"])
         assert "the login works; a delivery would replace the certificate; 127.0.0.1" in output
-        (two.folder / "password").write_text("another one")
+        (device_two.folder / "password").write_text("another one")
         code, output = await deliver("two", dry_run=True)
         assert (code, "no access with ****" in output) == (INCOMPLETE, True)
-        (two.folder / "password").write_text("secret of two")
+        (device_two.folder / "password").write_text("secret of two")
         code, output = await deliver("two", json=True)
         expected = json.dumps([{"destination": "two", "certificate": NAME, "result": "served"}], indent=2)
         assert (code, output.endswith(f"{expected}\n")) == (OK, True)
-        assert one.runs == ["deploy"]
+        assert device_one.runs == ["deploy"]
         (host.folder / "to-a-device").chmod(0o644)
         code, output = await deliver("two", dry_run=True)
         assert (code, "is not executable" in output) == (INCOMPLETE, True)
@@ -299,7 +307,7 @@ async def test_key_generated_by_the_device_never_leaves_it(host: Host) -> None:
         assert (bmc.runs[3:], host.server.calls) == (["request", "deploy"], ["create", "update"])
         assert reported(host, "bmc")["served"]["ok"]
         files = [path.read_text() for path in host.certificates.rglob("*") if path.is_file()]
-        assert "PRIVATE KEY" not in str([files, logs, host.server.reports, host.server.kept])
+        assert "PRIVATE KEY" not in str([files, logs, host.server.reports, host.server.stored])
         assert [
             report["certificates"]
             for report in host.server.reports
@@ -336,7 +344,7 @@ async def test_replaced_device_gets_a_certificate_for_its_new_key(host: Host) ->
         assert host.server.calls == ["create"]  # it may have refused that for another reason
         later(host, days=3)
         assert [(await host.run()).exit_code for _ in range(2)] == [INCOMPLETE, OK]
-        assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
+        assert host.server.stored[NAME].cert in (bmc.folder / "served.pem").read_text()
         assert bmc.runs == ["request", "deploy", "deploy", "deploy", "request", "deploy"]
         assert host.server.calls == ["create", "update"]
 
@@ -347,16 +355,16 @@ async def test_device_keeps_a_newer_certificate_until_the_restored_server_reissu
             {**FW, "destinations": ["bmc"], "device_key": True}, destinations=[bmc.entry(program_in(host.folder))]
         )
         await host.run()
-        snapshot = dict(host.server.kept)
+        snapshot = dict(host.server.stored)
         host.server.renew_by_itself(NAME)
         await host.run()
         newer = (bmc.folder / "served.pem").read_text()
-        host.server.kept, host.server.failing = snapshot, True
+        host.server.stored, host.server.failing = snapshot, True
         assert (await host.run()).exit_code == INCOMPLETE
         assert (bmc.folder / "served.pem").read_text() == newer
         host.server.failing = False
         assert (await host.run()).exit_code == OK
-        assert host.server.kept[NAME].cert in (bmc.folder / "served.pem").read_text()
+        assert host.server.stored[NAME].cert in (bmc.folder / "served.pem").read_text()
         assert host.server.calls[-1] == "update"
         calls = len(host.server.calls)
         assert (await host.run()).exit_code == OK
@@ -426,10 +434,10 @@ async def test_unresponsive_device_blocks_only_its_own_deployment(host: Host, mo
             assert "continue in the background" in (await runner.plan_and_apply()).problems[0]
         host.server.renew_by_itself(NAME)
         await runner.plan_and_apply()
-        assert host.server.kept[NAME].cert in host.text("ca/fw.example.com.crt")
+        assert host.server.stored[NAME].cert in host.text("ca/fw.example.com.crt")
         fw.become("well")
         with trio.fail_after(PATIENCE):
-            while host.server.kept[NAME].cert not in (fw.folder / "served.pem").read_text():  # noqa: ASYNC110 no event
+            while host.server.stored[NAME].cert not in (fw.folder / "served.pem").read_text():  # noqa: ASYNC110 no event
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
 
@@ -440,33 +448,33 @@ async def test_status_shows_deployment_results(host: Host, capsys: pytest.Captur
         await AgentSubcommands(runner=host.runner(json=True)).run("status", ())
         return str(json.loads(capsys.readouterr().out)[0]["delivered"])
 
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
-        one.become("refuses")
-        configure(host, one, two)
+    async with device(host.folder, "one") as device_one, device(host.folder, "two") as device_two:
+        device_one.become("refuses")
+        configure(host, device_one, device_two)
         await host.run()
         assert await status() == "one: the import was refused; two: due"
-        one.become("well")
+        device_one.become("well")
         await host.run(forced=True)
         assert await status() == "yes"
 
 
-@pytest.mark.parametrize("looks", ["itself", "by its program"])
+@pytest.mark.parametrize("verifier", ["itself", "by its program"])
 async def test_two_certificates_do_not_replace_each_other_endlessly(
-    host: Host, capsys: pytest.CaptureFixture[str], looks: str
+    host: Host, capsys: pytest.CaptureFixture[str], verifier: str
 ) -> None:
     mail = {"domain": "mail.example.com", "issuer": "ca"}
 
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
-        more = {} if looks == "itself" else {"check": "", "env": {"ACTIONS": "verify"}}
-        there = [each.entry(program_in(host.folder), **more) for each in (one, two)]
+    async with device(host.folder, "one") as device_one, device(host.folder, "two") as device_two:
+        more = {} if verifier == "itself" else {"check": "", "env": {"ACTIONS": "verify"}}
+        there = [each.entry(program_in(host.folder), **more) for each in (device_one, device_two)]
         host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["one"]}, destinations=there)
         runner = host.runner()
         for _ in range(7):
-            delivered, ran = one.runs.count("deploy"), await runner.plan_and_apply()
+            delivered, ran = device_one.runs.count("deploy"), await runner.plan_and_apply()
             later(host, hours=12)
-        assert one.runs.count("deploy") == delivered <= 5  # which of them comes first in a run is open
+        assert device_one.runs.count("deploy") == delivered <= 5  # which of them comes first in a run is open
         (problem,) = ran.problems
-        first, second = sorted([NAME, "ca/mail.example.com"], key=lambda it: not problem.startswith(it))
+        first, second = sorted([NAME, "ca/mail.example.com"], key=lambda identity: not problem.startswith(identity))
         assert problem.startswith(
             f"{first} is not served by one: the destination serves {second} instead, which is also"
         )
@@ -481,7 +489,7 @@ async def test_two_certificates_do_not_replace_each_other_endlessly(
             .problems[0]
             .startswith(f"{first} is not served by one: the destination serves {second}")
         )
-        assert one.runs.count("deploy") == delivered + 1
+        assert device_one.runs.count("deploy") == delivered + 1
         host.configure({**FW, "destinations": ["one"]}, {**mail, "destinations": ["two"]}, destinations=there)
         later(host, days=1)
         assert [(await runner.plan_and_apply()).exit_code for _ in range(2)] == [OK, OK]
@@ -498,21 +506,21 @@ async def test_unsupported_key_type_is_not_deployed(host: Host) -> None:
 
 
 async def test_unverifiable_destination_is_deployed_to_once_after_the_state_file_is_lost(host: Host) -> None:
-    async with device(host.folder, "one") as one, device(host.folder, "two") as two:
-        configure(host, one, two, check="")
+    async with device(host.folder, "one") as device_one, device(host.folder, "two") as device_two:
+        configure(host, device_one, device_two, check="")
         await host.run()
         (host.certificates / ".acme-manager-client.json").unlink()
         for _ in range(3):
             assert (await host.run()).unverified
             later(host, minutes=5)
-        assert (one.runs.count("deploy"), two.runs.count("deploy")) == (2, 2)
+        assert (device_one.runs.count("deploy"), device_two.runs.count("deploy")) == (2, 2)
 
 
 async def test_unverifiable_destination_is_deployed_to_once_on_a_full_disk(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with device(host.folder, "one") as one:
-        configure(host, one, check="")
+    async with device(host.folder, "one") as device_one:
+        configure(host, device_one, check="")
         agent = host.runner()
         with monkeypatch.context() as disk:
             fill(disk)
@@ -520,7 +528,7 @@ async def test_unverifiable_destination_is_deployed_to_once_on_a_full_disk(
                 await agent.plan_and_apply()
                 later(host, minutes=5)
         assert (await agent.plan_and_apply()).unverified
-        assert one.runs.count("deploy") == 1
+        assert device_one.runs.count("deploy") == 1
 
 
 async def test_running_deployment_is_not_mistaken_for_an_interrupted_one(

@@ -27,11 +27,11 @@ def parts(kind: KeyType = KeyType.EC256) -> PemBundle:
     return PemBundle(certificate=leaf, chain="\n" + ca, key=key_to_pem(key))
 
 
-def made(wanted: CertificateFileFormat, of: PemBundle, password: str = "secret") -> bytes:
+def made(file_format: CertificateFileFormat, of: PemBundle, password: str = "secret") -> bytes:
     certificate = ConfiguredCertificate(
         domain="example.com", issuer="ca", format_alias="Example.com", format_password=password
     )
-    return encode_certificate_file(wanted, of, certificate, NOW)
+    return encode_certificate_file(file_format, of, certificate, NOW)
 
 
 def test_full_chain_has_each_certificate_once_with_or_without_bundle() -> None:

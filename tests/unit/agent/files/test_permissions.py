@@ -135,7 +135,7 @@ async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host
     old = host.text(f"{NAME}.crt")
     host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK
-    assert host.text(f"{NAME}.crt") == host.server.kept[NAME].cert != old
+    assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert != old
     assert host.text(f"{NAME}.key") == FOLDER["files"][f".acme-manager/{NAME}.d/2/www.example.com.key"]["text"]
     assert {end: permissions.mode for end, permissions in rights(host).items()} == {
         ".ca.crt": 0o644, ".crt": 0o644, ".key": 0o600, ".combined.pem": 0o600, ".jks": 0o600, ".p12": 0o600

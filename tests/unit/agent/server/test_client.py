@@ -19,7 +19,7 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import Certificate
 from acme_manager.errors import OrderInProgress
 
-ONE, TWO = "http://one.test/api/v1", "http://two.test/api/v1"
+FIRST_URL, SECOND_URL = "http://one.test/api/v1", "http://two.test/api/v1"
 QUICK = CommonSection(http_client_retry_max=3, http_client_retry_wait_min=0.0, http_client_retry_wait_max=0.001)
 
 
@@ -27,10 +27,10 @@ class Servers:
     """Fake servers that return scripted responses in order and record the requests."""
 
     def __init__(self, *answers: httpx.Response | type[httpx.TransportError]) -> None:
-        self.answers, self.asked = list(answers), list[httpx.Request]()
+        self.answers, self.requests = list(answers), list[httpx.Request]()
 
     def __call__(self, request: httpx.Request) -> httpx.Response:
-        self.asked.append(request)
+        self.requests.append(request)
         answer = self.answers.pop(0)
         if isinstance(answer, httpx.Response):
             return answer
@@ -38,7 +38,7 @@ class Servers:
 
     @property
     def hosts(self) -> list[str]:
-        return [request.url.host for request in self.asked]
+        return [request.url.host for request in self.requests]
 
 
 @asynccontextmanager
@@ -46,7 +46,9 @@ async def manager(
     servers: Servers, retries: CommonSection = QUICK, preference: PreferredServerSelector | None = None
 ) -> AsyncIterator[ServerClient]:
     async with httpx.AsyncClient(transport=httpx.MockTransport(servers)) as client:
-        yield ServerClient(ServerConnectionSettings(urls=(ONE, TWO), token="the-token"), retries, client, preference)
+        yield ServerClient(
+            ServerConnectionSettings(urls=(FIRST_URL, SECOND_URL), token="the-token"), retries, client, preference
+        )
 
 
 async def test_read_fails_over_and_sticks_to_the_responding_server() -> None:
@@ -57,7 +59,7 @@ async def test_read_fails_over_and_sticks_to_the_responding_server() -> None:
         assert await api.list_certificates() == []
     assert servers.hosts == ["one.test", "two.test", "one.test", "two.test", "two.test"]
     # A server that accepts connections but never responds causes only a short delay if other servers exist.
-    assert [request.extensions["timeout"]["read"] for request in servers.asked[:4]] == [10, 60, 60, 60]
+    assert [request.extensions["timeout"]["read"] for request in servers.requests[:4]] == [10, 60, 60, 60]
 
 
 async def test_unreachable_server_causes_no_delay_and_is_not_tried_first_again(
@@ -85,15 +87,15 @@ async def test_client_backs_off_after_all_servers_have_failed(autojump_clock: Mo
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "expected_message"),
     [(httpx.Response(502, json={"detail": "no leader"}), "no leader"), (httpx.ConnectTimeout, "set https?_proxy")],
 )
-async def test_error_gives_advice_when_no_server_responds(answer: Any, said: str) -> None:
+async def test_error_gives_advice_when_no_server_responds(answer: Any, expected_message: str) -> None:
     servers = Servers(*[answer] * 4)
     async with manager(servers) as api:
-        with pytest.raises(ServerUnavailable, match=said):
+        with pytest.raises(ServerUnavailable, match=expected_message):
             await api.list_certificates()
-    assert len(servers.asked) == 4
+    assert len(servers.requests) == 4
 
 
 async def test_rejection_is_not_retried_and_quotes_the_server() -> None:
@@ -119,7 +121,7 @@ async def test_write_with_unknown_outcome_is_not_retried(
     async with manager(servers) as api:
         with pytest.raises(ServerUnavailable):
             await api.create_certificate({"domain": "a"})
-    assert len(servers.asked) == 1
+    assert len(servers.requests) == 1
 
 
 @pytest.mark.parametrize(("status", "kind"), [(503, "order-under-way"), (429, "operation-in-progress")])
@@ -135,7 +137,7 @@ async def test_missing_certificate_counts_as_deleted_and_names_are_escaped() -> 
     async with manager(servers) as api:
         await api.delete_certificate(Certificate(issuer="c a", domain="*.a"), revoke=True)
         await api.delete_certificate(Certificate(issuer="ca", domain="a", name="n&m"), revoke=False)
-    assert [str(request.url).removeprefix(ONE) for request in servers.asked] == [
+    assert [str(request.url).removeprefix(FIRST_URL) for request in servers.requests] == [
         "/certificate/c%20a/%2A.a?revoke=true",
         "/certificate/ca/a?name=n%26m&revoke=false",
     ]
@@ -169,12 +171,12 @@ async def test_null_from_the_go_server_is_an_empty_list() -> None:
         assert await api.list_certificates() == []
 
 
-LIST = f"{ONE}/certificate/metadata"
+LIST = f"{FIRST_URL}/certificate/metadata"
 RIGHT = "check that -client.manager-url is the URL of the server's API"
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "expected_message"),
     [
         (
             httpx.Response(200, html="<html><TITLE>\n Sign&nbsp;in \n</title>…"),
@@ -195,11 +197,13 @@ RIGHT = "check that -client.manager-url is the URL of the server's API"
         ),
     ],
 )
-async def test_response_from_another_service_is_reported_with_its_url(answer: httpx.Response, told: str) -> None:
+async def test_response_from_another_service_is_reported_with_its_url(
+    answer: httpx.Response, expected_message: str
+) -> None:
     async with manager(Servers(answer)) as api:
         with pytest.raises((ServerUnavailable, ServerRejectedRequest)) as caught:
             await api.list_certificates()
-    assert str(caught.value) == told
+    assert str(caught.value) == expected_message
 
 
 async def test_gateway_error_page_is_reported_when_no_server_responds() -> None:
@@ -258,7 +262,7 @@ async def test_hosts_use_a_certificate_if_they_reported_it_within_a_day_of_serve
         assert await api.list_hosts_using_certificate(certificate) == {}
         with pytest.raises(ServerRejectedRequest):
             await api.list_hosts_using_certificate(certificate)
-    assert dict(servers.asked[0].url.params) == {"issuer": "ca", "domain": "*.example.com", "name": ""}
+    assert dict(servers.requests[0].url.params) == {"issuer": "ca", "domain": "*.example.com", "name": ""}
 
 
 async def test_outdated_hosts_count_until_they_are_offline_for_a_week() -> None:
@@ -284,7 +288,7 @@ async def test_authentication_error_names_the_token_source() -> None:
     servers = Servers(httpx.Response(401, json={"detail": "token expired"}))
     async with httpx.AsyncClient(transport=httpx.MockTransport(servers)) as client:
         way = ServerConnectionSettings(
-            urls=(ONE,), token="the-token", token_advice="the token is from /etc/acme-manager/token"
+            urls=(FIRST_URL,), token="the-token", token_advice="the token is from /etc/acme-manager/token"
         )
         with pytest.raises(ServerRejectedRequest, match=r"^token expired; the token is from /etc/acme-manager/token$"):
             await ServerClient(way, QUICK, client).list_certificates()

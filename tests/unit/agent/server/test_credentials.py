@@ -78,7 +78,7 @@ def test_a_damaged_token_works_like_a_clean_one(tmp_path: Path, content: bytes) 
 
 
 @pytest.mark.parametrize(
-    ("content", "what"),
+    ("content", "expected_message"),
     [
         (f"{SECRET}\n{SECRET}\n".encode(), "more than one token"),
         (f"{SECRET[:50]}…".encode(), r"the character U\+2026"),
@@ -88,9 +88,9 @@ def test_a_damaged_token_works_like_a_clean_one(tmp_path: Path, content: bytes) 
         (b"\0secret", r"the character U\+0000"),
     ],
 )
-def test_invalid_token_is_described_but_never_quoted(tmp_path: Path, content: bytes, what: str) -> None:
+def test_invalid_token_is_described_but_never_quoted(tmp_path: Path, content: bytes, expected_message: str) -> None:
     for environ, flags in from_everywhere(tmp_path, content):
-        with pytest.raises(ConfigInvalid, match=what) as caught:
+        with pytest.raises(ConfigInvalid, match=expected_message) as caught:
             read(environ, **flags)
         trace = "".join(traceback.format_exception(caught.value))
         assert "secret" not in trace
@@ -191,7 +191,7 @@ async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() 
 
 
 @pytest.mark.parametrize(
-    ("ca", "names", "valid", "said"),
+    ("ca", "names", "valid", "expected_message"),
     [
         (
             authority(),
@@ -210,7 +210,7 @@ async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() 
     ],
 )
 async def test_untrusted_certificate_error_gives_advice(
-    ca: trustme.CA, names: str, valid: tuple[int, int], said: str
+    ca: trustme.CA, names: str, valid: tuple[int, int], expected_message: str
 ) -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     begin, end = (datetime(year, 1, 1, tzinfo=UTC) for year in valid)
@@ -228,12 +228,12 @@ async def test_untrusted_certificate_error_gives_advice(
         async with httpx.AsyncClient(transport=wire) as client:
             with pytest.raises(httpx.ConnectError) as caught:
                 await client.get(f"https://{LOOPBACK}:{port}")
-        assert said in describe_connection_error("the server", caught.value)
+        assert expected_message in describe_connection_error("the server", caught.value)
         nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "expected_message"),
     [
         ({"tls_pinned_key": "sha256//abc"}, "must be sha256// followed by a SHA-256 hash"),
         (
@@ -242,8 +242,8 @@ async def test_untrusted_certificate_error_gives_advice(
         ),
     ],
 )
-def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], said: str) -> None:
-    with pytest.raises(ConfigInvalid, match=said) as caught:
+def test_a_pinned_key_that_would_not_protect_is_refused(flags: dict[str, str], expected_message: str) -> None:
+    with pytest.raises(ConfigInvalid, match=expected_message) as caught:
         read(**{"manager_token": TOKEN, "manager_url": "https://x/api/v1", **flags})
     assert [error.where for error in caught.value.validation_errors] == ["-client.tls-pinned-key"]
 

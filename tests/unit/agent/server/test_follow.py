@@ -26,12 +26,12 @@ class Scene:
 
     answers: list[Any]  # events, or errors to raise
     seen: list[list[Certificate]]  # the result of each list read; the last result repeats
-    asked: list[tuple[float, str]] = attrs.field(factory=list)
+    polls: list[tuple[float, str]] = attrs.field(factory=list)
     woken: list[float] = attrs.field(factory=list)
     sight: ServerListTracker = attrs.field(factory=ServerListTracker)
 
-    async def ask(self, known: str, wait: float) -> CertificateChangeEvent:
-        self.asked.append((trio.current_time() - self.began, known))
+    async def ask(self, known_digest: str, wait: float) -> CertificateChangeEvent:
+        self.polls.append((trio.current_time() - self.began, known_digest))
         if not self.answers:
             await trio.sleep_forever()
         answer = self.answers.pop(0)
@@ -62,7 +62,7 @@ async def test_change_wakes_the_agent_immediately_and_updates_the_digest(
     scene = Scene([change_event(OLD, changed=False), change_event(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(100)
-    assert [digest for _, digest in scene.asked] == [
+    assert [digest for _, digest in scene.polls] == [
         compute_certificates_digest(OLD),
         compute_certificates_digest(OLD),
         compute_certificates_digest(NEW),
@@ -84,22 +84,24 @@ async def test_lagging_node_is_polled_until_it_has_the_change(autojump_clock: Mo
     await scene.play(60)
     assert len(scene.woken) == 3
     assert scene.woken[-1] < 5
-    assert scene.asked[-1][1] == compute_certificates_digest(NEW)
+    assert scene.polls[-1][1] == compute_certificates_digest(NEW)
 
 
 async def test_consecutive_renewals_wake_the_agent_at_a_limited_rate(
     autojump_clock: MockClock,
 ) -> None:
-    kept, woken, sight = [0], list[float](), ServerListTracker()
+    current_version, woken, sight = [0], list[float](), ServerListTracker()
 
     def now() -> list[Certificate]:
-        return [Certificate(owner="alice", issuer="le", domain="a.example", fingerprint=str(kept[0]))]
+        return [Certificate(owner="alice", issuer="le", domain="a.example", fingerprint=str(current_version[0]))]
 
-    async def ask(known: str, wait: float) -> CertificateChangeEvent:
+    async def ask(known_digest: str, wait: float) -> CertificateChangeEvent:
         with trio.move_on_after(wait):
-            while compute_certificates_digest(now()) == known:  # noqa: ASYNC110 virtual time
+            while compute_certificates_digest(now()) == known_digest:  # noqa: ASYNC110 virtual time
                 await trio.sleep(0.1)
-        return CertificateChangeEvent(compute_certificates_digest(now()), compute_certificates_digest(now()) != known)
+        return CertificateChangeEvent(
+            compute_certificates_digest(now()), compute_certificates_digest(now()) != known_digest
+        )
 
     def wake() -> None:
         woken.append(trio.current_time() - began)
@@ -110,7 +112,7 @@ async def test_consecutive_renewals_wake_the_agent_at_a_limited_rate(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch_server_for_changes, ask, sight, wake)
         for _ in range(6):
-            kept[0] += 1
+            current_version[0] += 1
             await trio.sleep(4)
         await trio.sleep(60)
         nursery.cancel_scope.cancel()
@@ -152,7 +154,7 @@ async def test_server_without_events_is_silently_retried_after_an_hour(
 ) -> None:
     scene = Scene([ServerRejectedRequest("404 page not found", 404)] * 2, [OLD])
     await scene.play(7300)
-    assert [at for at, _ in scene.asked] == pytest.approx([0, 3600, 7200])
+    assert [at for at, _ in scene.polls] == pytest.approx([0, 3600, 7200])
     assert scene.woken == []
 
 
@@ -163,15 +165,15 @@ async def test_unreachable_server_is_retried_with_backoff_until_it_recovers(
     scene = Scene([*errors, change_event(NEW)], [NEW])
     scene.sight.record_list_read(OLD)
     await scene.play(1000)
-    pauses = [later - earlier for (earlier, _), (later, _) in zip(scene.asked, scene.asked[1:], strict=False)]
-    assert all(0.5 * min(60, 2**n) <= pause <= min(60, 2**n) for n, pause in enumerate(pauses[:12]))
+    delays = [later - earlier for (earlier, _), (later, _) in zip(scene.polls, scene.polls[1:], strict=False)]
+    assert all(0.5 * min(60, 2**n) <= pause <= min(60, 2**n) for n, pause in enumerate(delays[:12]))
     assert len(scene.woken) == 1
 
 
 async def test_long_poll_that_returns_early_causes_no_busy_loop(autojump_clock: MockClock) -> None:
     request_times: list[float] = []
 
-    async def ask(_known: str, _wait: float) -> CertificateChangeEvent:
+    async def ask(_known_digest: str, _wait: float) -> CertificateChangeEvent:
         request_times.append(trio.current_time())
         return CertificateChangeEvent("d", changed=False)
 
@@ -190,7 +192,7 @@ async def test_agent_watches_its_own_certificates_or_all_on_an_older_server(
     scene.sight.record_list_read([*OLD, other], {"le/a.example"})
     assert scene.sight.followed == ("le/a.example",)
     await scene.play(70)
-    assert [digest for _, digest in scene.asked] == [
+    assert [digest for _, digest in scene.polls] == [
         compute_certificates_digest(OLD),
         compute_certificates_digest(OLD),
         compute_certificates_digest([*OLD, other]),
@@ -202,8 +204,8 @@ async def test_response_from_before_the_first_list_read_is_ignored(autojump_cloc
     other = Certificate(owner="alice", issuer="le", domain="b.example", fingerprint="x")
     sight, requests, woken = ServerListTracker(), [], []
 
-    async def ask(known: str, _wait: float) -> CertificateChangeEvent:
-        requests.append((known, sight.followed))
+    async def ask(known_digest: str, _wait: float) -> CertificateChangeEvent:
+        requests.append((known_digest, sight.followed))
         if len(requests) > 1:
             await trio.sleep_forever()
         sight.record_list_read(

@@ -16,9 +16,9 @@ ONCE = CommonSection(http_client_retry_max=0)
 A, B, C = (f"https://{name}.test:8989/api/v1" for name in "abc")
 
 
-async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: bool = True) -> tuple[str, ...]:
+async def visit(folder: Path, url: str = A, announced: str | None = "", *, verified: bool = True) -> tuple[str, ...]:
     """Return the URLs that an agent knows after a run in which the server announced the given nodes."""
-    headers = {} if told is None else {"Cluster-Nodes": told}
+    headers = {} if announced is None else {"Cluster-Nodes": announced}
     server = httpx.MockTransport(lambda _: httpx.Response(200, json=[], headers=headers))
     async with httpx.AsyncClient(transport=server) as client:
         manager = ServerClient(
@@ -33,15 +33,15 @@ async def visit(folder: Path, url: str = A, told: str | None = "", *, verified: 
 
 async def test_agent_learns_all_nodes_in_the_first_run_and_forgets_removed_nodes(tmp_path: Path) -> None:
     folder = tmp_path / "certificates"
-    assert await visit(folder, told="https://a.test:8989,https://b.test:8989") == (A, B)
-    assert await visit(folder, told=None) == (A, B), "an older server says nothing"
-    assert await visit(folder, told="https://c.test:8989") == (A, C)
+    assert await visit(folder, announced="https://a.test:8989,https://b.test:8989") == (A, B)
+    assert await visit(folder, announced=None) == (A, B), "an older server says nothing"
+    assert await visit(folder, announced="https://c.test:8989") == (A, C)
     assert add_saved_node_urls(folder, (B,)) == (B,), "somebody has configured another server"
-    assert await visit(folder, told="") == (A,), "there is a load balancer now"
+    assert await visit(folder, announced="") == (A,), "there is a load balancer now"
 
 
 @pytest.mark.parametrize(
-    ("url", "told", "verified"),
+    ("url", "announced", "verified"),
     [
         (A, "https://b.test:8989", False),
         ("http://a.test:8989/api/v1", "https://b.test:8989", True),
@@ -49,9 +49,9 @@ async def test_agent_learns_all_nodes_in_the_first_run_and_forgets_removed_nodes
     ],
 )
 async def test_announcements_without_verified_tls_are_ignored(
-    url: str, told: str, verified: bool, tmp_path: Path
+    url: str, announced: str, verified: bool, tmp_path: Path
 ) -> None:
-    assert await visit(tmp_path, url, told, verified=verified) == (url,)
+    assert await visit(tmp_path, url, announced, verified=verified) == (url,)
 
 
 async def test_every_server_is_asked_even_if_there_are_more_than_attempts(tmp_path: Path) -> None:

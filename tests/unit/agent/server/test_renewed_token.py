@@ -24,30 +24,30 @@ class Server:
     """A fake server that accepts some tokens, and requests renewal of the tokens that have a successor."""
 
     following: dict[str, str]
-    known: set[str]
-    asked: list[tuple[str, str]] = attrs.field(factory=list)
+    valid_tokens: set[str]
+    requests: list[tuple[str, str]] = attrs.field(factory=list)
 
     def __call__(self, request: httpx.Request) -> httpx.Response:
         token = request.headers["Authorization"].removeprefix("Bearer ")
-        self.asked.append((request.method, token))
-        if token not in self.known:
+        self.requests.append((request.method, token))
+        if token not in self.valid_tokens:
             return httpx.Response(401, json={"detail": "invalid token"})
         if request.method == "POST":
-            self.known.add(self.following[token])
+            self.valid_tokens.add(self.following[token])
             return httpx.Response(200, json={"token": self.following[token]})
         return httpx.Response(200, json=[], headers={"Token-Renewal": "due"} if token in self.following else {})
 
 
-async def visit(server: Server, kept: RenewedTokenStore, folder: Path | None, given: str = FIRST) -> str:
+async def visit(server: Server, token_store: RenewedTokenStore, folder: Path | None, given: str = FIRST) -> str:
     """Perform the token handling of one run, and return the error message."""
-    token, *earlier = kept.list_tokens(folder, given)
+    token, *earlier = token_store.list_tokens(folder, given)
     async with httpx.AsyncClient(transport=httpx.MockTransport(server)) as client:
         manager = ServerClient(
             ServerConnectionSettings(urls=(URL,), token=token, fallback_tokens=tuple(earlier)), ONCE, client
         )
         await manager.list_certificates()
-        await kept.renew_token_if_due(manager)
-    return kept.save(folder)
+        await token_store.renew_token_if_due(manager)
+    return token_store.save(folder)
 
 
 async def test_renewed_token_is_used_after_a_restart(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ async def test_renewed_token_is_used_after_a_restart(tmp_path: Path) -> None:
     assert await visit(server, RenewedTokenStore(), folder) == ""
     assert RenewedTokenStore().list_tokens(folder, FIRST) == (THIRD, SECOND, FIRST)
     assert await visit(server, RenewedTokenStore(), folder) == ""
-    assert server.asked[-1] == ("GET", THIRD)
+    assert server.requests[-1] == ("GET", THIRD)
 
 
 async def test_copied_folder_grants_no_access_and_a_new_token_takes_precedence(tmp_path: Path) -> None:
@@ -78,10 +78,10 @@ async def test_copied_folder_grants_no_access_and_a_new_token_takes_precedence(t
 async def test_agent_falls_back_to_the_token_that_a_restored_server_accepts(tmp_path: Path) -> None:
     server = Server({FIRST: SECOND}, {FIRST})
     await visit(server, RenewedTokenStore(), tmp_path)
-    server.known = {FIRST}
-    server.asked.clear()
+    server.valid_tokens = {FIRST}
+    server.requests.clear()
     assert await visit(server, RenewedTokenStore(), tmp_path) == ""
-    assert server.asked == [("GET", SECOND), ("GET", FIRST), ("POST", FIRST)]
+    assert server.requests == [("GET", SECOND), ("GET", FIRST), ("POST", FIRST)]
 
 
 async def test_token_that_cannot_be_saved_is_used_reported_and_saved_later(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ async def test_token_that_cannot_be_saved_is_used_reported_and_saved_later(tmp_p
     obstacle = tmp_path / f"{TOKENS_FILE_NAME}.new"
     obstacle.mkdir()
     assert "lost when the agent stops" in await visit(server, store, tmp_path)
-    server.known = {SECOND}
+    server.valid_tokens = {SECOND}
     assert str(obstacle) in await visit(server, store, tmp_path)
     obstacle.rmdir()
     assert await visit(server, store, tmp_path) == ""

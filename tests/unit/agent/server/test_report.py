@@ -23,7 +23,7 @@ from acme_manager.domain.certificate import Certificate
 HERE = InstalledFilesState(
     certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new"
 )
-GONE = InstalledFilesState(certificate=FileState.MISSING, key=FileState.PRESENT, chain=FileState.MISSING)
+FILES_MISSING = InstalledFilesState(certificate=FileState.MISSING, key=FileState.PRESENT, chain=FileState.MISSING)
 WWW = ConfiguredCertificate(domain="www.example.com", issuer="le", check="127.0.0.1:443")
 PRESENT = Certificate(owner="web", issuer="le", domain="www.example.com", fingerprint="new", serial="0a")
 
@@ -44,14 +44,14 @@ def situation(**changes: Any) -> PlanInput:
 class Server(ServerClient):
     """A fake client that records host reports, and optionally fails."""
 
-    def __init__(self, trouble: Exception | None = None) -> None:
+    def __init__(self, error: Exception | None = None) -> None:
         self.taken: list[Mapping[str, Any]] = []
-        self.trouble = trouble
+        self.error = error
 
     async def send_host_report(self, document: Mapping[str, Any]) -> None:
         self.taken.append(document)
-        if self.trouble is not None:
-            raise self.trouble
+        if self.error is not None:
+            raise self.error
 
 
 def test_report_has_installed_and_served_certificates() -> None:
@@ -88,7 +88,7 @@ def test_serial_is_not_guessed_for_a_certificate_unknown_to_the_server(server: A
 def test_report_omits_missing_and_includes_pulled_certificates() -> None:
     pulled = replace(PRESENT, domain="b.example.com", name="b")
     report = build_host_report(
-        "web1", situation(disk={WWW.identity: GONE, "b": HERE}, server={"b": pulled}, record={}), {}, 0.0
+        "web1", situation(disk={WWW.identity: FILES_MISSING, "b": HERE}, server={"b": pulled}, record={}), {}, 0.0
     )
     assert [(certificate.name, certificate.domain) for certificate in report.certificates] == [("b", "b.example.com")]
     told.validate_host_report(report)
@@ -127,15 +127,15 @@ async def test_report_is_sent_on_change_and_hourly() -> None:
 
 
 @pytest.mark.parametrize(
-    ("trouble", "sent", "lines"),
+    ("error", "sent", "lines"),
     [
         (ServerUnavailable("away"), 2, 2),
         (ServerRejectedRequest("no such route", 404), 1, 0),  # a server of the Go original
         (ServerRejectedRequest("too many hosts", 400), 1, 1),
     ],
 )
-async def test_rejected_report_is_harmless(trouble: Exception, sent: int, lines: int) -> None:
-    server, reporter = Server(trouble), HostReportSender()
+async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: int) -> None:
+    server, reporter = Server(error), HostReportSender()
     with structlog.testing.capture_logs() as logs:
         for now in (0, 60):
             await reporter.send_report_if_due(server, told.AgentHostReport(host="a"), now)

@@ -23,15 +23,15 @@ OWN, COMMON = frozenset({PostDeployHook.OWN}), frozenset({PostDeployHook.COMMON}
 
 
 def test_failed_attempts_back_off_up_to_one_day() -> None:
-    now, state, pauses = 0.0, LocalDeploymentState(), []
+    now, state, delays = 0.0, LocalDeploymentState(), []
     for _ in range(2000):
         state = select_due_deployments({"web": state}, now)["web"].without(frozenset(PostDeployHook), now)
         assert select_due_deployments({"web": state}, now) == {}
-        pauses.append(state.next_try - now)
+        delays.append(state.next_try - now)
         now = state.next_try
-    assert pauses[:4] == [240, 480, 960, 1920]
-    assert pauses == sorted(pauses)
-    assert pauses[-1] == 24 * HOUR
+    assert delays[:4] == [240, 480, 960, 1920]
+    assert delays == sorted(delays)
+    assert delays[-1] == 24 * HOUR
 
 
 def test_timestamp_from_a_wrong_clock_causes_no_delay() -> None:
@@ -133,19 +133,19 @@ def test_destination_is_done_when_deployed_and_no_other_certificate_is_served() 
 
 
 def test_backoff_grows_until_served_and_resets_with_the_next_version() -> None:
-    now, pauses, state = NOW, [], NEW
+    now, delays, state = NOW, [], NEW
     for _ in range(20):
         state = (
             state.with_attempt_started(now)
             .delivered(now)
             .with_verification_result("shows the old one", now, serves_other_certificate=True)
         )
-        pauses.append(state.next_try - now)
+        delays.append(state.next_try - now)
         assert state.is_in_backoff(now, destination_responds=True)
         now = state.next_try
         assert not state.is_in_backoff(now, destination_responds=True)
-    assert pauses[:3] == [240, 480, 960]
-    assert pauses[-1] == DAY
+    assert delays[:3] == [240, 480, 960]
+    assert delays[-1] == DAY
     assert (state.of("newer").tries, state.of("newer").has, state.of("newer").stage) == (0, "new", DeliveryStage.DUE)
 
 
@@ -162,14 +162,14 @@ def test_backoff_ends_when_a_device_comes_online_but_not_after_a_login_failure()
 
 
 def test_busy_device_is_retried_hourly_and_other_failures_back_off_further() -> None:
-    pauses = dict[DeliveryFailureCause, float]()
+    delays = dict[DeliveryFailureCause, float]()
     for cause in DeliveryFailureCause:
         state = NEW
         for _ in range(20):
             state = state.with_attempt_started(NOW).failed("no", cause, NOW)
-            pauses[cause] = state.next_try - NOW
+            delays[cause] = state.next_try - NOW
             state = state.with_attempt_started(state.next_try + 1)  # which is a try of its own
-    assert pauses == {
+    assert delays == {
         DeliveryFailureCause.UNKNOWN: DAY,
         DeliveryFailureCause.CREDENTIALS: DAY,
         DeliveryFailureCause.UNAVAILABLE: 3840,

@@ -138,7 +138,7 @@ async def test_certificate_in_a_folder_of_the_first_release_can_be_deleted(host:
     assert host.server.calls == []
     configure_the_last(host)
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == ["shop"]
+    assert list(host.server.stored) == ["shop"]
     assert not (host.certificates / f"{NAME}.crt").exists()
 
 
@@ -149,7 +149,7 @@ async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> No
     (host.certificates / RECORD).write_text(as_written_by(released, host.text(RECORD)))
     configure_the_last(host)
     assert (await host.run()).exit_code == OK
-    assert list(host.server.kept) == ["shop"]
+    assert list(host.server.stored) == ["shop"]
     notes = parse_state_file(host.text(RECORD))
     assert [configuration.certificates for configuration in notes.configurations.values()] == [{"shop"}]
 

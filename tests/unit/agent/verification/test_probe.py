@@ -140,7 +140,7 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
 
 
 @pytest.mark.parametrize(
-    ("protocol", "script", "why"),
+    ("protocol", "script", "reason"),
     [
         (
             "smtp",
@@ -163,17 +163,17 @@ async def test_served_leaf_is_compared_with_the_expected_certificate(protocol: s
         ("", [(b"", b"220 this is no TLS\r\n")], "no TLS"),
     ],
 )
-async def test_probe_failure_gives_the_reason(protocol: str, script: Script, why: str) -> None:
+async def test_probe_failure_gives_the_reason(protocol: str, script: Script, reason: str) -> None:
     server_leaf = leaf()
     async with server(context(server_leaf), script) as at:
         served = await run_probe(at, protocol, pem(server_leaf))
     assert served.is_failure
-    assert why in served.message
+    assert reason in served.message
     assert served.not_after is None
 
 
 @pytest.mark.parametrize(
-    ("protocol", "script", "why"),
+    ("protocol", "script", "reason"),
     [
         ("smtp", [(b"", b"421 4.7.0 too many connections\r\n")], "too many connections"),
         ("imap", [(b"", b"* BYE busy\r\n")], "BYE busy"),
@@ -185,7 +185,7 @@ async def test_probe_failure_gives_the_reason(protocol: str, script: Script, why
     ],
 )
 async def test_probe_of_an_uncooperative_server_is_inconclusive(
-    protocol: str, script: Script, why: str, monkeypatch: pytest.MonkeyPatch
+    protocol: str, script: Script, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if b"never" in script[0]:
         monkeypatch.setattr("acme_manager.agent.verification.probe._GREETING_TIMEOUT_SECONDS", 0.2)
@@ -193,7 +193,7 @@ async def test_probe_of_an_uncooperative_server_is_inconclusive(
         served = await run_probe(at, protocol, pem(leaf()))
     assert served.unverified
     assert not served.is_failure
-    assert why in served.message
+    assert reason in served.message
 
 
 async def test_database_probe_does_not_count_as_an_aborted_connection() -> None:
@@ -354,20 +354,20 @@ async def test_previous_intermediate_is_not_accepted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "asked"),
+    ("name", "expected_sni"),
     [
         ("*.example.test", ["www.example.test", "acme-manager-check.example.test"]),
         ("bücher.test", ["xn--bcher-kva.test"]),
         ("192.0.2.1", [None]),
     ],
 )
-async def test_certificate_name_is_sent_as_sni(name: str, asked: list[str | None]) -> None:
+async def test_certificate_name_is_sent_as_sni(name: str, expected_sni: list[str | None]) -> None:
     served, seen = leaf(name), list[str | None]()
     tls = context(served)
     tls.sni_callback = lambda _, name, __: seen.append(name)
     async with server(tls) as at:
         assert (await run_probe(at, "", pem(served), name)).ok
-    assert seen == asked
+    assert seen == expected_sni
 
 
 async def test_a_server_gets_a_moment_to_reload() -> None:

@@ -101,8 +101,8 @@ async def test_agent_without_certificates_reports_discoveries_until_disabled(
         host.write(f"common: {common}\n")
         ran = await host.run()
         assert ran.exit_code == OK, ran.problems
-        assert len(host.server.found.get("found", ())) == number
-    assert [discovered["program"] for discovered in host.server.found["found"]] == ["nginx"]
+        assert len(host.server.discovery_report.get("found", ())) == number
+    assert [discovered["program"] for discovered in host.server.discovery_report["found"]] == ["nginx"]
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ async def test_verification_and_discovery_are_switched_separately(
     report = host.server.reports[-1]
     assert ("served" in report["certificates"][0]) is verifies
     assert bool(report.get("foreign")) is discovers
-    assert [discovered["program"] for discovered in host.server.found.get("found", ())] == (
+    assert [discovered["program"] for discovered in host.server.discovery_report.get("found", ())] == (
         ["nginx"] if discovers else []
     )
     assert bool(probed_ports) is (verifies or discovers)
@@ -159,7 +159,7 @@ async def test_failed_discovery_without_verification_marks_no_certificate(
     assert (await host.run()).exit_code == OK
     assert host.counted("client_optional_failures_total", task="discovery", reason="error") == 1
     assert not host.server.reports[-1]["certificates"][0].get("unseen")
-    assert not host.server.found, "an incomplete list would make the server forget certificates"
+    assert not host.server.discovery_report, "an incomplete list would make the server forget certificates"
 
 
 async def test_suggested_reload_command_is_quoted_for_any_unit_name(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,24 +36,24 @@ class Host:
     """A host's listeners, and their certificates by port and server name. The empty name is for clients without SNI."""
 
     listeners: list[TcpListener] = attrs.field(factory=list)
-    shown: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
-    asked: list[tuple[int, str]] = attrs.field(factory=list)
+    presented: dict[tuple[int, str], LeafCertificate] = attrs.field(factory=dict)
+    probes: list[tuple[int, str]] = attrs.field(factory=list)
     strict_ports: tuple[int, ...] = ()  # they refuse handshakes for unknown names
     sights: LocalServiceProber = attrs.field(factory=LocalServiceProber)
 
-    def serve(self, service: LocalServiceId, port: int, *processes: int, **shown: LeafCertificate) -> None:
+    def serve(self, service: LocalServiceId, port: int, *processes: int, **presented: LeafCertificate) -> None:
         self.listeners = [
             listener for listener in self.listeners if (listener.service, listener.port) != (service, port)
         ]
         holders = frozenset((process, 0) for process in processes or (7,))
         self.listeners.append(TcpListener(service, service.unit, "127.0.0.1", port, holders))
-        self.shown |= {(port, name.replace("_", ".")): certificate for name, certificate in shown.items()}
+        self.presented |= {(port, name.replace("_", ".")): certificate for name, certificate in presented.items()}
 
-    async def look(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
-        self.asked.append((place.port, name))
-        served = self.shown.get((place.port, name), self.shown.get((place.port, "")))
+    async def probe(self, place: ProbeTarget, name: str, key_type: str = "") -> LeafCertificate:
+        self.probes.append((place.port, name))
+        served = self.presented.get((place.port, name), self.presented.get((place.port, "")))
         if key_type:
-            served = self.shown.get((place.port, f"{name} {key_type}"), served)
+            served = self.presented.get((place.port, f"{name} {key_type}"), served)
         if served is None and place.port in self.strict_ports:
             raise TlsHandshakeRefused("unrecognized name")
         if served is None:
@@ -76,7 +76,7 @@ class Host:
 def host(monkeypatch: pytest.MonkeyPatch) -> Host:
     made = Host()
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: made.listeners)
-    monkeypatch.setattr(services, "fetch_served_certificate", made.look)
+    monkeypatch.setattr(services, "fetch_served_certificate", made.probe)
     return made
 
 
@@ -89,9 +89,9 @@ async def test_outdated_service_is_found_until_it_is_reloaded(host: Host, autoju
     for _ in range(6):
         assert await host.old(www=leaf("www", 2)) == {"www": [993]}
         await trio.sleep(300)
-    host.asked.clear()
+    host.probes.clear()
     assert await host.old(www=leaf("www", 2)) == {"www": [993]}
-    assert host.asked == []  # nothing has changed
+    assert host.probes == []  # nothing has changed
     host.serve(DOVECOT, 993, **{"": leaf("www", 2)})
     assert host.sights.record_file_read(DOVECOT, "www")
     assert await host.old(www=leaf("www", 2)) == {"www": []}
@@ -120,7 +120,7 @@ async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
         await trio.sleep(900)
         await host.old()
     assert [discovered.serial for discovered in host.sights.unmanaged] == ["2"]
-    assert len(host.asked) == 2
+    assert len(host.probes) == 2
 
 
 async def test_web_servers_are_probed_for_all_names_and_other_services_for_files_they_read(host: Host) -> None:
@@ -128,15 +128,15 @@ async def test_web_servers_are_probed_for_all_names_and_other_services_for_files
     host.serve(DOVECOT, 993, **{"": leaf("mail"), "shop": leaf("shop")})
     ours = {name: leaf(name) for name in ("www", "shop", "api", "mail", *(f"other{number}" for number in range(7)))}
     assert await host.old(**ours) == {name: [] for name in ("www", "shop", "api", "mail")}
-    assert [name for port, name in host.asked if port == 993] == [""]
+    assert [name for port, name in host.probes if port == 993] == [""]
     host.sights.record_file_read(DOVECOT, "shop")
     await host.old(**ours)
-    assert (993, "shop") in host.asked
-    host.asked.clear()
+    assert (993, "shop") in host.probes
+    host.probes.clear()
     host.serve(NGINX, 443, 8)  # it has been reloaded
     await host.old(**{name: leaf(name, 2 if name == "api" else 1) for name in ours})
-    assert (443, "api") in host.asked
-    assert (443, "shop") not in host.asked
+    assert (443, "api") in host.probes
+    assert (443, "shop") not in host.probes
 
 
 async def test_name_served_with_the_certificate_of_another_site_is_reported(host: Host) -> None:
@@ -155,7 +155,7 @@ async def test_name_served_with_the_certificate_of_another_site_is_reported(host
 async def test_port_that_may_not_speak_tls_is_not_probed(host: Host, port: int) -> None:
     host.serve(NGINX, port, **{"": leaf("www")})
     assert await host.old(www=leaf("www")) == {}
-    assert host.asked == []
+    assert host.probes == []
 
 
 async def test_newer_unmanaged_certificate_for_a_managed_name_is_foreign(host: Host) -> None:
@@ -181,8 +181,8 @@ async def test_port_without_a_certificate_is_probed_with_backoff(host: Host, aut
     probe_runs = []
     for run in range(40):
         await host.old(www=leaf("www"))
-        probe_runs += [run] * len(host.asked)
-        host.asked.clear()
+        probe_runs += [run] * len(host.probes)
+        host.probes.clear()
         await trio.sleep(300)
     assert probe_runs == [0, 1, 2, 3, 4, 5, 6, 19, 32]
 
@@ -275,14 +275,14 @@ async def test_service_that_insists_on_a_host_name_is_found(host: Host, port: in
     host.strict_ports = (port,)
     host.serve(NGINX, port, **{"www.test": ours})
     assert await faults(host, ours=ours) == {"ours": set()}
-    assert [name for _, name in host.asked if name] == ["www.test"]
+    assert [name for _, name in host.probes if name] == ["www.test"]
 
 
 async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) -> None:
     ours = named(*(f"mail{number}.test" for number in range(100)))
     host.serve(DOVECOT, 993, **{"": ours})
     assert await faults(host, ours=ours) == {"ours": set()}
-    assert len(host.asked) == 11
+    assert len(host.probes) == 11
 
 
 @pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])
@@ -293,7 +293,7 @@ async def test_mysql_without_a_certificate_is_rarely_probed(host: Host, autojump
     for _ in range(12):
         await host.old()
         await trio.sleep(5 * 3600)
-    assert len(host.asked) == probes
+    assert len(host.probes) == probes
     host.serve(mariadb, 3306, 8)  # restarted
     await host.old()
-    assert len(host.asked) == probes + 1
+    assert len(host.probes) == probes + 1

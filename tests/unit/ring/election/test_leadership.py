@@ -437,12 +437,12 @@ def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
         FenceRecord(term=4, holder="node1", voters=("node1",)),
     )
 
-    def read(found: FenceRecord, version: int) -> float:
+    def read(fence_record: FenceRecord, version: int) -> float:
         """Let it read the record when it next does."""
         now = core.next_deadline()
         while core.tick(now) != [ReadFence()]:
             now = core.next_deadline()
-        core.on_fence_read(found, version, now)
+        core.on_fence_read(fence_record, version, now)
         return now
 
     assert core.seconds_until_takeover(0) is None

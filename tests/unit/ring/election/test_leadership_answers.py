@@ -108,15 +108,15 @@ def test_leader_steps_down_for_higher_term_from_node_with_same_storage() -> None
 
 
 def test_resigning_leader_sends_ten_releases_unless_another_node_leads() -> None:
-    for heard in (False, True):
+    for new_leader_seen in (False, True):
         core, life = founder()
         release = SendElectionMessage("node2", LeaseRelease(1, life, ""))
         assert core.resign(1)[2:] == [release]
         times = list[float]()
-        while (now := core.next_deadline()) < math.inf and not (heard and times):
+        while (now := core.next_deadline()) < math.inf and not (new_leader_seen and times):
             assert core.tick(now) == [release]
             times.append(now)
-        if heard:
+        if new_leader_seen:
             core.handle_message("node2", LeaseRenewalRequest(2, 1, 1), 2)
             assert core.tick(2.5) == []
             assert core.tick(2 + CONFIG.lease) == [LeaderChanged(None, 2)]
@@ -152,27 +152,27 @@ def test_a_follower_believes_the_highest_term_until_the_promise_ends() -> None:
 def test_the_named_successor_tries_at_once_and_others_later(
     name: str, successor: str, after_death: float, after_release: float
 ) -> None:
-    for gone, places in ((2, after_death), (1, after_release)):
+    for departed, places in ((2, after_death), (1, after_release)):
         core = node(name)
         core.handle_message("node2", LeaseRenewalRequest(5, 1, 1, promise_ms=2000, successor=successor), 0)
-        if gone == 1:
+        if departed == 1:
             assert core.handle_message("node2", LeaseRelease(5, 1, successor), 1) == [LeaderChanged(None, 5)]
         elif places:
             assert core.tick(2) == [LeaderChanged(None, 5)]
-        assert core.next_deadline() == pytest.approx(gone + CONFIG.candidacy_stagger * places)
+        assert core.next_deadline() == pytest.approx(departed + CONFIG.candidacy_stagger * places)
         assert core.tick(core.next_deadline())[-1] == ReadFence()
 
 
 def test_candidacy_delay_grows_with_failed_attempts_and_rank() -> None:
     for place, name in enumerate(THREE):
-        core, pauses = node(name), list[float]()
+        core, delays = node(name), list[float]()
         for _ in range(6):
             now = core.next_deadline()
             assert core.tick(now) == [ReadFence()]
             assert len(core.on_fence_read(VOTERS, 7, now)) == 2  # it asks the others, who are silent
             core.tick(now + CONFIG.vote_timeout)
-            pauses.append((core.next_deadline() - now - CONFIG.vote_timeout) / CONFIG.candidacy_stagger)
-        assert pauses == pytest.approx([place + 0.5 * 2**number for number in (1, 2, 3, 4, 4, 4)])
+            delays.append((core.next_deadline() - now - CONFIG.vote_timeout) / CONFIG.candidacy_stagger)
+        assert delays == pytest.approx([place + 0.5 * 2**number for number in (1, 2, 3, 4, 4, 4)])
         core.handle_message("node9", LeaseRenewalRequest(5, 1, 1), now + 20)
         core.handle_message("node9", LeaseRelease(5, 1, ""), now + 20)
         assert core.next_deadline() == pytest.approx(now + 20 + CONFIG.candidacy_stagger * (place + 0.5))
@@ -195,8 +195,12 @@ def test_a_vote_is_given_once_and_makes_way_for_the_candidate() -> None:
     assert core.next_deadline() == pytest.approx(CONFIG.lease + CONFIG.candidacy_stagger / 2)
 
 
-@pytest.mark.parametrize(("replaced", "found", "told"), [(False, 9, [9, 9]), (False, 3, []), (True, 3, [0, 0])])
-def test_an_older_record_is_believed_only_if_storage_was_replaced(replaced: bool, found: int, told: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("replaced", "read_version", "sent_versions"), [(False, 9, [9, 9]), (False, 3, []), (True, 3, [0, 0])]
+)
+def test_an_older_record_is_believed_only_if_storage_was_replaced(
+    replaced: bool, read_version: int, sent_versions: list[int]
+) -> None:
     core = node()
     core.takeover_enabled = True
     core.handle_message("node2", LeaseRenewalRequest(4, 1, 1, version=9), 0)
@@ -205,7 +209,7 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(replaced: bool
     core.tick(CONFIG.lease)
     now = core.next_deadline()
     assert core.tick(now) == [ReadFence()]
-    assert [send.message.version for send in core.on_fence_read(VOTERS, found, now)] == told
+    assert [send.message.version for send in core.on_fence_read(VOTERS, read_version, now)] == sent_versions
 
 
 @pytest.mark.parametrize("seed", range(5))

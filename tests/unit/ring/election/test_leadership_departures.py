@@ -96,7 +96,7 @@ def test_two_of_three_that_are_stopped_together_are_removed_before_their_promise
     for name in followers(script):
         script.down.add(name)
         script.statuses[name] = MemberStatus.LEFT
-    script.tell_members()
+    script.notify_members()
     assert script.voters() == (leader,)
     script.run(30)
     assert script.losses() == []

@@ -78,8 +78,8 @@ def test_the_next_term_is_higher_than_all_before_even_if_everyone_restarts() -> 
     assert term_of(script) == term + 1
 
 
-@pytest.mark.parametrize("kept", THREE)
-def test_a_node_that_remembers_later_terms_than_storage_and_the_others_follows_the_next_leader(kept: str) -> None:
+@pytest.mark.parametrize("survivor", THREE)
+def test_a_node_that_remembers_later_terms_than_storage_and_the_others_follows_the_next_leader(survivor: str) -> None:
     script = three()
     old = script.fence, script.version
     replace_leaders(script)
@@ -87,7 +87,7 @@ def test_a_node_that_remembers_later_terms_than_storage_and_the_others_follows_t
     script.away = True
     script.run(30)
     for name in THREE:
-        if name != kept:
+        if name != survivor:
             script.start(name)
     script.run(5)
     script.fence, script.version = old

@@ -124,15 +124,15 @@ STEPS = st.lists(st.tuples(st.sampled_from(["grant", "renew", "release"]), CLAIM
 def test_a_vote_never_breaks_a_promise_that_runs(steps: list[tuple[str, LeaderClaim, float]]) -> None:
     lease_voter, now = voter(), 0.0
     votes: list[LeaderClaim] = []
-    for what, claim, passed in steps:
+    for action, claim, passed in steps:
         now += passed
         before = lease_voter.get_promised_claim(now)
-        if what == "grant" and lease_voter.grant_vote(claim, now):
+        if action == "grant" and lease_voter.grant_vote(claim, now):
             assert before in {None, claim}
             votes += [claim] if before is None else []
-        elif what == "renew" and lease_voter.renew_lease(claim, now, CONFIG.lease):
+        elif action == "renew" and lease_voter.renew_lease(claim, now, CONFIG.lease):
             assert before is None or before == claim or before.term < claim.term
-        elif what == "release":
+        elif action == "release":
             lease_voter.release_promise(claim, now)
             assert lease_voter.get_promised_claim(now) == (None if before == claim else before)
         assert lease_voter.get_promised_claim(now + CONFIG.lease) is None

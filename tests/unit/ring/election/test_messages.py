@@ -37,26 +37,33 @@ def test_messages_round_trip(sender: str, message: Message) -> None:
     assert parse_election_message_untrusted(encode_election_message(sender, message)) == (sender, message)
 
 
-MOST = VoteReply(2**53 - 1, 2**63 - 1, 2**53 - 1, pre_vote=False, granted=True, highest_known_term=2**53 - 1)
+LARGEST_REPLY = VoteReply(2**53 - 1, 2**63 - 1, 2**53 - 1, pre_vote=False, granted=True, highest_known_term=2**53 - 1)
 
 
 def test_a_message_fits_into_any_packet() -> None:
-    assert len(encode_election_message("n" * 63, MOST)) < 200
+    assert len(encode_election_message("n" * 63, LARGEST_REPLY)) < 200
 
 
 def test_oversized_fields_are_a_bad_packet() -> None:
-    longest = "n" * 255
-    for message in (MOST, LeaseRelease(1, 2, longest), LeaseRenewalRequest(1, 2, 3, successor=longest)):
-        assert parse_election_message_untrusted(encode_election_message(longest, message)) == (longest, message)
+    longest_name = "n" * 255
+    for message in (
+        LARGEST_REPLY,
+        LeaseRelease(1, 2, longest_name),
+        LeaseRenewalRequest(1, 2, 3, successor=longest_name),
+    ):
+        assert parse_election_message_untrusted(encode_election_message(longest_name, message)) == (
+            longest_name,
+            message,
+        )
     for field in ("term", "boot_id", "request_number", "highest_known_term"):
         with pytest.raises(BadPacket):
             parse_election_message_untrusted(
-                encode_election_message("n", replace(MOST, **{field: getattr(MOST, field) + 1}))
+                encode_election_message("n", replace(LARGEST_REPLY, **{field: getattr(LARGEST_REPLY, field) + 1}))
             )
     for sender, message in (
-        (longest + "n", MOST),
-        ("n", LeaseRelease(1, 2, longest + "n")),
-        ("n", LeaseRenewalRequest(1, 2, 3, successor=longest + "n")),
+        (longest_name + "n", LARGEST_REPLY),
+        ("n", LeaseRelease(1, 2, longest_name + "n")),
+        ("n", LeaseRenewalRequest(1, 2, 3, successor=longest_name + "n")),
         ("n", LeaseRenewalRequest(1, -2, 3)),
     ):
         with pytest.raises(BadPacket):

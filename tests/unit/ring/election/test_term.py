@@ -40,28 +40,30 @@ def test_renewal_is_sent_to_all_and_resent_to_silent_nodes() -> None:
     term, voter = led(), LeaseVoter(CONFIG, 0)
     peers = members(node3={"status": MemberStatus.DEAD}, node4={}, serf={"capable": False})
 
-    def asked(now: float) -> dict[str, LeaseRenewalRequest]:
+    def due_renewals(now: float) -> dict[str, LeaseRenewalRequest]:
         return {send.to: send.message for send in term.build_due_renewals(voter, peers, now)}
 
-    assert asked(BEGAN) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 1, 7, 2000, ""))
+    assert due_renewals(BEGAN) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 1, 7, 2000, ""))
     assert voter.promise_expires_at == BEGAN + CONFIG.renewal_promise_seconds
-    assert asked(BEGAN + 0.1) == {}
+    assert due_renewals(BEGAN + 0.1) == {}
     again = BEGAN + CONFIG.resend_interval
     assert term.next_deadline() == again
-    assert asked(again) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 2, 7, 2000, ""))
+    assert due_renewals(again) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 2, 7, 2000, ""))
     term.lease.record_promise("node2", 2)
     again += CONFIG.resend_interval
-    assert asked(again) == {
+    assert due_renewals(again) == {
         "node4": LeaseRenewalRequest(5, 8, 3, 7, 2000, "node2")
     }  # node3 is dead, and there is a majority
     term.lease.record_promise("node4", 3)
-    assert asked(BEGAN + CONFIG.renew_interval - 0.1) == {}
+    assert due_renewals(BEGAN + CONFIG.renew_interval - 0.1) == {}
     assert term.next_deadline() == BEGAN + CONFIG.renew_interval
     now = BEGAN + CONFIG.renew_interval
-    assert asked(now) == dict.fromkeys(["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 4, 7, 2000, "node2"))
-    assert asked(now + CONFIG.resend_interval).keys() == {"node2", "node3", "node4"}  # nobody has answered since
+    assert due_renewals(now) == dict.fromkeys(
+        ["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 4, 7, 2000, "node2")
+    )
+    assert due_renewals(now + CONFIG.resend_interval).keys() == {"node2", "node3", "node4"}  # nobody has answered since
     term.lease.record_promise("node2", 4)
-    assert asked(now + 2 * CONFIG.resend_interval).keys() == {"node4"}
+    assert due_renewals(now + 2 * CONFIG.resend_interval).keys() == {"node4"}
 
 
 def test_sole_leader_resends_no_renewals() -> None:
@@ -99,11 +101,11 @@ def test_voter_list_changes_by_one_eligible_name(changes: dict[str, Any], passed
     assert term.propose_next_voter_list(members(**changes), BEGAN + passed) == expected
 
 
-@pytest.mark.parametrize("known", [True, False])
-def test_a_voter_is_dead_once_it_was_gone_for_long_or_is_forgotten(known: bool) -> None:
-    since = BEGAN + 9 if known else BEGAN
+@pytest.mark.parametrize("is_member", [True, False])
+def test_a_voter_is_dead_once_it_was_gone_for_long_or_is_forgotten(is_member: bool) -> None:
+    since = BEGAN + 9 if is_member else BEGAN
     term, end = led(), since + CONFIG.forget_after
-    peers = members(node3={"status": MemberStatus.DEAD, "since": since} if known else None)
+    peers = members(node3={"status": MemberStatus.DEAD, "since": since} if is_member else None)
 
     def voters(now: float, *answered: str) -> tuple[str, ...] | None:
         number = term.lease.register_request(now)

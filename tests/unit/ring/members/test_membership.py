@@ -70,7 +70,7 @@ def test_new_incarnation_alone_is_gossiped_without_event() -> None:
 
 
 @pytest.mark.parametrize(
-    ("vsn", "why"),
+    ("vsn", "reason"),
     [
         (bytes((0, 5, 2, 0, 0, 0)), "its protocol versions are invalid: 0 to 5"),
         (bytes((3, 2, 2, 0, 0, 0)), "its protocol versions are invalid: 3 to 2"),
@@ -84,9 +84,9 @@ def test_new_incarnation_alone_is_gossiped_without_event() -> None:
         ),
     ],
 )
-def test_member_with_incompatible_protocol_is_rejected(vsn: bytes, why: str) -> None:
+def test_member_with_incompatible_protocol_is_rejected(vsn: bytes, reason: str) -> None:
     ring = core()
-    assert ring.handle_message(alive(vsn=vsn), THERE, 0.0) == [MemberClaimRejected("b", why, THERE)]
+    assert ring.handle_message(alive(vsn=vsn), THERE, 0.0) == [MemberClaimRejected("b", reason, THERE)]
     assert status(ring) is None
 
 

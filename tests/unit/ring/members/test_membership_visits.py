@@ -56,10 +56,10 @@ def test_live_members_in_peer_state_are_added_and_gossiped() -> None:
     assert alive("b") in queued(ring)
 
 
-@pytest.mark.parametrize("said", [MemberStatus.DEAD, MemberStatus.SUSPECT])
-def test_dead_member_in_peer_state_becomes_suspect(said: MemberStatus) -> None:
+@pytest.mark.parametrize("peer_status", [MemberStatus.DEAD, MemberStatus.SUSPECT])
+def test_dead_member_in_peer_state_becomes_suspect(peer_status: MemberStatus) -> None:
     ring = knowing(1)
-    ring.merge_remote_state([push(status=said)], 0.0, join=False)
+    ring.merge_remote_state([push(status=peer_status)], 0.0, join=False)
     assert status(ring) is MemberStatus.SUSPECT
 
 
@@ -69,10 +69,10 @@ def test_departed_member_in_peer_state_is_marked_left() -> None:
     assert (status(ring), queued(ring)) == (MemberStatus.LEFT, [dead(by="b")])
 
 
-@pytest.mark.parametrize("said", [MemberStatus.DEAD, MemberStatus.SUSPECT, MemberStatus.LEFT])
-def test_own_earlier_incarnation_in_peer_state_is_superseded(said: MemberStatus) -> None:
+@pytest.mark.parametrize("peer_status", [MemberStatus.DEAD, MemberStatus.SUSPECT, MemberStatus.LEFT])
+def test_own_earlier_incarnation_in_peer_state_is_superseded(peer_status: MemberStatus) -> None:
     ring = core()
-    ring.merge_remote_state([push("a", incarnation=6, status=said, address=HERE)], 0.0, join=True)
+    ring.merge_remote_state([push("a", incarnation=6, status=peer_status, address=HERE)], 0.0, join=True)
     assert (status(ring, "a"), member(ring, "a").incarnation) == (MemberStatus.ALIVE, 7)
 
 
@@ -150,9 +150,9 @@ def test_seeds_are_contacted_immediately_and_retried_with_backoff() -> None:
     exchanges = visits(ring, 0.0, 400)
     assert {visit for _, visit in exchanges} == {StartPushPull(THERE, "", join=True)}  # not ourselves
     times = [when for when, _ in exchanges]
-    pauses = [second - first for first, second in itertools.pairwise(times)]
+    delays = [second - first for first, second in itertools.pairwise(times)]
     assert times[0] == 0.0
-    for pause, expected in zip(pauses, (1, 2, 4, 8, 16, 32, 60, 60), strict=False):
+    for pause, expected in zip(delays, (1, 2, 4, 8, 16, 32, 60, 60), strict=False):
         assert 0.8 * expected <= pause <= 1.2 * expected
 
 

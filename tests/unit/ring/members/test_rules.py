@@ -45,11 +45,11 @@ def test_each_accuser_counts_once_up_to_expected_confirmations() -> None:
 
 
 @pytest.mark.parametrize(
-    ("confirmations", "wanted", "expected"),
+    ("confirmations", "required", "expected"),
     [(0, 2, 24.0), (1, 2, 11.381), (2, 2, 4.0), (0, 0, 4.0), (1, 3, 14.0), (2, 3, 8.15), (9, 3, 4.0)],
 )
-def test_each_confirmation_shortens_the_wait(confirmations: int, wanted: int, expected: float) -> None:
-    assert compute_suspicion_timeout(confirmations, wanted, 4.0, 24.0) == pytest.approx(expected)
+def test_each_confirmation_shortens_the_wait(confirmations: int, required: int, expected: float) -> None:
+    assert compute_suspicion_timeout(confirmations, required, 4.0, 24.0) == pytest.approx(expected)
 
 
 def test_restarted_suspicion_resets_timeout_and_keeps_accusers() -> None:

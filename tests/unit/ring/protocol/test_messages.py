@@ -216,8 +216,8 @@ def test_overstated_list_length_allocates_no_memory() -> None:
 
 def test_one_message_is_a_packet_by_itself_and_the_longest_fit_beside_others() -> None:
     assert encode_compound_packet([b"a"]) == b"a"
-    small, longest = b"\x08s", b"\x08" + bytes(65_534)
-    assert parse_packet_untrusted(encode_compound_packet([longest, small])) == [User(bytes(65_534)), User(b"s")]
+    small, longest_message = b"\x08s", b"\x08" + bytes(65_534)
+    assert parse_packet_untrusted(encode_compound_packet([longest_message, small])) == [User(bytes(65_534)), User(b"s")]
 
 
 def test_a_checksum_is_checked_and_belongs_outermost() -> None:

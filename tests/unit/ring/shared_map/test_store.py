@@ -309,8 +309,8 @@ def test_invalid_entry_list_is_rejected(body: bytes) -> None:
 
 
 def test_largest_allowed_entry_is_accepted() -> None:
-    largest = SharedMapEntry("é" * (MAX_KEY_BYTES // 2), Stamp(2**53 - 1, 2**53 - 1), b"x" * MAX_VALUE_BYTES)
-    assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message([largest])) == [largest]
+    largest_entry = SharedMapEntry("é" * (MAX_KEY_BYTES // 2), Stamp(2**53 - 1, 2**53 - 1), b"x" * MAX_VALUE_BYTES)
+    assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message([largest_entry])) == [largest_entry]
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ class Standby(MemoryFence):
         return await super().read()
 
 
-def troubles(world: World) -> dict[str, str]:
+def storage_errors(world: World) -> dict[str, str]:
     return {name: str(node.ring.storage.error or "") for name, node in world.nodes.items()}
 
 
@@ -102,7 +102,7 @@ def test_rolling_restart_with_different_storage_changes_nothing_until_accepted(k
         await trio.sleep(30)
         assert (other.version, other.identity_version) == before
         assert not any(node.ring.get_leader_name() for node in world.nodes.values())
-        for error in troubles(world).values():
+        for error in storage_errors(world).values():
             assert "the new one" not in error
             assert "memory" not in error  # everybody may read it
             assert f"the cluster's (identity {world.fences.identity.id})" in error
@@ -111,7 +111,7 @@ def test_rolling_restart_with_different_storage_changes_nothing_until_accepted(k
         new = await world.agreed(within=30)
         await until(lambda: other.identity and other.identity.id != world.fences.identity.id, SOON)
         new.ring.put("certificate/a", b"2")  # also where the terms of the new storage are lower
-        await until(lambda: not any(troubles(world).values()), NOTICED)
+        await until(lambda: not any(storage_errors(world).values()), NOTICED)
         await until(lambda: all(node.ring.get("certificate/a") == b"2" for node in world.nodes.values()), SOON)
         await until(lambda: len(new.ring.get_statistics()["voters"]) == 3, SOON)
         late = await restart(world, world.followers()[0], world.fences)
@@ -156,7 +156,7 @@ def test_another_storage_is_accepted_after_the_last_node_with_the_old_one_was_st
         del world.nodes[leader.name]
         await until(lambda: restarted.ring.get_leader_name() is None, SOON)
         await restarted.ring.storage.adopt_storage()
-        await until(lambda: not any(troubles(world).values()) and len(restarted.ring.describe_members()), NOTICED)
+        await until(lambda: not any(storage_errors(world).values()) and len(restarted.ring.describe_members()), NOTICED)
         assert await world.agreed() is restarted
 
     virtually(scenario)
@@ -218,7 +218,7 @@ def test_emptied_storage_stops_leader_and_founds_no_new_cluster() -> None:
         await world.cluster()
         await trio.sleep(SOON)
         restore(world.fences, MemoryFence())
-        await until(lambda: all(troubles(world).values()), NOTICED)
+        await until(lambda: all(storage_errors(world).values()), NOTICED)
         await until(lambda: not any(node.ring.get_leader_name() for node in world.nodes.values()), NOTICED)
         await trio.sleep(60)
         assert (world.fences.fence, world.fences.identity) == (None, None)
@@ -247,13 +247,13 @@ def test_storage_rollback_is_detected_and_leadership_continues(dies: bool, befor
         with trio.fail_after(NOTICED):
             await leader.ring.storage.wait_for_rollback()
         assert await leader.ring.storage.is_rolled_back()
-        assert not any(troubles(world).values())
+        assert not any(storage_errors(world).values())
         leader.ring.storage.acknowledge_rollback()
         assert not await leader.ring.storage.is_rolled_back()
         await change_something(world)
         assert await world.agreed() is leader
         assert not await leader.ring.storage.is_rolled_back()
-        assert not any(troubles(world).values())
+        assert not any(storage_errors(world).values())
 
     virtually(scenario)
 
@@ -317,9 +317,9 @@ def test_records_that_come_and_go_are_not_missed() -> None:
         leader, there = await world.agreed(), set[str]()
         await trio.sleep(SOON)
 
-        async def is_there(key: str, wanted: bool) -> bool:
+        async def is_there(key: str, expected: bool) -> bool:
             await trio.sleep(0.05)
-            return (key in there) is wanted
+            return (key in there) is expected
 
         with trio.move_on_after(25), capture_logs() as logs:
             for key in map(str, itertools.cycle(range(50))):
@@ -344,7 +344,7 @@ def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypat
         await world.start(3)
         await trio.sleep(60)
         assert world.fences.identity is None
-        assert not any(troubles(world).values())
+        assert not any(storage_errors(world).values())
         stranger = await restart(world, world.nodes["n3"], MemoryFence())
         await until(lambda: stranger.ring.storage.error, NOTICED)  # although there is no identity to compare
         await restart(world, stranger, world.fences)
@@ -353,7 +353,7 @@ def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypat
         del world.nodes["n1"]
         await world.agreed()
         await until(lambda: world.fences.identity, SOON)
-        assert not any(troubles(world).values())
+        assert not any(storage_errors(world).values())
 
     virtually(scenario)
 

@@ -75,9 +75,9 @@ async def test_nodes_creating_the_key_concurrently_accept_each_others_cookies() 
         for instance in nodes:
             nursery.start_soon(seal, instance)
     assert len(storage._histories[KEY]) == 1
-    for one in nodes:
+    for peer in nodes:
         for cookie in cookies:
-            assert (await one.sessions.load_session(cookie) or pytest.fail("not opened")).admin
+            assert (await peer.sessions.load_session(cookie) or pytest.fail("not opened")).admin
 
 
 async def test_each_login_creates_a_separate_session() -> None:

@@ -29,7 +29,7 @@ class _Setting:
     def metric(self, name: str) -> float | None:
         return self.registry.get_sample_value(f"acme_manager_{name}")
 
-    async def kept(self) -> list[str]:
+    async def stored_keys(self) -> list[str]:
         return list(await self.world.storage.list("tokens"))
 
 
@@ -53,7 +53,7 @@ async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_histo
         assert at.world.tokens.list_tokens() != [ever]
         await at.worker.report_and_remove_expired()
         assert at.world.tokens.list_tokens() == [ever]
-        assert await at.kept() == [f"tokens/bob/{ever.id}"]
+        assert await at.stored_keys() == [f"tokens/bob/{ever.id}"]
         assert (at.metric("tokens_expired"), at.metric("tokens_removed_total")) == (0, 1)
 
 
@@ -64,7 +64,7 @@ async def test_a_follower_reports_and_removes_nothing() -> None:
         at.world.cluster.leading = False
         for _ in range(2):
             await at.worker.report_and_remove_expired()
-        assert len(await at.kept()) == len(at.world.tokens.list_tokens()) == 1
+        assert len(await at.stored_keys()) == len(at.world.tokens.list_tokens()) == 1
         assert (at.metric("tokens_expired"), at.metric("tokens_removed_total")) == (1, 0)
 
 
@@ -105,7 +105,7 @@ async def test_token_missing_from_storage_is_removed_from_the_map() -> None:
         at.clock.at += timedelta(minutes=1)
         await at.worker.report_and_remove_expired()
         assert at.world.tokens.list_tokens() == []
-        assert len(await at.kept()) == 1, "an undelete must stay possible for what somebody else has deleted"
+        assert len(await at.stored_keys()) == 1, "an undelete must stay possible for what somebody else has deleted"
 
 
 async def test_removal_failure_fails_the_run_but_other_tokens_are_removed() -> None:
@@ -165,7 +165,7 @@ async def test_no_token_is_dropped_during_a_storage_outage() -> None:
         at.world.storage.down = None
         await at.worker.report_and_remove_expired()
         assert at.world.tokens.list_tokens() == []
-        assert await at.kept() == []
+        assert await at.stored_keys() == []
 
 
 async def test_tokens_with_the_reserved_server_name_are_reported_once() -> None:

@@ -205,10 +205,10 @@ def test_change_is_compared_only_with_tokens_for_matching_names(node: Node, monk
     monkeypatch.setattr(
         CertificateAccessFilter, "covers", lambda self, certificate: compared.append(self) or covers(self, certificate)
     )
-    node.keep(one := certificate("www.h7.example"))
+    node.keep(changed := certificate("www.h7.example"))
     assert compared == [digests[7]]
     assert [access for access in digests if node.changes.get_digest(access) != NOTHING] == [digests[7]]
-    assert node.changes.list_visible_certificates(digests[7]) == (one,)
+    assert node.changes.list_visible_certificates(digests[7]) == (changed,)
 
 
 async def test_filtered_wait_ignores_other_certificates(node: Node, autojump_clock: MockClock) -> None:

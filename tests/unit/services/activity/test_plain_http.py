@@ -21,8 +21,8 @@ def on(cluster: SingleNode, clock: MovableClock) -> PlainHttpMonitor:
 async def test_plain_http_callers_of_the_last_day_are_visible_on_every_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    clock, one, two = MovableClock(), SingleNode("one"), SingleNode("two")
-    first, second = on(one, clock), on(two, clock)
+    clock, node_one, node_two = MovableClock(), SingleNode("one"), SingleNode("two")
+    first, second = on(node_one, clock), on(node_two, clock)
     first.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
     clock.at += timedelta(hours=20)
     first.record_caller("10.0.0.9", "", "curl/8.5")
@@ -30,10 +30,10 @@ async def test_plain_http_callers_of_the_last_day_are_visible_on_every_node(
         nursery.start_soon(first.publish_callers_forever)
         await trio.sleep(1)
         nursery.cancel_scope.cancel()
-    published = one.get("member/one/plain")
+    published = node_one.get("member/one/plain")
     assert published is not None
-    two._set("member/one/plain", published)
-    two.describe_members = lambda: [{"name": "one"}, {"name": "two"}]  # type: ignore[method-assign]
+    node_two._set("member/one/plain", published)
+    node_two.describe_members = lambda: [{"name": "one"}, {"name": "two"}]  # type: ignore[method-assign]
     clock.at += timedelta(minutes=1)
     second.record_caller("10.0.0.7", "alice", "acme-manager-client/0.1 extra")
     assert list(map(str, second.recent_callers())) == [

@@ -39,7 +39,7 @@ class Bench:
     findings: IssuerHealthRegistry
     signals: UiChangeNotifier
 
-    async def told(self, since: int, owner: str | None) -> set[str]:
+    async def changed_topics(self, since: int, owner: str | None) -> set[str]:
         return (await self.signals.wait_for_changed_topics(since, owner, 0))[1]
 
 
@@ -63,9 +63,9 @@ async def test_changes_are_signalled_by_topic_to_administrators_and_the_owner() 
         for change, topic in changes:
             since = bench.signals.next_sequence_number()
             change()
-            assert topic in await bench.told(since, None)
-            assert topic in await bench.told(since, "alice")
-            assert await bench.told(since, "bob") == await bench.told(since, "alic") == set()
+            assert topic in await bench.changed_topics(since, None)
+            assert topic in await bench.changed_topics(since, "alice")
+            assert await bench.changed_topics(since, "bob") == await bench.changed_topics(since, "alic") == set()
 
 
 async def test_change_without_an_owner_is_signalled_to_all_viewers() -> None:
@@ -73,9 +73,11 @@ async def test_change_without_an_owner_is_signalled_to_all_viewers() -> None:
         since = bench.signals.next_sequence_number()
         bench.state.tokens.put(ALICE.id, ALICE)
         bench.cluster.put("audit/1", b"{}")
-        assert await bench.told(since, None) == await bench.told(since, "bob") == {"tokens", "audit"}
-        assert await bench.told(bench.signals.next_sequence_number(), None) == set()
-        assert await bench.told(bench.signals.next_sequence_number() + 5, None) == set()
+        assert (
+            await bench.changed_topics(since, None) == await bench.changed_topics(since, "bob") == {"tokens", "audit"}
+        )
+        assert await bench.changed_topics(bench.signals.next_sequence_number(), None) == set()
+        assert await bench.changed_topics(bench.signals.next_sequence_number() + 5, None) == set()
 
 
 async def test_waiter_wakes_on_a_relevant_change_or_at_timeout(
@@ -119,23 +121,23 @@ async def test_members_and_issuers_are_polled_every_second(autojump_clock: MockC
         async with run_in_background(bench.signals.poll_cluster_and_issuers_forever):
             await trio.sleep(3)
             since = bench.signals.next_sequence_number()
-            assert await bench.told(0, None) == set()
+            assert await bench.changed_topics(0, None) == set()
             bench.cluster.more.append({"name": "node-9", "state": "ACTIVE", "voter": True})
             await trio.sleep(1.5)
-            assert await bench.told(since, "bob") == {CLUSTER}
+            assert await bench.changed_topics(since, "bob") == {CLUSTER}
             since = bench.signals.next_sequence_number()
             bench.findings.record_check("le", IssuerUnavailable("away"))
             await trio.sleep(1.5)
-            assert await bench.told(since, None) == {ISSUERS}
+            assert await bench.changed_topics(since, None) == {ISSUERS}
 
 
 async def test_member_update_between_two_polls_is_not_missed() -> None:
     with open_bench() as bench:
         since = bench.signals.next_sequence_number()
         bench.cluster.put("member/node-2/fetches", b"[]")
-        assert await bench.told(since, None) == set()
+        assert await bench.changed_topics(since, None) == set()
         bench.cluster.put("member/node-2/node", b"joining")
-        assert await bench.told(since, "bob") == {CLUSTER}
+        assert await bench.changed_topics(since, "bob") == {CLUSTER}
 
 
 async def test_marks_of_another_process_differ() -> None:

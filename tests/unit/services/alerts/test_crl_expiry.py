@@ -35,8 +35,8 @@ def report(api, *crls, host="gate", **options):
 
 async def crl_alerts(api, owner=None):
     alerts = api.services.alerts
-    found = alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
-    return [alert for alert in found.values() if " CRL " in alert.key]
+    active_alerts = alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
+    return [alert for alert in active_alerts.values() if " CRL " in alert.key]
 
 
 async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days_before_expiry(api, clock):

@@ -67,7 +67,7 @@ class _Node:
     def metric(self, name: str, **labels: str) -> float | None:
         return self.registry.get_sample_value(f"acme_manager_audit_{name}", labels)
 
-    async def shown(self, query: AuditSearchCriteria | None = None, limit: int = 1000) -> list[str]:
+    async def search_results(self, query: AuditSearchCriteria | None = None, limit: int = 1000) -> list[str]:
         page = await self.audit.search(query or AuditSearchCriteria(), limit=limit)
         assert page.complete
         return [entry.object for entry in page.entries]
@@ -116,7 +116,7 @@ async def test_entry_is_visible_and_logged_immediately_and_stored_within_seconds
     async with leader() as node_under_test:
         with structlog.testing.capture_logs() as logged:
             node_under_test.does("one", request_id="r1", source="192.0.2.1")
-        assert await node_under_test.shown() == ["one"]
+        assert await node_under_test.search_results() == ["one"]
         (line,) = [line for line in logged if line["event"] == "audit"]
         assert (line["action"], line["object"], line["request_id"]) == ("token.create", "one", "r1")
         await trio.testing.wait_all_tasks_blocked()
@@ -145,7 +145,7 @@ async def test_pending_entries_stay_in_the_map_during_a_storage_outage(autojump_
         assert any("audit log not stored" in line["event"] and str(line["error"]) == "sealed" for line in logged)
         assert (node_under_test.metric("store_failures_total") or 0) >= 2
         assert node_under_test.metric("entries_waiting") == 1
-        assert await node_under_test.shown() == ["meanwhile", "before"]
+        assert await node_under_test.search_results() == ["meanwhile", "before"]
         node_under_test.storage.down = None
         await trio.sleep(60)
         assert await node_under_test.stored() == ["before", "meanwhile"]
@@ -216,7 +216,7 @@ async def test_entries_stored_without_confirmation_are_not_stored_twice(autojump
         second.does("three")
         await trio.sleep(5)
         assert await second.stored() == ["one", "two", "three"]
-        assert await second.shown() == ["three", "two", "one"]
+        assert await second.search_results() == ["three", "two", "one"]
 
 
 async def test_two_leaders_that_gave_the_same_number_lose_no_entry(autojump_clock: MockClock) -> None:
@@ -233,7 +233,7 @@ async def test_two_leaders_that_gave_the_same_number_lose_no_entry(autojump_cloc
         async with run_in_background(lambda: second.audit(2)):
             await trio.sleep(10)
         assert await second.stored() == ["one", "two", "four", "three"]
-        assert await second.shown() == ["three", "four", "two", "one"]
+        assert await second.search_results() == ["three", "four", "two", "one"]
         assert await second.whole()
 
 
@@ -264,7 +264,7 @@ async def test_log_continues_after_a_full_cluster_restart(autojump_clock: MockCl
         await trio.sleep(5)
         assert await again.stored() == ["one", "two", "three"]
         again.storage.down = StorageUnavailable("sealed")
-        assert await again.shown() == ["three", "two", "one"], "the map shows also what was there before"
+        assert await again.search_results() == ["three", "two", "one"], "the map shows also what was there before"
 
 
 async def test_entries_missing_from_a_restored_snapshot_are_stored_again(autojump_clock: MockClock) -> None:
@@ -341,7 +341,7 @@ async def test_journal_keeps_entries_of_a_node_killed_during_a_storage_outage(
         node_under_test.does("three")
         await trio.sleep(5)
         assert await node_under_test.stored() == ["stored", "one", "bücher", "two", "with room", "three"]
-        assert await node_under_test.shown() == ["three", "with room", "two", "bücher", "one", "stored"]
+        assert await node_under_test.search_results() == ["three", "with room", "two", "bücher", "one", "stored"]
         assert await node_under_test.whole()
     assert not file.exists()
 
@@ -390,7 +390,7 @@ async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(auto
             for source in ("192.0.2.1", "192.0.2.2"):
                 node_under_test.does("", actor="", status=401, source=source, request_id=f"{number}")
         node_under_test.does("done")
-        assert len(await node_under_test.shown()) == 3
+        assert len(await node_under_test.search_results()) == 3
         node_under_test.clock.at += timedelta(minutes=1)
         await trio.sleep(30)
         page = await node_under_test.audit.search(AuditSearchCriteria(action="token.create"), limit=10)
@@ -403,7 +403,7 @@ async def test_a_flood_of_refusals_makes_one_entry_a_minute_for_each_source(auto
         assert node_under_test.metric("entries_total", action="token.create") == 2001
         for number in range(5000):
             node_under_test.does("", actor="", status=401, source=f"2001:db8::{number:x}")
-        assert len(await node_under_test.shown()) <= 5 + 501, "many sources are no way round that"
+        assert len(await node_under_test.search_results()) <= 5 + 501, "many sources are no way round that"
 
 
 async def test_follower_logs_its_entries_and_forwards_them_to_the_leader(
@@ -416,7 +416,7 @@ async def test_follower_logs_its_entries_and_forwards_them_to_the_leader(
             node_under_test.does("refused", status=503)
             node_under_test.audit.record_system_action("config.reload", "config.yml")
         assert [line["object"] for line in logged] == ["one", "refused"]
-        assert await node_under_test.shown() == []
+        assert await node_under_test.search_results() == []
         async with leader(storage=node_under_test.storage) as other:
             await trio.sleep(30)
             assert await other.stored() == ["one"]

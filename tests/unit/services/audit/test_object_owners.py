@@ -10,7 +10,7 @@ from acme_manager.services.audit.log import AuditObjectOwnerResolver
 from tests.unit.services.world import ALICE, World, certificate_params, open_world, token_params
 
 
-def _found(world: World) -> AuditObjectOwnerResolver:
+def _owner_resolver(world: World) -> AuditObjectOwnerResolver:
     return world.audit.owners
 
 
@@ -18,7 +18,7 @@ async def test_existing_and_recently_removed_objects_resolve_to_their_owner() ->
     async with open_world() as world:
         stored = await world.certificates.request(ALICE, certificate_params())
         token, _ = await world.tokens.create_token(token_params(username="bob"))
-        key, owner_of = stored.certificate.id.key, _found(world).owner_of
+        key, owner_of = stored.certificate.id.key, _owner_resolver(world).owner_of
         expected = [
             ("certificate.revoke", key, "alice"),
             ("key.removed", key, "alice"),
@@ -49,7 +49,7 @@ async def test_existing_and_recently_removed_objects_resolve_to_their_owner() ->
 async def test_global_objects_have_no_owner(action: str, object: str) -> None:
     async with open_world() as world:
         await world.certificates.request(ALICE, certificate_params())
-        assert _found(world).owner_of(action, object) == ""
+        assert _owner_resolver(world).owner_of(action, object) == ""
 
 
 async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
@@ -68,7 +68,7 @@ async def test_an_operation_belongs_to_the_only_owner_that_it_selects() -> None:
             (CertificateSelector(all=True), ""),
         ):
             world.state.publish_bulk_operation(attrs.evolve(operation, selector=selector))
-            assert _found(world).owner_of("operation.pause", "1") == owner
+            assert _owner_resolver(world).owner_of("operation.pause", "1") == owner
 
 
 async def test_only_the_last_thousand_removals_are_remembered() -> None:
@@ -77,5 +77,5 @@ async def test_only_the_last_thousand_removals_are_remembered() -> None:
         for token in tokens:
             world.state.tokens.publish(token.id, token)
             world.state.tokens.unpublish(token.id)
-        owners = [_found(world).owner_of("token.revoke", token.id) for token in tokens]
+        owners = [_owner_resolver(world).owner_of("token.revoke", token.id) for token in tokens]
         assert owners == ["", *["alice"] * 1000]

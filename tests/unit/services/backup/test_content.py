@@ -86,8 +86,8 @@ async def saved(storage: MemoryStorage, prefixes: Any = HERE) -> bytes:
     return b"".join(pieces)
 
 
-async def read(content: bytes, found: Any = None) -> BackupReader:
-    reader = BackupReader(found)
+async def read(content: bytes, on_secrets: Any = None) -> BackupReader:
+    reader = BackupReader(on_secrets)
     for first in range(0, len(content), 100):  # lines are cut anywhere
         await reader.feed_chunk(content[first : first + 100])
     return reader
@@ -239,13 +239,13 @@ async def test_restore_removes_nothing_while_a_leader_is_active(
 async def test_secret_moved_during_backup_is_not_lost() -> None:
     storage = Moving(SystemClock())
     await fill(storage, SECRETS)
-    found: dict[str, BackupSecretRecord] = {}
+    backed_up: dict[str, BackupSecretRecord] = {}
 
     async def collect(secrets: Sequence[BackupSecretRecord]) -> None:
-        found.update({secret.key: secret for secret in secrets})
+        backed_up.update({secret.key: secret for secret in secrets})
 
     (await read(await saved(storage), collect)).finish_and_verify()
-    assert found["moved/le/a.example"].versions == SECRETS["tokens/alice/1"]
+    assert backed_up["moved/le/a.example"].versions == SECRETS["tokens/alice/1"]
 
 
 async def test_stale_standby_read_is_repeated() -> None:

@@ -51,7 +51,7 @@ async def test_replace_uses_new_keys_ignores_the_calendar_and_revokes_old_certif
             operation = await operating.start(all=True, revoke=True)
             assert (operation.id, operation.total, operation.state) == ("1", 20, BulkOperationState.RUNNING)
             await trio.sleep(10)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.total, progress.left) == ("done", 20, 0)
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert not {certificate.serial for certificate in before} & {
@@ -73,7 +73,7 @@ async def test_reading_a_finished_operation_caches_nothing(autojump_clock: trio.
         await operating.make(2)
         operations, running = operating.renewing.world.operations, await operating.start(all=True)
         await trio.sleep(10)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert (await operations.get_progress(running)).left == 0
         assert not operations.progress_trackers._trackers
 
@@ -92,7 +92,10 @@ async def test_only_selected_certificates_are_renewed(autojump_clock: trio.abc.C
         serials = [certificate.serial for certificate in operating.certificates if certificate.domain == "1.example"]
         await operating.start("renew", serials=tuple(f"0{serial}".upper() for serial in serials))
         await trio.sleep(10)
-        assert [one.domain for one in operating.certificates if one.renewal_count] == ["0.example", "1.example"]
+        assert [certificate.domain for certificate in operating.certificates if certificate.renewal_count] == [
+            "0.example",
+            "1.example",
+        ]
         assert operating.revoked == []
 
 
@@ -125,7 +128,7 @@ async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_cloc
         state.publish_certificate(theirs)
         await operating.start("replace", serials=("0A:1",))
         await trio.sleep(10)
-        running, progress = await operating.look()
+        running, progress = await operating.get_status()
         assert (running, progress.total, progress.left, progress.waiting_for_host) == ("running", 1, 1, 1)
         assert (
             state.bulk_requirements_for(get_metadata_for_serial(theirs, "a1")).force_reason
@@ -134,7 +137,7 @@ async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_cloc
         assert state.bulk_requirements_for(theirs).force_reason == ""  # that certificate was not selected
         state.publish_certificate(replace(theirs, others=f"a1:1:{until}:replaced"))
         await trio.sleep(10)
-        finished, progress = await operating.look()
+        finished, progress = await operating.get_status()
         assert (finished, progress.done, operating.revoked) == ("done", 1, [])
 
 
@@ -179,7 +182,7 @@ async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojum
         for number, (kind, old, more) in enumerate((("revoke", first, {}), ("replace", second, {"revoke": True})), 1):
             await operating.start(kind, serials=(old.serial,), reason="superseded", **more)
             await trio.sleep(120)
-            finished, progress = await operating.look(str(number))
+            finished, progress = await operating.get_status(str(number))
             assert (finished, progress.total, progress.done) == ("done", 1, 1)
             assert [parse_leaf_certificate(cert).serial for cert, _ in operating.renewing.ca.revoked][number - 1 :] == [
                 old.serial
@@ -207,13 +210,13 @@ async def test_a_ca_that_does_not_revoke_an_earlier_certificate_keeps_the_operat
         await world.certificates.renew(first.id, "a test")
         await operating.start("revoke", serials=(first.serial,))
         await trio.sleep(HOUR)
-        running, progress = await operating.look()
+        running, progress = await operating.get_status()
         assert (running, progress.left, operating.revoked) == ("running", 1, [])
         (present,) = operating.certificates
         assert not world.state.get_renewal_state(present).error  # its own renewal has nothing to do with it
         away = False
         await trio.sleep(DAY)
-        assert ((await operating.look())[0], len(operating.revoked)) == ("done", 1)
+        assert ((await operating.get_status())[0], len(operating.revoked)) == ("done", 1)
 
 
 async def test_unmatched_serial_numbers_are_reported(autojump_clock: trio.abc.Clock) -> None:
@@ -258,7 +261,7 @@ async def test_record_without_an_expiry_is_replaced_too(autojump_clock: trio.abc
         operating.renewing.world.state.publish_certificate(replace(made, expires="", issued_at=0))
         await operating.start("renew", all=True)
         await trio.sleep(10)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert operating.certificates[0].renewal_count == 1
 
 
@@ -273,21 +276,21 @@ async def test_pause_resume_and_abort_apply_immediately_to_unstarted_items(autoj
         await trio.sleep(2.5)
         paused = await operations.change_state("1", BulkOperationState.PAUSED)
         await trio.sleep(1)
-        _, progress = await operating.look()
+        _, progress = await operating.get_status()
         assert 8 <= progress.done < 80
         await trio.sleep(HOUR)
-        assert (await operating.look())[1] == progress
+        assert (await operating.get_status())[1] == progress
         assert paused.compute_running_time(int(1e15)) == 2500
         with pytest.raises(Conflict, match="can't be paused: operation 1 is paused"):
             await operations.change_state("1", BulkOperationState.PAUSED)
         await operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(3.5)
-        assert progress.done < (operating.items("1", "done") or 0) <= (await operating.look())[1].done < 80
+        assert progress.done < (operating.items("1", "done") or 0) <= (await operating.get_status())[1].done < 80
         aborted = await operations.change_state("1", BulkOperationState.ABORTED)
         await trio.sleep(HOUR)
         renewed = sum(certificate.renewal_count for certificate in operating.certificates)
         assert aborted.total - aborted.left <= renewed <= aborted.total - aborted.left + 8
-        assert (await operating.look())[1].left == aborted.left
+        assert (await operating.get_status())[1].left == aborted.left
         with pytest.raises(Conflict, match="can't be resumed: operation 1 is aborted"):
             await operations.change_state("1", BulkOperationState.RUNNING)
         with pytest.raises(BulkOperationNotFound):
@@ -352,7 +355,7 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
         await operations.change_state("1", BulkOperationState.ABORTED)
         await storage.put(where, before.value or {}, expected=before.version + 1)  # Vault's own snapshot
         await operations.sync_with_storage()  # of the next leader
-        assert (await operating.look())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
+        assert (await operating.get_status())[0] == ((await storage.get(where)).value or {})["state"] == "aborted"
         await operating.start(all=True)
         await storage.purge(keys.BULK_OPERATION.build_path("certificates", "2"))  # the snapshot is from before
         await operations.sync_with_storage()
@@ -361,7 +364,7 @@ async def test_aborted_operation_does_not_restart_after_a_storage_restore(autoju
     await restore(backup, restored)
     async with open_operating(storage=restored) as operating:
         await trio.sleep(HOUR)
-        assert (await operating.look())[0] == "paused"
+        assert (await operating.get_status())[0] == "paused"
         assert operating.revoked == []
 
 
@@ -378,11 +381,11 @@ async def test_next_leader_with_a_slow_clock_continues_without_replacing_twice(
         await operating.make(40)
         await operating.start(all=True, revoke=True)
         await trio.sleep(2.5)
-        assert 0 < (await operating.look())[1].left < 40
+        assert 0 < (await operating.get_status())[1].left < 40
     # A map that has seen nothing of it, as after a stop of all nodes; the clock begins at NOW again.
     async with open_operating(storage=storage, ca=ca) as operating:
         await trio.sleep(HOUR)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert len(ca.placed) == 80
         assert operating.revoked == [4] * 40
@@ -406,7 +409,7 @@ async def test_certificate_being_renewed_at_the_start_is_revoked_too(autojump_cl
         await trio.sleep(10)
         assert operating.revoked == [1, 1]
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
 
 
 async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
@@ -437,7 +440,7 @@ async def test_revocation_during_a_renewal_revokes_old_and_new_certificate(
         )
         assert "bulk operation 1 started by a test" in noted["detail"]
         assert operating.certificates == []
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
 
 
 async def test_certificate_pending_revocation_is_not_shown_as_valid(autojump_clock: trio.abc.Clock) -> None:
@@ -464,10 +467,10 @@ async def test_certificate_requested_during_a_revocation_is_not_revoked(
     async with open_operating(run=False) as operating:
         (certificate,) = await operating.make(1)
         await operating.start("revoke", all=True, reason="keyCompromise")
-        assert (await operating.look())[1].left == 1
+        assert (await operating.get_status())[1].left == 1
         await operating.renewing.world.certificates.renew(certificate.id, "a test")
         assert operating.revoked == [1]
-        assert (await operating.look())[1].left == 0
+        assert (await operating.get_status())[1].left == 0
 
 
 async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_replacement(
@@ -493,13 +496,13 @@ async def test_an_order_for_a_key_that_has_leaked_since_does_not_count_as_its_re
         await operating.start(all=True, revoke=True, reason="keyCompromise")
     async with open_operating(storage=storage, ca=ca) as operating:
         await trio.sleep(2 * HOUR)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
         certificates = operating.renewing.world.certificates
         await certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]  # the other one, the host's, and that of the order
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
 
 
 async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
@@ -516,7 +519,7 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
         assert preview.warnings[0].startswith("certificates whose host must generate a new key: 1. Until then")
         await operating.start(**params)
         await trio.sleep(11 * HOUR)  # also beyond its time
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.left, progress.waiting_for_host) == ("running", 1, 1)
         assert operating.items("1", "host") == 1
         host = CertificateId("alice", "test", "host.example")
@@ -531,7 +534,7 @@ async def test_leaked_host_key_is_not_reused_until_the_host_rotates_it(
         await world.certificates.update(ALICE, certificate_params(domain="host.example", csr=csr_for("host.example")))
         await trio.sleep(10)
         assert operating.revoked == [1, 1, 1]
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         view = operating.renewing.plans.describe_renewal(world.state.certificates.get(host.key))  # type: ignore[arg-type]
         assert "new_key_wanted" not in view
 
@@ -565,7 +568,7 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
         await operating.make(3)
         await operating.start(all=True)
         await trio.sleep(2 * HOUR)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.done, progress.failed) == ("running", 2, 1)
         ends_at = progress.estimate_completion_time(
             operating.renewing.world.operations.get_operation("1"), NOW + timedelta(hours=2)
@@ -580,8 +583,8 @@ async def test_failed_item_shows_its_cause_is_retried_and_survives_an_abort(
         operating.renewing.world.state.publish_renewal_state(
             failure.key, operating.renewing.world.state.get_renewal_state(operating.certificates[0])
         )
-        state, kept = await operating.look()
-        assert (state, kept.done, kept.failures) == ("aborted", 2, (failure,))
+        state, final_progress = await operating.get_status()
+        assert (state, final_progress.done, final_progress.failures) == ("aborted", 2, (failure,))
 
 
 @pytest.mark.parametrize(
@@ -607,7 +610,7 @@ async def test_operation_ignores_backoff_from_earlier_failures(
         )
         await operating.start(kind, **params)
         await trio.sleep(2 * 60)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert [certificate.renewal_count for certificate in operating.certificates] == [1] * (kind == "replace")
 
 
@@ -620,14 +623,14 @@ async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_r
         made = await operating.make(30)
         for certificate in made:
             ca.windows[certificate.serial] = quiet
-        for one in made:
-            await operating.renewing.world.certificates.renew(one.id, "so that it has just been renewed")
-        for one in operating.certificates:
-            ca.windows[one.serial] = quiet
+        for certificate in made:
+            await operating.renewing.world.certificates.renew(certificate.id, "so that it has just been renewed")
+        for certificate in operating.certificates:
+            ca.windows[certificate.serial] = quiet
         await trio.sleep(2 * HOUR)
         moved = {certificate.domain for certificate in operating.certificates[:10]}
-        for one in operating.certificates[:10]:
-            ca.windows[one.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
+        for certificate in operating.certificates[:10]:
+            ca.windows[certificate.serial] = replace(quiet, start=NOW - timedelta(days=9), end=NOW - timedelta(days=8))
         preview = await operating.renewing.world.operations.preview_operation(
             BulkOperationKind.REPLACE, OperationParams(ari=True)
         )
@@ -636,7 +639,7 @@ async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_r
         await operating.start(ari=True, revoke=True)
         await trio.sleep(60)
         assert {certificate.domain for certificate in operating.certificates if certificate.renewal_count == 2} == moved
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.total, progress.done) == ("done", 10, 10)
         assert operating.revoked == [4] * 20  # with those that they had replaced
 
@@ -654,7 +657,7 @@ async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(
         away = True
         await operating.start(ari=True)
         await trio.sleep(HOUR)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.total, progress.unasked) == ("running", 0, 1)
         operating.renewing.ca.windows[certificate.serial] = RenewalInfo(
             start=NOW - timedelta(days=2), end=NOW - timedelta(days=1), ask_again=DAY
@@ -662,7 +665,7 @@ async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(
         away = False
         await trio.sleep(2 * HOUR)
         assert operating.certificates[0].renewal_count == 1
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
 
 
 async def test_revocation_operation_deletes_certificates_without_renewing_them(
@@ -683,7 +686,7 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
         await operating.make(12)
         await operating.start("revoke", names=("[0-9].example.", "https://10.*/"), reason="cessationOfOperation")
         await trio.sleep(30)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.done, progress.failed) == ("running", 3, 8)
         assert progress.failures[0].error == "not revoked: the CA is away"
         *selected, _other = sorted(operating.certificates, key=lambda certificate: certificate.domain == "11.example")
@@ -695,12 +698,12 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
         await operating.renewing.world.operations.change_state("1", BulkOperationState.PAUSED)
         away = False
         await trio.sleep(9 * HOUR)
-        assert (await operating.look())[1].done == 3
+        assert (await operating.get_status())[1].done == 3
         await operating.renewing.world.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(2 * HOUR)
-        assert [one.domain for one in operating.certificates] == ["11.example"]
+        assert [certificate.domain for certificate in operating.certificates] == ["11.example"]
         assert operating.revoked == [5] * 11
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert operating.certificates[0].renewal_count == 1  # the operation did not select this certificate
 
 
@@ -718,13 +721,13 @@ async def test_failed_revocation_is_retried_before_the_operation_finishes(
         await operating.make(3)
         await operating.start(all=True, revoke=True)
         await trio.sleep(HOUR)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.left) == ("running", 0)
         assert operating.items("1", "unrevoked") == 3
         away = False
         await trio.sleep(11 * 60)
         assert operating.revoked == [4] * 3
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert {certificate.renewal_count for certificate in operating.certificates} == {1}
         assert await operating.renewing.world.issuing.open_orders.order_records.read_all() == []
 
@@ -810,7 +813,7 @@ async def test_progress_is_recomputed_only_for_changed_certificates(
     async with open_operating(run=False) as operating:
         made = await operating.make(20)
         await operating.start(all=True)
-        assert (await operating.look())[1].left == 20
+        assert (await operating.get_status())[1].left == 20
         evaluated: list[str] = []
         covers = BulkOperation.is_pending_for
 
@@ -825,7 +828,7 @@ async def test_progress_is_recomputed_only_for_changed_certificates(
         )
         state.unpublish_certificate(made[5].id.key)
         state.publish_certificate(replace(made[7], issued_at=made[7].issued_at + 10**6))
-        _, progress = await operating.look()
+        _, progress = await operating.get_status()
         assert (progress.left, progress.failed, [failure.key for failure in progress.failures]) == (
             18,
             1,
@@ -854,10 +857,10 @@ async def test_certificate_deleted_before_its_turn_counts_as_removed(
             await world.storage.purge(f"certificates/{by_hand.key}")
             await world.reconciler.resync()
             await world.removal.delete(by_owner, revoke=False)
-            state, progress = await operating.look(id)
+            state, progress = await operating.get_status(id)
             assert (state, progress.done, progress.left, progress.removed) == ("running", 0, total - 2, 2)
             away = False
             await trio.sleep(HOUR)
-            state, progress = await operating.look(id)
+            state, progress = await operating.get_status(id)
             assert (state, progress.done, progress.left, progress.removed) == ("done", total - 2, 0, 2)
             assert progress.summary == f"{total - 2} of {total} done, 2 deleted in the meantime"

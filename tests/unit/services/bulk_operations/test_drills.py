@@ -72,8 +72,8 @@ async def hosts(**options: object) -> AsyncIterator[Operating]:
                     )
                     send_report(operating, present, f"web-{domain[0]}")
 
-            for one in made[:-1]:
-                nursery.start_soon(follow, one.domain)
+            for certificate in made[:-1]:
+                nursery.start_soon(follow, certificate.domain)
             yield operating
             nursery.cancel_scope.cancel()
 
@@ -85,7 +85,7 @@ async def test_result_has_first_median_and_last_time_and_lists_the_offline_host(
         drill = await operating.start(all=True, share=100)
         await trio.sleep(1000)
         operations = operating.renewing.world.operations
-        assert (drill.total, (await operating.look())[0], operations.drills.compute_outcome(drill).reached) == (
+        assert (drill.total, (await operating.get_status())[0], operations.drills.compute_outcome(drill).reached) == (
             10,
             "running",
             9,

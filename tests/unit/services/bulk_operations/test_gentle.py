@@ -73,7 +73,7 @@ async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
                 assert {get_key_type(certificate) for certificate in changed if not certificate.name} == {"ec256"}
         assert max(before - after for before, after in pairwise(there)) < 15
         await trio.sleep(PART)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert [certificate.name for certificate in operating.certificates if get_key_type(certificate) == OLD] == [
             "client",
             "host",
@@ -103,7 +103,7 @@ async def test_next_leader_continues_and_a_pause_causes_no_burst(
         await trio.sleep(60)
         assert left(operating) > there - 5
         await trio.sleep(PART + 60)
-        assert (left(operating), (await operating.look())[0]) == (0, "done")
+        assert (left(operating), (await operating.get_status())[0]) == (0, "done")
 
 
 async def test_gradual_replacement_respects_renewal_hours_by_default(autojump_clock: trio.abc.Clock) -> None:
@@ -150,8 +150,8 @@ async def test_operation_stays_open_until_host_reports_are_loaded(
         await operating.make(1)
         await operating.start(all=True)
         await trio.sleep(600)
-        assert (await operating.look())[0] == BulkOperationState.RUNNING
+        assert (await operating.get_status())[0] == BulkOperationState.RUNNING
         with operating.renewing.world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
             pass
         await trio.sleep(600)
-        assert (await operating.look())[0] == BulkOperationState.DONE
+        assert (await operating.get_status())[0] == BulkOperationState.DONE

@@ -41,7 +41,7 @@ async def test_certificates_move_once_stay_there_and_keep_their_addresses(autoju
         second.now = first.now
         await operating.start("move", issuers=["test"], to="second")
         await trio.sleep(10)
-        state, progress = await operating.look()
+        state, progress = await operating.get_status()
         assert (state, progress.total, progress.left) == ("done", 5, 0)
         moved = operating.certificates
         assert [certificate.id for certificate in moved] == [certificate.id for certificate in before]
@@ -102,7 +102,7 @@ async def test_failure_never_falls_back_to_the_old_ca(autojump_clock: trio.abc.C
         await operating.make(1)
         await operating.start("move", all=True, to="second")
         await trio.sleep(10)
-        _, progress = await operating.look()
+        _, progress = await operating.get_status()
         assert (progress.left, progress.failed, len(operating.renewing.ca.placed)) == (1, 1, 1)
         await trio.sleep(DAY)
         assert operating.certificates[0].issued_by == "second"
@@ -121,14 +121,14 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
         alone = attrs.evolve(before.issuers["test"], fallback=())
         settings.apply_config(attrs.evolve(before, issuers={"test": alone}))
         await trio.sleep(120)
-        assert (await operating.look())[0] == "paused"
+        assert (await operating.get_status())[0] == "paused"
         await world.certificates.renew(FIRST, "it is due")
         assert len(operating.renewing.ca.placed) == 2
 
         settings.apply_config(before)
         await world.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(10)
-        assert (await operating.look())[0] == "done"
+        assert (await operating.get_status())[0] == "done"
         assert operating.certificates[0].issued_by == "second"
 
 

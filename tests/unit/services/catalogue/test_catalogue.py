@@ -25,10 +25,10 @@ from tests.unit.services.world import NOW
 
 HOUR = timedelta(hours=1)
 FINE, OTHERS = certificate("fine.example"), certificate("b.example", "bob", issuer="other")
-GONE = certificate("gone.example", age=100)
+EXPIRED = certificate("gone.example", age=100)
 MANY = (
     FINE,
-    GONE,
+    EXPIRED,
     OTHERS,
     certificate("www.example", labels="team=web,env=prod", encryption="RSA-2048", dns_challenge="own"),
     certificate("db.example", labels="team=data", san="DB2.example", age=65, renewal_days="7"),
@@ -158,7 +158,7 @@ async def test_simultaneous_attempts_sort_identically_on_every_node() -> None:
 
 async def test_overview_lists_failures_upcoming_renewals_and_running_orders() -> None:
     late = certificate("late.example", age=75)
-    with open_catalogue(FINE, GONE, late, certificate("next.example", age=50)) as shelf:
+    with open_catalogue(FINE, EXPIRED, late, certificate("next.example", age=50)) as shelf:
         shelf.fail(FINE)
         shelf.attempt(late.id.key, "running", steps=[{"step": "ordered", "at": "2026-11-24T12:00:00Z"}])
         shelf.attempt("alice/le/new.example", "failed", error="the CA refuses it")
@@ -329,7 +329,7 @@ async def test_catalogue_is_built_on_first_use_and_then_updated_in_the_backgroun
             await trio.sleep(100)
             assert not shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)
             await shelf.catalogue.build_overview(ALL_CERTIFICATES)
-            shelf.keep(GONE)
+            shelf.keep(EXPIRED)
             await trio.sleep(2)
             assert [row.code for row in shelf.catalogue._rows.list_visible_rows(ALL_CERTIFICATES)] == [
                 ConditionCode.UNSEEN,

@@ -343,13 +343,13 @@ async def test_compromised_key_is_refused_for_every_requester() -> None:
         ):
             await world.certificates.request(ALICE, params)
         await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
-        for ask, one in (
+        for ask, argument in (
             (world.certificates.request, certificate_params(csr=csr_for("example.com", key=key))),
             (world.certificates.update, certificate_params(csr=csr_for("example.com", key=key), name="other")),
         ):
             with pytest.raises(InvalidRequest, match="revoked for keyCompromise"):
-                await ask(ALICE, one)
-            findings = await preflight(world).check_request(ALICE, one)
+                await ask(ALICE, argument)
+            findings = await preflight(world).check_request(ALICE, argument)
             assert [
                 result.detail
                 for result in findings

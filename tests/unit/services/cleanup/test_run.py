@@ -284,16 +284,16 @@ async def test_unresponsive_ca_is_contacted_once_per_run_and_blocks_nothing() ->
         domain = f"w{number}.example.com"
         at = f"certificates/alice/test/{domain}"
         await put(storage, at, secret(-30, domain=domain), secret(5, domain=domain), secret(60, domain=domain))
-    async with open_cleaning(storage, before=before) as it:
+    async with open_cleaning(storage, before=before) as cleaning:
         with capture_logs() as logs:
-            await it.cleanup.run_once()
+            await cleaning.cleanup.run_once()
         assert len(steps) <= 4  # a few secrets are scanned concurrently
-        assert it.counted("failed") + it.counted("skip") == 9
-        assert it.counted("destroy") == 9
+        assert cleaning.counted("failed") + cleaning.counted("skip") == 9
+        assert cleaning.counted("destroy") == 9
         line = next(entry for entry in logs if entry["event"] == "cleanup done")
         assert (line["secrets"], line["destroy"], line["revoke"], line["keep"]) == (9, 9, 0, 9)
         again = len(steps)
-        await it.cleanup.run_once()
+        await cleaning.cleanup.run_once()
         assert len(steps) > again
 
 

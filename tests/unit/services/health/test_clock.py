@@ -58,10 +58,10 @@ class Site:
             else self.clock.certainly_passed_time() + self.storage_ahead
         )
 
-    def says(self, name: str, ahead: timedelta = timedelta()) -> None:
+    def publish_time(self, name: str, ahead: timedelta = timedelta()) -> None:
         self.cluster._set(f"member/{name}/clock", b"%d" % (self.clock.certainly_passed_time() + ahead).timestamp())
 
-    async def look(self) -> str | None:
+    async def check_clock(self) -> str | None:
         await trio.sleep(10)
         return (await self.watch.check_clock_skew()).get("clock")
 
@@ -69,57 +69,57 @@ class Site:
 async def test_synchronized_clocks_do_not_appear_in_readiness(autojump_clock: MockClock) -> None:
     site = Site(storage_ahead=timedelta(seconds=3))
     for _ in range(20):
-        site.says("n2", timedelta(seconds=-20))
-        assert await site.look() is None
+        site.publish_time("n2", timedelta(seconds=-20))
+        assert await site.check_clock() is None
     assert len(site.clock.compared) == 2
 
 
 async def test_alert_names_the_skewed_clocks_and_their_offsets(autojump_clock: MockClock) -> None:
     site = Site(storage_ahead=timedelta())
-    await site.look()
+    await site.check_clock()
     site.clock.ahead = YEAR
     with capture_logs() as lines:
-        await site.look()
+        await site.check_clock()
     [line] = lines
     assert (line["log_level"], line["jump"]) == ("warning", "12 months ahead")
-    message = await site.look()
+    message = await site.check_clock()
     assert message == "this node's clock is 12 months ahead of the clock of storage"
     for _ in range(2):
-        site.says("n2")
-        site.says("n3")
-        message = await site.look()
+        site.publish_time("n2")
+        site.publish_time("n3")
+        message = await site.check_clock()
     assert message is not None
     assert "ahead of the clock of storage, and 12 months ahead of the clock of n2" in message
     site.clock.ahead = timedelta()
-    await site.look()
-    assert await site.look() is None
+    await site.check_clock()
+    assert await site.check_clock() is None
 
 
 async def test_times_published_before_startup_or_suspend_are_not_compared(autojump_clock: MockClock) -> None:
     site = Site()
-    site.says("n2", -YEAR)
-    assert [await site.look() for _ in range(3)] == [None] * 3
-    site.says("n2")
-    assert [await site.look() for _ in range(3)] == [None] * 3
+    site.publish_time("n2", -YEAR)
+    assert [await site.check_clock() for _ in range(3)] == [None] * 3
+    site.publish_time("n2")
+    assert [await site.check_clock() for _ in range(3)] == [None] * 3
     site.clock.ahead = timedelta(days=29)  # a sleep: the others have gone on, too
-    assert [await site.look() for _ in range(3)] == [None] * 3
-    site.says("n2", timedelta(days=29))
-    assert await site.look() is None
-    site.says("n2")
-    assert "29 days ahead of the clock of n2" in (await site.look() or "")
+    assert [await site.check_clock() for _ in range(3)] == [None] * 3
+    site.publish_time("n2", timedelta(days=29))
+    assert await site.check_clock() is None
+    site.publish_time("n2")
+    assert "29 days ahead of the clock of n2" in (await site.check_clock() or "")
 
 
 async def test_silent_node_is_no_longer_compared(autojump_clock: MockClock) -> None:
     site = Site()
     for _ in range(2):
-        site.says("n2", YEAR)
-        message = await site.look()
+        site.publish_time("n2", YEAR)
+        message = await site.check_clock()
     assert "12 months behind the clock of n2" in (message or "")
     await trio.sleep(200)
-    assert await site.look() is None
+    assert await site.check_clock() is None
     for nonsense in (b"", b"soon", b"9" * 40):
         site.cluster._set("member/n2/clock", nonsense)
-        assert await site.look() is None
+        assert await site.check_clock() is None
 
 
 async def test_time_is_published_every_minute_and_a_jump_wakes_waiters(
@@ -128,9 +128,9 @@ async def test_time_is_published_every_minute_and_a_jump_wakes_waiters(
     site, wakeups = Site(), []
     with site.cluster.watch("member/alone/clock", lambda _key, value: wakeups.append(value)):
         for _ in range(13):
-            await site.look()
+            await site.check_clock()
     assert len(wakeups) == 3
     assert site.jumps == []
     site.clock.ahead = timedelta(days=2)
-    await site.look()
+    await site.check_clock()
     assert len(site.jumps) == 1

@@ -202,10 +202,10 @@ async def test_orders_for_one_name_take_turns_and_none_waits_for_ever(autojump_c
     tls, seen = TlsAlpnSolver(shared := SingleNode(), lambda: True), []
 
     async def order(name: str, *names: str) -> None:
-        async with tls.present([trace(one, name) for one in names]):
+        async with tls.present([trace(domain, name) for domain in names]):
             await trio.sleep(1)
             seen.append(
-                {value.decode() for _, value in shared.items("tls-alpn/")} >= {f"{one} {name}" for one in names}
+                {value.decode() for _, value in shared.items("tls-alpn/")} >= {f"{domain} {name}" for domain in names}
             )
 
     with trio.fail_after(10):

@@ -136,7 +136,7 @@ async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_t
 async def test_map_is_corrected_from_storage() -> None:
     async with open_world() as world:
         remaining = await world.certificates.request(ALICE, certificate_params())
-        gone = await world.certificates.request(ALICE, certificate_params(name="gone"))
+        deleted_certificate = await world.certificates.request(ALICE, certificate_params(name="gone"))
         deleted = await world.certificates.request(ALICE, certificate_params(name="deleted"))
         await world.storage.purge("certificates/alice/gone")
         await world.storage.delete("certificates/alice/deleted")
@@ -151,7 +151,7 @@ async def test_map_is_corrected_from_storage() -> None:
             "77"
         ]
         assert (await world.certificates.get(remaining.certificate.id)).cert == "PEM"
-        for lost in (gone, deleted):
+        for lost in (deleted_certificate, deleted):
             with pytest.raises(CertificateNotFound):
                 await world.certificates.get(lost.certificate.id)
         assert world.tokens.list_tokens() == []
@@ -215,12 +215,12 @@ async def test_request_during_a_throttled_resync_waits_for_one_shared_fast_resyn
             await trio.sleep(1)
             return await get(key, version)
 
-        async def compare(*, gently: bool = False) -> None:
-            results.append(await world.reconciler.resync(throttled=gently))
+        async def compare(*, throttled: bool = False) -> None:
+            results.append(await world.reconciler.resync(throttled=throttled))
 
         monkeypatch.setattr(world.storage, "get", slowly)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: compare(gently=True))
+            nursery.start_soon(lambda: compare(throttled=True))
             await trio.sleep(20)  # a third of it would take as long
             assert world.reconciler.get_resync_progress() == {
                 "certificates compared so far": 7,

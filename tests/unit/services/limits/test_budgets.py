@@ -95,8 +95,8 @@ def node() -> Iterator[Node]:
 
 
 def limited(detail: str, retry_after: float | None = None, **problem: object) -> IssuerRateLimited:
-    told = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", detail, 429, **problem)  # type: ignore[arg-type]
-    return IssuerRateLimited(detail, told, retry_after)
+    document = AcmeProblemDocument("urn:ietf:params:acme:error:rateLimited", detail, 429, **problem)  # type: ignore[arg-type]
+    return IssuerRateLimited(detail, document, retry_after)
 
 
 def failed(code: str, identifier: str = "", *more: AcmeProblemDocument) -> IssuanceFailed:
@@ -358,7 +358,7 @@ def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkey
     monkeypatch.setattr(module, "_MAX_ENTRIES_PER_ISSUER", 10)
     node.orders(100, *(f"{number}.example" for number in range(2)))
     node.refused("a.example", error=limited("slow down", 600.0))
-    known = {
+    expected_entries = {
         key: at for key, at in node.budgets.get_ledger("le").items() if not key.startswith("certificates_per_set/")
     }
     for number in range(20):
@@ -366,7 +366,7 @@ def test_mass_renewal_evicts_neither_pauses_nor_account_usage(node: Node, monkey
     node.clock.forward(60)
     node.budgets.spend("le", order("last.example", renewal=True, ari=True))
     assert len(node.budgets.get_ledger("le")) == 11
-    assert known.items() <= node.budgets.get_ledger("le").items()
+    assert expected_entries.items() <= node.budgets.get_ledger("le").items()
     assert node.wait("a.example")[0] == 540
 
 

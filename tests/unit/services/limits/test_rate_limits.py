@@ -38,10 +38,12 @@ class _Setting:
     def limits(self) -> OrderRateLimiter:
         return self.world.rate_limits
 
-    def order(self, wanted: Certificate = CERTIFICATE, fails: Exception | None = None, *, placed: bool = True) -> None:
-        with self.limits.counting_order(ALICE, wanted):
+    def order(
+        self, certificate: Certificate = CERTIFICATE, fails: Exception | None = None, *, placed: bool = True
+    ) -> None:
+        with self.limits.counting_order(ALICE, certificate):
             if placed:
-                self.world.progress.publish_step(wanted.id, IssuanceStep.PRESENTED)
+                self.world.progress.publish_step(certificate.id, IssuanceStep.PRESENTED)
             if fails is not None:
                 raise fails
 

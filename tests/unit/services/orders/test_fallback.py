@@ -369,12 +369,14 @@ async def test_error_suggests_a_firewall_that_blocks_some_ca_validators(challeng
     assert ("no firewall or geo-blocking" in str(caught.value)) is about_firewalls
 
 
-@pytest.mark.parametrize(("left", "asked", "expected"), [(8, True, True), (7, True, False), (8, False, False)])
-async def test_error_suggests_stale_dns_records(left: int, asked: bool, expected: bool) -> None:
+@pytest.mark.parametrize(
+    ("left", "ask_authoritative", "expected"), [(8, True, True), (7, True, False), (8, False, False)]
+)
+async def test_error_suggests_stale_dns_records(left: int, ask_authoritative: bool, expected: bool) -> None:
     message = "Incorrect TXT record (and more) found at _acme-challenge.example.com"
     ca = MemoryCa(refusing(AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized", message)))
     lookup = MemoryLookup({"_acme-challenge.example.com TXT": [f'"{number}"' for number in range(left)]})
-    lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=asked)  # type: ignore[method-assign]
+    lookup.get_query_settings = lambda _name: DnsConfig(ask_authoritative=ask_authoritative)  # type: ignore[method-assign]
     async with open_world(ca=ca, lookup=lookup) as world:
         with pytest.raises(IssuanceFailed) as caught:
             await world.certificates.request(ALICE, certificate_params(dns_challenge="kvring"))

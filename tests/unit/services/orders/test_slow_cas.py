@@ -193,12 +193,12 @@ class Careless(MemoryCa):
 
     def __init__(self, takes: float) -> None:
         super().__init__()
-        self.takes, self.told = takes, dict[str, list[float]]()
+        self.takes, self.answered_at = takes, dict[str, list[float]]()
         self.solver = OneByOne()
 
     def lacks(self, name: str) -> str:
         """Return the reason why a name is not valid yet."""
-        answer_times = self.told.get(name, [])
+        answer_times = self.answered_at.get(name, [])
         return (
             "a word" if len(answer_times) < 2 else "time" if trio.current_time() < answer_times[1] + self.takes else ""
         )
@@ -222,7 +222,7 @@ class Careless(MemoryCa):
     async def answer_challenges(self, order: CaOrder, challenges: Sequence[Challenge], deadline: float) -> CaOrder:
         for challenge in challenges:
             assert challenge.authorization in {trace["name"] for trace in self.solver.visible}
-            self.told.setdefault(challenge.authorization, []).append(trio.current_time())
+            self.answered_at.setdefault(challenge.authorization, []).append(trio.current_time())
         return replace(order, answered=True)
 
     async def poll_order(self, order: CaOrder, deadline: float) -> CaOrder:
@@ -241,7 +241,10 @@ async def test_conflicting_challenges_are_presented_sequentially(
             await world.certificates.request(ALICE, certificate_params(dns_challenge="slow", san="a.example"))
         await world.certificates.wait_for_order(EXAMPLE)
         assert world.certificates.get_metadata(EXAMPLE).serial
-    assert {name: len(answer_times) for name, answer_times in ca.told.items()} == {"example.com": 2, "a.example": 2}
+    assert {name: len(answer_times) for name, answer_times in ca.answered_at.items()} == {
+        "example.com": 2,
+        "a.example": 2,
+    }
     assert 2 * (15 + takes) <= elapsed() < 2.3 * (20 + takes)
 
 

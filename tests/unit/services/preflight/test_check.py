@@ -82,11 +82,11 @@ class PreflightSetup:
     dns: DnsSolverFactory
     ready: PreflightChecker
 
-    async def found(self, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
+    async def run_checks(self, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
         return await self.ready.check_request(caller, certificate_params(**changes))
 
     async def about(self, check: str, *, caller: Any = ALICE, **changes: Any) -> list[PreflightResult]:
-        return [result for result in await self.found(caller=caller, **changes) if result.check == check]
+        return [result for result in await self.run_checks(caller=caller, **changes) if result.check == check]
 
     async def only(self, check: str, **changes: Any) -> PreflightResult:
         (result,) = await self.about(check, **changes)
@@ -109,13 +109,13 @@ async def open_preflight(**changes: Any) -> AsyncIterator[PreflightSetup]:
 
 
 @pytest.fixture
-async def look() -> AsyncIterator[PreflightSetup]:
+async def preflight_setup() -> AsyncIterator[PreflightSetup]:
     async with open_preflight() as opened:
         yield opened
 
 
-async def test_valid_request_passes_every_check(look: PreflightSetup) -> None:
-    results = await look.found(domain="www.open.test", dns_challenge="zoned")
+async def test_valid_request_passes_every_check(preflight_setup: PreflightSetup) -> None:
+    results = await preflight_setup.run_checks(domain="www.open.test", dns_challenge="zoned")
     verdicts = {result.check: result.ok for result in results}
     assert verdicts.pop("dns-01") is False  # www.open.test is in no zone of the provider
     assert set(verdicts) == {
@@ -125,10 +125,10 @@ async def test_valid_request_passes_every_check(look: PreflightSetup) -> None:
     assert set(verdicts.values()) == {True}
 
 
-async def test_dnssec_failure_is_reported_once_with_advice(look: PreflightSetup) -> None:
-    assert await look.about("dnssec") == []
-    look.lookup.bogus = {"example.com", "www.example.com"}
-    result = await look.only("dnssec", san="www.example.com, *.example.com, example.org")
+async def test_dnssec_failure_is_reported_once_with_advice(preflight_setup: PreflightSetup) -> None:
+    assert await preflight_setup.about("dnssec") == []
+    preflight_setup.lookup.bogus = {"example.com", "www.example.com"}
+    result = await preflight_setup.only("dnssec", san="www.example.com, *.example.com, example.org")
     assert (result.ok, result.detail) == (
         False,
         "example.com, www.example.com: the resolver rejects the DNSSEC signatures",
@@ -136,8 +136,8 @@ async def test_dnssec_failure_is_reported_once_with_advice(look: PreflightSetup)
     assert "correct the DS record" in result.remedy
 
 
-async def test_one_invalid_name_does_not_hide_results_of_others(look: PreflightSetup) -> None:
-    results = await look.found(
+async def test_one_invalid_name_does_not_hide_results_of_others(preflight_setup: PreflightSetup) -> None:
+    results = await preflight_setup.run_checks(
         domain="example.com", san="no..name, also_bad-, www.example.com", labels="1x=1", name="../x"
     )
     details = [result.detail for result in results if result.check == "names"]
@@ -148,42 +148,42 @@ async def test_one_invalid_name_does_not_hide_results_of_others(look: PreflightS
     assert [result.ok for result in results if result.check == "caa"] == [False]
 
 
-async def test_likely_typo_of_an_existing_domain_is_flagged(look: PreflightSetup) -> None:
+async def test_likely_typo_of_an_existing_domain_is_flagged(preflight_setup: PreflightSetup) -> None:
     result = {"domain": "www.exmaple.com", "san": "192.0.2.1 a.test"}
-    assert [result.ok for result in await look.about("names", **result)] == [True]
-    await look.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
-    _, doubt = await look.about("names", **result)
+    assert [result.ok for result in await preflight_setup.about("names", **result)] == [True]
+    await preflight_setup.world.certificates.request(ALICE, certificate_params(domain="shop.example.com"))
+    _, doubt = await preflight_setup.about("names", **result)
     assert (doubt.ok, doubt.detail) == (
         None,
         "you have no certificates in the domain of www.exmaple.com yet: did you mean www.example.com?",
     )
-    assert [one.ok for one in await look.about("names", domain="new.example.com")] == [True]
+    assert [result.ok for result in await preflight_setup.about("names", domain="new.example.com")] == [True]
     bob = attrs.evolve(ALICE, username="bob")
-    assert len(await look.about("names", caller=bob, **result)) == 1, "others' domains are not shown"
+    assert len(await preflight_setup.about("names", caller=bob, **result)) == 1, "others' domains are not shown"
 
 
-async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(look: PreflightSetup) -> None:
+async def test_token_allow_lists_are_checked_separately_for_issuer_and_names(preflight_setup: PreflightSetup) -> None:
     narrow = attrs.evolve(ALICE, issuers=("other",), domains=("*.example.org",))
-    results = await look.about("allowed", caller=narrow)
+    results = await preflight_setup.about("allowed", caller=narrow)
     assert [result.ok for result in results] == [False, False]
     assert "issuer 'test'" in results[0].detail
     assert "example.com" in results[1].detail
 
 
-async def test_deactivated_account_is_reported_with_the_responsible_setting(look: PreflightSetup) -> None:
-    look.ca.said = IssuerMetadata(account="")
-    found = await look.only("issuer")
-    assert found.ok is False
-    assert "unregister" in found.remedy
+async def test_deactivated_account_is_reported_with_the_responsible_setting(preflight_setup: PreflightSetup) -> None:
+    preflight_setup.ca.said = IssuerMetadata(account="")
+    result = await preflight_setup.only("issuer")
+    assert result.ok is False
+    assert "unregister" in result.remedy
 
 
-async def test_unconfigured_issuer_is_a_single_failure(look: PreflightSetup) -> None:
-    results = await look.found(issuer="nobody", http_challenge="kvring")
+async def test_unconfigured_issuer_is_a_single_failure(preflight_setup: PreflightSetup) -> None:
+    results = await preflight_setup.run_checks(issuer="nobody", http_challenge="kvring")
     assert [result.check for result in results if result.ok is False] == ["issuer"]
     assert {result.ok for result in results if result.check in {"profile", "caa", "budget"}} == {None}
 
 
-async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: PreflightSetup) -> None:
+async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(preflight_setup: PreflightSetup) -> None:
     steps = []
 
     async def away(step: str) -> None:
@@ -191,33 +191,36 @@ async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(look: P
         steps.append(step)
         raise IssuerUnavailable("the CA can't be reached")
 
-    look.ca._before = away
-    results = await look.found()
+    preflight_setup.ca._before = away
+    results = await preflight_setup.run_checks()
     assert steps == ["facts"]
     assert [(result.check, result.detail) for result in results if result.ok is False] == [
         ("issuer", "the CA can't be reached")
     ]
 
 
-async def test_caa_is_judged_for_each_name_with_account_and_method(look: PreflightSetup) -> None:
-    results = await look.about("caa", domain="example.com", san="*.example.com,www.open.test,192.0.2.9")
+async def test_caa_is_judged_for_each_name_with_account_and_method(preflight_setup: PreflightSetup) -> None:
+    results = await preflight_setup.about("caa", domain="example.com", san="*.example.com,www.open.test,192.0.2.9")
     by_names = {result.detail.partition(": ")[0]: result for result in results}
     assert by_names["example.com, *.example.com"].ok is False
     assert by_names["example.com, *.example.com"].remedy == (
         'add the record: example.com. CAA 0 issue "letsencrypt.org; validationmethods=http-01"'
     )
     assert by_names["www.open.test"].ok is True
-    assert (await look.only("caa", dns_challenge="zoned")).ok is True
+    assert (await preflight_setup.only("caa", dns_challenge="zoned")).ok is True
 
 
-async def test_common_parent_domain_is_queried_once(look: PreflightSetup) -> None:
-    await look.about("caa", san=",".join(f"h{number}.open.test" for number in range(30)))
-    assert look.lookup.asked.count("open.test CAA") == 1
+async def test_common_parent_domain_is_queried_once(preflight_setup: PreflightSetup) -> None:
+    await preflight_setup.about("caa", san=",".join(f"h{number}.open.test" for number in range(30)))
+    assert preflight_setup.lookup.asked.count("open.test CAA") == 1
 
 
-async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: PreflightSetup) -> None:
-    look.lookup.failing.add("lost.test")
-    results = {result.ok: result for result in await look.about("caa", domain="open.test", san="lost.test,a.lost.test")}
+async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(preflight_setup: PreflightSetup) -> None:
+    preflight_setup.lookup.failing.add("lost.test")
+    results = {
+        result.ok: result
+        for result in await preflight_setup.about("caa", domain="open.test", san="lost.test,a.lost.test")
+    }
     assert results[True].detail.startswith("open.test: ")
     assert results[None].detail.startswith("lost.test, a.lost.test: lost.test can't be looked up")
     assert "a CA does not issue while CAA queries fail" in results[None].remedy
@@ -244,9 +247,9 @@ async def test_failed_caa_lookup_is_inconclusive_only_for_that_name(look: Prefli
     ],
 )
 async def test_record_target_and_responsible_zone_are_shown(
-    look: PreflightSetup, provider: str, name: str, ok: bool | None, words: str
+    preflight_setup: PreflightSetup, provider: str, name: str, ok: bool | None, words: str
 ) -> None:
-    result = await look.only("dns-01", domain=name, dns_challenge=provider)
+    result = await preflight_setup.only("dns-01", domain=name, dns_challenge=provider)
     assert result.ok is ok
     assert words in result.detail
     if ok is False:
@@ -262,14 +265,14 @@ async def test_zone_visible_only_to_the_provider_is_inconclusive() -> None:
 
 
 @pytest.mark.parametrize(("provider", "words"), [("nobody", "does not exist"), ("broken", "BROKEN_KEY: is missing")])
-async def test_unknown_provider_fails_the_check(look: PreflightSetup, provider: str, words: str) -> None:
-    result = await look.only("challenge", dns_challenge=provider)
+async def test_unknown_provider_fails_the_check(preflight_setup: PreflightSetup, provider: str, words: str) -> None:
+    result = await preflight_setup.only("challenge", dns_challenge=provider)
     assert result.ok is False
     assert words in result.detail
 
 
-async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: PreflightSetup) -> None:
-    results = await look.about("http-01", domain="example.com", san="www.example.com,nowhere.test,192.0.2.7")
+async def test_http_01_shows_the_addresses_that_the_ca_will_contact(preflight_setup: PreflightSetup) -> None:
+    results = await preflight_setup.about("http-01", domain="example.com", san="www.example.com,nowhere.test,192.0.2.7")
     assert [(result.ok, result.detail) for result in results] == [
         (
             True,
@@ -282,14 +285,16 @@ async def test_http_01_shows_the_addresses_that_the_ca_will_contact(look: Prefli
     ]
 
 
-async def test_missing_address_is_reported_at_the_cname_target(look: PreflightSetup) -> None:
-    look.lookup.records_of["alias.test CNAME"] = ["gone.test"]
-    assert "record for gone.test with" in (await look.only("http-01", domain="alias.test")).remedy
+async def test_missing_address_is_reported_at_the_cname_target(preflight_setup: PreflightSetup) -> None:
+    preflight_setup.lookup.records_of["alias.test CNAME"] = ["gone.test"]
+    assert "record for gone.test with" in (await preflight_setup.only("http-01", domain="alias.test")).remedy
 
 
-async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: PreflightSetup) -> None:
+async def test_servers_are_probed_only_for_names_allowed_by_the_token(preflight_setup: PreflightSetup) -> None:
     for domains, answer in (("example.com", "; 192.0.2.1 leads to this server"), ("other.test", "")):
-        results = await look.about("http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com")
+        results = await preflight_setup.about(
+            "http-01", caller=attrs.evolve(ALICE, domains=(domains,)), domain="example.com"
+        )
         assert [result.detail.partition(" the same server)")[2] for result in results] == [answer]
 
 
@@ -306,57 +311,59 @@ async def test_servers_are_probed_only_for_names_allowed_by_the_token(look: Pref
     ],
 )
 async def test_a_profile_has_to_be_offered_and_large_enough(
-    look: PreflightSetup, profile: str, names: int, ok: bool, words: str
+    preflight_setup: PreflightSetup, profile: str, names: int, ok: bool, words: str
 ) -> None:
     san = ",".join(f"h{number}.open.test" for number in range(names - 1))
-    found = await look.only("profile", profile=profile, san=san)
-    assert found.ok is ok
-    assert words in found.detail
+    result = await preflight_setup.only("profile", profile=profile, san=san)
+    assert result.ok is ok
+    assert words in result.detail
 
 
 @pytest.mark.parametrize(("profile", "ok"), [("", False), ("tlsserver", False), ("shortlived", True)])
-async def test_only_shortlived_is_for_ip_addresses(look: PreflightSetup, profile: str, ok: bool) -> None:
-    assert (await look.only("profile", profile=profile, san="192.0.2.1")).ok is ok
+async def test_only_shortlived_is_for_ip_addresses(preflight_setup: PreflightSetup, profile: str, ok: bool) -> None:
+    assert (await preflight_setup.only("profile", profile=profile, san="192.0.2.1")).ok is ok
 
 
-async def test_no_budget_is_reported_for_a_ca_with_unknown_limits(look: PreflightSetup) -> None:
-    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", profiles={"mine": ""})
-    assert (await look.only("profile")).ok is True
-    assert (await look.only("profile", profile="mine")).ok is True
-    assert (await look.only("lifetime", days=30, renewal_days="5")).ok is None
+async def test_no_budget_is_reported_for_a_ca_with_unknown_limits(preflight_setup: PreflightSetup) -> None:
+    preflight_setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1", profiles={"mine": ""})
+    assert (await preflight_setup.only("profile")).ok is True
+    assert (await preflight_setup.only("profile", profile="mine")).ok is True
+    assert (await preflight_setup.only("lifetime", days=30, renewal_days="5")).ok is None
 
 
-async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_not_fit(look: PreflightSetup) -> None:
-    assert (await look.only("lifetime")).ok is True
-    assert "remove 'days'" in (await look.only("lifetime", days=30, renewal_days="5")).remedy
-    assert "lower than" in (await look.only("lifetime", days=10, renewal_days="20")).detail
+async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_not_fit(
+    preflight_setup: PreflightSetup,
+) -> None:
+    assert (await preflight_setup.only("lifetime")).ok is True
+    assert "remove 'days'" in (await preflight_setup.only("lifetime", days=30, renewal_days="5")).remedy
+    assert "lower than" in (await preflight_setup.only("lifetime", days=10, renewal_days="20")).detail
 
 
-async def test_a_csr_has_to_be_for_the_names(look: PreflightSetup) -> None:
-    assert (await look.only("key")).ok is True
-    assert (await look.only("key", key_type="DES")).ok is False
-    assert (await look.only("key", csr="bm8=")).ok is False
+async def test_a_csr_has_to_be_for_the_names(preflight_setup: PreflightSetup) -> None:
+    assert (await preflight_setup.only("key")).ok is True
+    assert (await preflight_setup.only("key", key_type="DES")).ok is False
+    assert (await preflight_setup.only("key", csr="bm8=")).ok is False
     csr = _csr(parse_identifier("example.com"))
-    assert (await look.only("key", csr=csr)).ok is True
-    assert (await look.only("key", csr=csr, san="www.example.com")).ok is False
-    assert (await look.only("key", csr=csr, san="no..name")).ok is None
+    assert (await preflight_setup.only("key", csr=csr)).ok is True
+    assert (await preflight_setup.only("key", csr=csr, san="www.example.com")).ok is False
+    assert (await preflight_setup.only("key", csr=csr, san="no..name")).ok is None
 
 
-async def test_a_key_that_the_ca_refuses_is_found_before_the_order(look: PreflightSetup) -> None:
+async def test_a_key_that_the_ca_refuses_is_found_before_the_order(preflight_setup: PreflightSetup) -> None:
     csr = _csr(parse_identifier("example.com"), key=ec.generate_private_key(ec.SECP521R1()))
-    refused = (await look.about("key", csr=csr))[-1]
+    refused = (await preflight_setup.about("key", csr=csr))[-1]
     assert (refused.ok, refused.detail) == (False, "the CA does not accept keys of type ECDSA-521")
-    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1")
-    assert (await look.only("key", csr=csr)).ok is True
+    preflight_setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1")
+    assert (await preflight_setup.only("key", csr=csr)).ok is True
 
 
 @pytest.mark.parametrize(("ca", "ok"), [("pki.goog", False), ("letsencrypt.org", None), ("ca.example", True)])
 async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(
-    look: PreflightSetup, ca: str, ok: bool
+    preflight_setup: PreflightSetup, ca: str, ok: bool
 ) -> None:
-    look.ca.said = IssuerMetadata(account="https://ca.test/acct/1", caa_identities=(ca,))
+    preflight_setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1", caa_identities=(ca,))
     csr = base64.b64encode(for_clients().public_bytes(Encoding.PEM)).decode()
-    result = (await look.about("key", csr=csr))[-1]
+    result = (await preflight_setup.about("key", csr=csr))[-1]
     assert result.ok is ok
     assert ("clientAuth" in result.detail) is (ok is not True)
 
@@ -368,26 +375,28 @@ def _csr(*names: Identifier, key: PrivateKey | None = None) -> str:
     return base64.b64encode(pem.encode()).decode()
 
 
-async def test_existing_certificate_makes_the_request_an_update(look: PreflightSetup) -> None:
-    assert "request it with POST" in (await look.only("certificate")).detail
-    await look.world.certificates.request(ALICE, certificate_params())
-    result = await look.only("certificate")
+async def test_existing_certificate_makes_the_request_an_update(preflight_setup: PreflightSetup) -> None:
+    assert "request it with POST" in (await preflight_setup.only("certificate")).detail
+    await preflight_setup.world.certificates.request(ALICE, certificate_params())
+    result = await preflight_setup.only("certificate")
     assert result.ok is True
     assert "PUT" in result.remedy
 
 
-async def test_running_operation_fails_the_check_only_on_the_leader(look: PreflightSetup) -> None:
+async def test_running_operation_fails_the_check_only_on_the_leader(preflight_setup: PreflightSetup) -> None:
     going, done = trio.Event(), trio.Event()
 
     async def work(_flight: object) -> None:
         going.set()
         await done.wait()
 
-    look.world.jobs.start_or_join("alice/test/example.com", "a test", work)
+    preflight_setup.world.jobs.start_or_join("alice/test/example.com", "a test", work)
     await going.wait()
-    assert (await look.only("operation")).ok is False
+    assert (await preflight_setup.only("operation")).ok is False
     done.set()
-    elsewhere = attrs.evolve(look.ready, deps=attrs.evolve(look.ready.deps, ring=Follower("http://192.0.2.1")))
+    elsewhere = attrs.evolve(
+        preflight_setup.ready, deps=attrs.evolve(preflight_setup.ready.deps, ring=Follower("http://192.0.2.1"))
+    )
     (result,) = [
         result for result in await elsewhere.check_request(ALICE, certificate_params()) if result.check == "operation"
     ]
@@ -395,22 +404,22 @@ async def test_running_operation_fails_the_check_only_on_the_leader(look: Prefli
     assert "node-b" in result.detail
 
 
-async def test_exhausted_budget_fails_the_check_with_the_wait_time(look: PreflightSetup) -> None:
-    with_limits(look.world.base.context.settings, "letsencrypt")
-    assert (await look.only("budget")).ok is True
+async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_setup: PreflightSetup) -> None:
+    with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
+    assert (await preflight_setup.only("budget")).ok is True
     for _ in range(5):
-        look.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
-    result = await look.only("budget")
+        preflight_setup.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
+    result = await preflight_setup.only("budget")
     assert result.ok is False
     assert "5 certificates per 7d for this exact set of names" in result.detail
     assert result.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
-    assert (await look.only("budget", san="www.example.com")).ok is True
+    assert (await preflight_setup.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
-    look.world.state.publish_certificate(present)
-    assert (await look.only("budget")).ok is False
+    preflight_setup.world.state.publish_certificate(present)
+    assert (await preflight_setup.only("budget")).ok is False
     window = AriRenewalWindow(start=NOW, end=NOW + timedelta(days=1))
-    look.world.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))
-    assert (await look.only("budget")).ok is True  # the CA wants it replaced at this time
+    preflight_setup.world.state.publish_renewal_state(present.id.key, RenewalState(leaf="f", ari=window))
+    assert (await preflight_setup.only("budget")).ok is True  # the CA wants it replaced at this time
 
 
 async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
@@ -425,7 +434,7 @@ async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
 
         monkeypatch.setattr(look.ca, "fetch_metadata", defect)
         began = trio.current_time()
-        results = {result.check: result for result in await look.found()}
+        results = {result.check: result for result in await look.run_checks()}
         assert trio.current_time() - began < 10
         assert results["challenge"].ok is None
         assert "within" in results["challenge"].detail
@@ -434,15 +443,15 @@ async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
         assert results["operation"].ok is True
 
 
-async def test_lookups_are_bounded_for_too_many_names(look: PreflightSetup) -> None:
+async def test_lookups_are_bounded_for_too_many_names(preflight_setup: PreflightSetup) -> None:
     san = ",".join(f"h{number}.open.test" for number in range(300))
-    results = await look.about("challenge", san=san)
+    results = await preflight_setup.about("challenge", san=san)
     assert "only the first 100 names" in results[1].detail
-    assert len([query for query in look.lookup.asked if query.endswith(" A")]) == 100
+    assert len([query for query in preflight_setup.lookup.asked if query.endswith(" A")]) == 100
 
 
-async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: PreflightSetup) -> None:
-    await look.world.certificates.request(ALICE, certificate_params())
+async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight_setup: PreflightSetup) -> None:
+    await preflight_setup.world.certificates.request(ALICE, certificate_params())
     by_name = {"domains": ("example.com",), "limits_reading": True}
     for id, facts in {
         "named": by_name,
@@ -451,9 +460,9 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(look: Pre
         "of bob": {"username": "bob"},
         "writes": {**by_name, "scope": (Scope.CREATE,)},
     }.items():
-        look.world.state.tokens.put(id, attrs.evolve(ALICE, id=id, **{"scope": (Scope.READ,), **facts}))
-    assert [result.ok for result in await look.about("certificate")] == [True]
-    _, warning = await look.about("certificate", san="new.example.com")
+        preflight_setup.world.state.tokens.put(id, attrs.evolve(ALICE, id=id, **{"scope": (Scope.READ,), **facts}))
+    assert [result.ok for result in await preflight_setup.about("certificate")] == [True]
+    _, warning = await preflight_setup.about("certificate", san="new.example.com")
     assert (warning.ok, warning.detail) == (
         None,
         "1 of the 3 tokens that can read this certificate are not allowed all of its new names",
@@ -525,14 +534,14 @@ async def test_addresses_unreachable_for_a_public_ca_are_reported() -> None:
         ]
         assert not [
             result
-            for result in await look.found(**names, dns_challenge="plain")
+            for result in await look.run_checks(**names, dns_challenge="plain")
             if "private addresses" in result.detail
         ]
         look.ca.said = IssuerMetadata()  # a private CA
-        assert not [result for result in await look.found(**names) if "private addresses" in result.detail]
+        assert not [result for result in await look.run_checks(**names) if "private addresses" in result.detail]
 
 
-async def test_wildcard_gets_no_http_challenge_advice(look):
-    findings = await look.found(domain="*.nowhere.test", http_challenge="kvring")
+async def test_wildcard_gets_no_http_challenge_advice(preflight_setup):
+    findings = await preflight_setup.run_checks(domain="*.nowhere.test", http_challenge="kvring")
     assert any("a wildcard requires dns-01" in finding.detail for finding in findings)
     assert [finding for finding in findings if finding.check == "http-01"] == []

@@ -285,9 +285,9 @@ async def test_exhausted_budget_defers_renewals_and_names_the_limit(
         for key, certificate in renewing.world.state.certificates.items():
             state = renewing.world.state.get_renewal_state(certificate)
             assert (state.waits_for, state.failures) == ("300 new orders per 3h for this account", 0), key
-        budget_checks = renewing.room.asked
+        budget_checks = renewing.room.query_count
         await trio.sleep(HOUR)
-        assert renewing.room.asked == budget_checks + 1  # one for all renewals that wait for the same limit
+        assert renewing.room.query_count == budget_checks + 1  # one for all renewals that wait for the same limit
         renewing.room.full = (0.0, "")
         await trio.sleep(HOUR)
         assert {certificate.renewal_count for _, certificate in renewing.world.state.certificates.items()} == {1}

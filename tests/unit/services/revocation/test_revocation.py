@@ -77,7 +77,7 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
         await world.removal.delete(EXAMPLE, revoke=False)
         assert (world.ca.revoked, await readable(world), await valid(world)) == ([], [1, 2, 3], [4, 3, 2, 1])
         records = [(await world.storage.get(path)).value or {} for path in await world.storage.list(LEFT)]
-        assert {one["cert"] for one in records} == {one.cert for one in made}
+        assert {entry["cert"] for entry in records} == {entry.cert for entry in made}
         assert not any("private_key" in record for record in records)
     async with open_world(world.storage, ca=world.ca) as world:
         assert (await unrevoked(world).run_once(), unrevoked(world).unanswered_count) == ({"revoked": 0, "left": 0}, 0)

@@ -20,11 +20,11 @@ from acme_manager.services.runtime import storage, storage_node
 async def test_a_command_knows_the_other_nodes_from_the_configuration_unless_it_may_join_them_by_mistake(
     monkeypatch: pytest.MonkeyPatch, restores: bool, forced: bool, others: bool
 ) -> None:
-    known = []
+    join_members = []
 
     @asynccontextmanager
     async def run(_embedded: EmbeddedConfig, flags: Flags, *_: Any, **_named: Any) -> AsyncIterator[None]:
-        known.append(flags.ring_join_members)
+        join_members.append(flags.ring_join_members)
         yield
 
     monkeypatch.setattr(storage_node, "run_storage_node", run)
@@ -35,4 +35,4 @@ async def test_a_command_knows_the_other_nodes_from_the_configuration_unless_it_
     )
     flags = Flags(ring_force_new_cluster=forced)
     async with storage.run_embedded_storage(config, flags, CollectorRegistry(), may_create=restores):
-        assert known == ["127.0.0.2,127.0.0.3" if others else ""]
+        assert join_members == ["127.0.0.2,127.0.0.3" if others else ""]
