@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from shlex import quote
@@ -51,9 +51,12 @@ class YamlDocument:
         """True if the last line has a line break. A file without a final line break may be truncated."""
         return self.raw.endswith(b"\n")
 
-    def compute_digest(self, *ignored_texts: str) -> str:
-        """Return the SHA-256 of the file in hex, without texts that can differ from host to host."""
-        raw = self.raw
+    def compute_digest(self, *ignored_texts: str, referenced_values: Iterable[str] = ()) -> str:
+        """Return the SHA-256 of the file and of the values that it refers to, in hex.
+
+        `ignored_texts` are left out, because they can differ from host to host.
+        """
+        raw = self.raw + "\n".join(referenced_values).encode(errors="surrogateescape")
         for text in filter(None, ignored_texts):
             raw = re.sub(re.escape(text.encode()), b"", raw, flags=re.IGNORECASE)
         return hashlib.sha256(raw).hexdigest()

@@ -41,6 +41,7 @@ from acme_manager.config.model import (
 )
 from acme_manager.config.readers import describe_value_type, read_ca_file_path
 from acme_manager.config.schema import SettingError, format_unknown_key_error, parse_section
+from acme_manager.config.secret_references import resolve_secret_references
 from acme_manager.config.warnings import (
     SERVICE_GROUP,
     find_config_warnings,
@@ -60,15 +61,26 @@ _SECTIONS = ("common", "issuer", "storage", "dns_credentials", "dns_zones", "ui"
 
 
 def load_config(
-    config_path: str | Path, environ: Mapping[str, str], *, allow_unverified_plugins: bool = False, strict: bool = False
+    config_path: str | Path,
+    environ: Mapping[str, str],
+    *,
+    allow_unverified_plugins: bool = False,
+    strict: bool = False,
+    secret_variables: Mapping[str, str] | None = None,
 ) -> Config:
     """Read `config.yml` and the settings in environment variables. Raises ConfigInvalid with all errors.
 
     A plugin whose file has changed and a missing CA file are errors only if `strict`, because a server can start
-    without them. This function only reads files.
+    without them. `from_env` reads `secret_variables`, or else `environ`. This function only reads files.
     """
     context = _ServerParseContext(read_yaml_document(Path(config_path), "config-path"))
-    sections = context.expect_keys((), context.document.content, _SECTIONS)
+    content, referenced_secrets = resolve_secret_references(
+        context, Path(config_path).parent, environ if secret_variables is None else secret_variables
+    )
+    if len(context.errors) > len(context.document.duplicate_key_errors):
+        # Each missing secret would cause further, misleading errors.
+        raise ConfigInvalid(str(config_path), context.errors)
+    sections = context.expect_keys((), content, _SECTIONS)
     check = partial(_check_common, allow_unverified_plugins=allow_unverified_plugins, strict=strict)
     common = context.read_section(("common",), sections.get("common"), CommonConfig, check)
     raw_issuers = sections.get("issuer")
@@ -115,7 +127,12 @@ def load_config(
         acme_server=acme_server,
         tls=tls,
         environ={name: value for name, value in environ.items() if name != STORAGE_SECRET},
-        digest=context.document.compute_digest(vault.secret_id, *(api_key.hash for api_key in common.administrators)),
+        referenced_secrets=referenced_secrets,
+        digest=context.document.compute_digest(
+            vault.secret_id,
+            *(api_key.hash for api_key in common.administrators),
+            referenced_values=referenced_secrets.values(),
+        ),
     )
     value_warnings = (
         context.document.make_validation_error(*problem) for problem in find_config_warnings(context.document, config)
@@ -253,6 +270,7 @@ class ConfigSources:
         if config.embedded is not None:
             yield from (config.embedded.secret_file, config.embedded.previous_secret_file)
         yield from (self.key_file, config.tls.key_file)
+        yield from (reference.file for reference in config.referenced_secrets)
         if config.common.rootpath_account is not None:
             yield from config.common.rootpath_account.glob("*/private_key.pem")
         for name, value in config.environ.items():

@@ -36,6 +36,7 @@ from acme_manager.config.readers import (
     VaultPath,
     parse_dns_server_address,
 )
+from acme_manager.config.secret_references import SecretReference
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.encoding import decode_base64_or_empty
 from acme_manager.domain.http_challenge import to_stored_challenge_name
@@ -487,6 +488,7 @@ class Config:
     acme_server: AcmeServerConfig = attrs.field(factory=AcmeServerConfig)
     tls: TlsConfig = attrs.field(factory=TlsConfig)
     environ: Mapping[str, str] = attrs.field(factory=dict, repr=False)  # process environment, then `.env`
+    referenced_secrets: Mapping[SecretReference, str] = attrs.field(factory=dict, repr=False, eq=False)  # with values
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys
     warnings: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
     exposed_files: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py

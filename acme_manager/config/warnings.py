@@ -226,7 +226,8 @@ def has_secrets(value: Any, name: str = "") -> bool:
     """Return whether a part of a configuration has the values of secrets, and not only says where they are."""
     if isinstance(value, dict):
         if name == "env":
-            return any(_may_be_secret_variable(str(key), str(item or "")) for key, item in value.items())
+            inline_values = {key: item for key, item in value.items() if not isinstance(item, dict)}
+            return any(_may_be_secret_variable(str(key), str(item or "")) for key, item in inline_values.items())
         return any(has_secrets(item, str(key)) for key, item in value.items())
     if isinstance(value, list):
         return any(has_secrets(item, name) for item in value)
