@@ -1,4 +1,4 @@
-"""The pages of the manual, the blocks of code in them for the tests that run these, and their tables."""
+"""Reads the manual's pages, their code blocks for the tests that run them, and their tables."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def blocks(page: str) -> Iterator[Block]:
 
 
 def with_tables(text: str, tables: Mapping[str, Table]) -> str:
-    """Return the text of a page with tables as they should be, by the headings above them."""
+    """Return the text of a page with the tables below the given headings replaced."""
     for heading, table in tables.items():
         above, title, below = text.partition(f"# {heading}\n")
         match = _TABLE.search(below)

@@ -121,7 +121,7 @@ class Run:
 
 
 def main() -> int:
-    """Run all parts; 0 if all have passed."""
+    """Run all selected groups of tests. Return 0 if all have passed."""
     for number in SIGNALS:
         signal.signal(number, interrupt)
     runs: list[Run] = []

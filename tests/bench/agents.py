@@ -60,7 +60,7 @@ class Took:
 
 @attrs.frozen(kw_only=True)
 class Figures:
-    """`alone` is for certificates renewed one after the other, `together` for all at once after the leader's death."""
+    """Timings for certificates renewed sequentially (`alone`), and concurrently after the leader's death (`together`)."""
 
     alone: Sequence[Took]
     together: Sequence[Took]

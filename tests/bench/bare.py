@@ -16,7 +16,7 @@ from tests.parts.dns_server import TsigKey
 
 
 async def run(order: dict[str, Any]) -> dict[str, Any]:
-    """Get all certificates, `in_flight` at once. The account and the keys are made before the clock starts."""
+    """Obtain all certificates, `in_flight` at a time. The account and the keys are created before timing starts."""
     address, port = order["dns"]
     client = AcmeClient(order["ca_pem"])
     txt = Txt(order["zone"], address, port, TsigKey(**order["key"]))

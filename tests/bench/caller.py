@@ -15,9 +15,9 @@ from tests.bench.parts import csr_text, names
 
 
 async def run(order: dict[str, Any]) -> dict[str, Any]:
-    """Request all certificates at once over kept connections. The CSRs are made before the clock starts.
+    """Request all certificates concurrently over persistent connections. The CSRs are created before timing starts.
 
-    One certificate is requested before: it makes the server's account, as the peers' accounts are made before.
+    A warm-up request creates the server's account, because the other programs' accounts are also created beforehand.
     """
     bodies = [{"issuer": order["issuer"], "domain": name, "csr": csr_text(name)} for name in order["names"]]
     (warm,) = names("warm", 1)

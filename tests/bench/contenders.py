@@ -45,7 +45,7 @@ Contender = Callable[[Path, Parts, int, int], Awaitable[Run]]
 
 
 async def ours(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
-    """Our server as it is installed, with a real store; all certificates are requested at once over its API."""
+    """Measure the installed server with real storage. All certificates are requested concurrently through the API."""
     domains = names("a", count)
     issuer = {
         "ca_dir_url": parts.ca.directory,
@@ -155,8 +155,9 @@ async def _in_parallel(
     account: Callable[[Path, str], Awaitable[None]],
     obtain_certificate: Callable[[Path, str], Awaitable[str]],
 ) -> Run:
-    """Let as many workers as are in flight call `obtain_certificate` until all is done; each first makes its own
-    account.
+    """Call `obtain_certificate` from concurrent workers until no domain is left.
+
+    Each worker creates its own account.
     """
     certificates: dict[str, str] = {}
     waiting = list(domains)

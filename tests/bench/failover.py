@@ -116,7 +116,7 @@ async def _whole(cluster: Cluster, rng: random.Random) -> Node:
 
 async def _formed(cluster: Cluster) -> Node:
     while True:
-        with suppress(httpx.HTTPError, trio.TooSlowError):  # a busy machine's nodes may be slow to say it
+        with suppress(httpx.HTTPError, trio.TooSlowError):  # on a busy machine, nodes may be slow to report this
             return await cluster.wait_until_formed()
         await trio.sleep(_PAUSE)
 

@@ -55,7 +55,7 @@ _ESTABLISHED = "01"
 
 @attrs.define(kw_only=True, eq=False)
 class Followers:
-    """The agents. `seen` is when a host last heard of its certificates, and when each was changed."""
+    """The agents. `seen` is when a host last received its certificates, and when each was changed."""
 
     seen: dict[int, tuple[float, Mapping[str, int]]] = attrs.field(factory=dict)
 
@@ -69,7 +69,7 @@ class Followers:
                 self.seen[number] = at, updates
 
     async def until(self, changes: Mapping[str, int]) -> float:
-        """Return when the last host had heard of these changes, by domain. Raises BenchFailed."""
+        """Return the time at which the last host received each change, by domain. Raises BenchFailed."""
         with trio.move_on_after(_LIMIT):
             while late := [domain for domain, at in changes.items() if self._last_seen_update(domain) < at]:  # noqa: ASYNC110 no event
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
@@ -244,7 +244,7 @@ async def _idle(node: Node) -> float:
 async def _change(
     leader: Node, tokens: Mapping[int, str], domains: Sequence[str], label: str
 ) -> tuple[dict[str, int], float]:
-    """Change a label of certificates; return when each was changed, as the server says, and when the last one was."""
+    """Change a label of certificates. Return the server's time of each change, and the time of the last change."""
     async with leader.anonymous() as client:
 
         async def change(domain: str) -> int:

@@ -32,7 +32,7 @@ class Plan:
     contenders: tuple[str, ...]
 
     def count(self, who: str) -> int:
-        """How many certificates a contender gets."""
+        """Return the number of certificates for a contender."""
         return self.peers if who in {LEGO, CERTBOT} else self.certificates
 
     def limit(self, who: str) -> float:

@@ -76,7 +76,7 @@ class BenchRequest:
 
 
 def large(api: Api) -> Iterator[BenchRequest]:
-    """The largest requests of each kind, those that are refused included."""
+    """Build the largest requests of each kind, including requests that are rejected."""
     caller = api.token(username="team01")
     domains = tuple(f"*.c{number}.example" for number in range(MAX_LIST_ELEMENTS - 1))
     listed = api.token(Scope.CREATE, Scope.READ, username="team02", domains=(*domains, "*"))

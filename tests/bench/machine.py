@@ -57,7 +57,7 @@ def stolen() -> float:
 
 
 def slowness() -> float:
-    """How many times as much CPU time everything takes as on the machine of docs/internals/performance.md."""
+    """Return this machine's CPU time relative to that of the machine in docs/internals/performance.md."""
     return baseline() / BASELINE
 
 

@@ -46,7 +46,7 @@ async def bench_start(certificates: int, rounds: int) -> None:
 
 
 async def bench_cold_start(certificates: int, rounds: int) -> None:
-    """Print how long a node alone takes with so many certificates, compared with an empty one, by turns."""
+    """Print a single node's start time with the given number of certificates, alternating with an empty node."""
     say(f"ring, start of a cluster that was stopped as a whole, {certificates} certificates, {rounds} rounds")
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)
@@ -78,7 +78,7 @@ async def bench_cold_start(certificates: int, rounds: int) -> None:
 
 
 async def _started(node: Node, pictured: OpenBao | None = None) -> tuple[float, float, float, float]:
-    """Start a node, and stop it, once storage has the picture.
+    """Start a node, and stop it once storage has an index snapshot.
 
     Return the seconds and the CPU seconds until it was ready, peak MB, and the seconds until an owner had its list.
     """

@@ -1,4 +1,4 @@
-"""A CA in memory behind the Issuer port: signs real certificates, and fails where a real CA can't be made to."""
+"""An in-memory CA behind the Issuer port. It signs real certificates, and injects faults that a real CA can't."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def virtual_clock(*, jumps: bool = True, rate: float = 0.0) -> MockClock:
 
 def _jump(clock: MockClock) -> None:
     """Jump to the next deadline like Trio, after a grace period if threads or other processes may be working."""
-    runner = GLOBAL_RUN_CONTEXT.runner  # trio's statistics would go through all sockets and tasks for as much
+    runner = GLOBAL_RUN_CONTEXT.runner  # Trio's statistics would iterate over all sockets and tasks to get this
     sockets = len(runner.io_manager._registered)
     grace_seconds = (
         _THREAD_GRACE_SECONDS if _working else _SOCKET_GRACE_SECONDS if sockets > 1 else 0.0

@@ -98,7 +98,7 @@ class LetsEncrypt:
         self._shut_out: set[str] = set()
 
     def new_order(self, names: Collection[str], at: datetime, *, replaces: bool = False) -> None:
-        """Take an order. Raises IssuerRateLimited as the client would, with Retry-After."""
+        """Accept an order. Raises IssuerRateLimited as the client would, with Retry-After."""
         name_set = frozenset(names)
         paused = sorted(_strip_wildcards(name_set) & self._shut_out)
         if paused:

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider in this process: a transport for httpx, which misbehaves on request."""
+"""An in-process OpenID Connect provider: an httpx transport that can inject faults."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ class ServedLookup(DnsLookup):
 
 
 def _find_owner_name(zone: dns.zone.Zone, name: dns.name.Name) -> dns.name.Name:
-    """The name itself if it exists, else the wildcard at its closest encloser, which may not exist."""
+    """Return the name if it exists, otherwise the wildcard at its closest encloser, which may not exist."""
     for ancestor in (name, *_list_parent_names(name)):
         if any(owner.is_subdomain(ancestor) for owner in zone):
             return ancestor if ancestor == name else dns.name.from_text("*", ancestor)

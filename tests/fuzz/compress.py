@@ -52,7 +52,7 @@ def codes(values: Iterable[int]) -> bytes:
 
 
 def lzw(data: bytes, *, clear_when_full: bool = True) -> bytes:
-    """Compress as Go does. Without `clear_when_full`, go on with the full table, as GIF encoders do."""
+    """Compress as Go does. Without `clear_when_full`, continue with the full table, as GIF encoders do."""
     writer = CodeWriter()
     writer.write(CLEAR)
     table: dict[tuple[int, int], int] = {}
@@ -94,7 +94,7 @@ def wrapped(data: bytes, algorithm: int = 0) -> bytes:
 
 
 def bomb(octets: int) -> bytes:
-    """LZW data that grows to at least so many zeros, in as few codes as there can be."""
+    """Return LZW data that expands to at least the given number of zeros, in as few codes as possible."""
     values, length = [CLEAR, 0], 1
     while length < octets and len(values) < 3800:
         values.append(256 + len(values))

@@ -37,7 +37,7 @@ PLAIN = GossipEnvelope()
 # Lower than the real limits, to save time.
 _LIMITS = {"MAX_PAYLOAD_BYTES": 1 << 20, "MAX_PLAINTEXT_BYTES": 2 << 20, "MAX_COMPRESSED_BYTES": 1 << 18}
 _WARM_UP = 5000  # packets after which memory should no longer grow
-GROWTH = 64  # megabytes that it may grow all the same: the largest of packets at once, and what malloc keeps
+GROWTH = 64  # allowed growth in megabytes: the largest packet, plus memory that malloc retains
 _NUMBERS = [0, 1, 0x7F, 0x80, 0xA0, 0xBF, 0xC0, 0xC4, 0xC6, 0xD9, 0xDA, 0xDB, 0xDC, 0xDD, 0xDE, 0xDF, 0xFF]
 _HEADERS = [bytes([number]) for number in [*range(14), 244]]
 _LENGTHS = [
@@ -60,7 +60,7 @@ class Sample:
     bare: bool = False
 
     def wrap(self, octets: bytes) -> bytes:
-        """What took the place of its bytes, in the envelope."""
+        """Wrap the mutated bytes in the envelope."""
         if not self.bare:
             return octets
         return self.envelope.wrap_stream(octets) if self.stream else self.envelope.wrap_packet(octets)

@@ -50,7 +50,7 @@ class Site:
 async def open_site(
     folder: Path, *, nonce_reject: int = 0, issuer: dict[str, Any] | None = None, **options: Any
 ) -> AsyncIterator[Site]:
-    """Start everything. `issuer` are further settings of the issuers, `options` those of `node`.
+    """Start a node with its servers. `issuer` has extra settings for the issuers; `options` are passed to `node`.
 
     There are two issuers on the same Pebble: `pebble` by dns-01, `web` by http-01.
     """
@@ -114,7 +114,7 @@ async def nothing_left(site: Site, *hosts: str) -> None:
 
 
 async def eventually(holds: Callable[[], Awaitable[object]], within: float = PATIENCE) -> None:
-    """Wait until a condition of another process holds; raises trio.TooSlowError if it does not."""
+    """Wait until a condition in another process holds. Raises trio.TooSlowError otherwise."""
     pause = 0.05
     with trio.fail_after(within):
         while not await holds():

@@ -200,7 +200,7 @@ async def check_runbook_url(client):
 
 
 async def end_logins(site: Site) -> None:
-    """Have the node log in again."""
+    """Force the node to log in again."""
     for accessor in (await site.bao.api("LIST", "auth/token/accessors"))["data"]["keys"]:
         token = await site.bao.api("POST", "auth/token/lookup-accessor", {"accessor": accessor})
         if token["data"]["path"] == "auth/approle/login":
@@ -271,7 +271,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
 
 
 async def holds(check: Callable[..., Awaitable[object]], *arguments: object) -> bool:
-    """Whether a check passes."""
+    """Return True if a check passes."""
     try:
         await check(*arguments)
     except AssertionError:

@@ -45,7 +45,7 @@ async def test_fallback_ca_issues_where_caa_records_allow(tmp_path: Path) -> Non
             "issuer": "first",
             "domain": "www.example.test",
             "days": 1,
-        }  # so that nobody renews it meanwhile
+        }  # so that the certificate is not renewed meanwhile
         created = await client.post("/api/v1/certificate", json=one_day_request)
         assert created.status_code == 201, created.text
         assert created.json()["issued_by"] == "second"

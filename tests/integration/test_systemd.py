@@ -79,7 +79,7 @@ def test_the_timer_is_for_the_backup(tmp_path: Path) -> None:
     [("ProtectHome=", "ProtectHom="), ("UMask=0", "UMask=all"), ("/acme-manager-", "/no-such-program-")],
 )
 def test_systemd_verification_detects_broken_units(unit: Path, right: str, broken: str) -> None:
-    """Its exit code alone says nothing of unknown keys and wrong values."""
+    """The exit code alone does not reveal unknown keys or invalid values."""
     unit.write_text(unit.read_text().replace(right, broken))
     assert analyze("verify", unit).stderr != ""
 
@@ -136,7 +136,7 @@ def test_pruning_keeps_foreign_files_and_never_blocks_a_backup(tmp_path: Path) -
     for number, file in enumerate(sorted(backups)):
         os.utime(file, (number + 1, number + 1))
     setting = settings(BACKUP)["ExecStartPre"]
-    assert setting.startswith("-")  # systemd goes on if it fails
+    assert setting.startswith("-")  # systemd continues if the command fails
     subprocess.run(shlex.split(setting[1:].replace("%S", str(tmp_path))), check=True)
     assert {file for file in folder.rglob("*") if file.is_file()} == others | set(sorted(backups)[2:])
 
@@ -155,7 +155,7 @@ def test_configuration_errors_prevent_restart(unit: Path) -> None:
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)
 def test_restarts_are_unlimited(unit: Path) -> None:
     assert settings(unit)["StartLimitIntervalSec"] == "0"
-    assert int(settings(unit)["RestartSec"].removesuffix("s")) >= 5  # what fails at once still gets its pause
+    assert int(settings(unit)["RestartSec"].removesuffix("s")) >= 5  # an immediate failure still gets the restart delay
 
 
 @pytest.mark.parametrize("unit", [UNIT, AGENT], ids=lambda file: file.stem)

@@ -32,7 +32,7 @@ def terms(draw):
 
 
 def next_age(term: CertificateRenewalCycle) -> float:
-    """Return at which age those that follow are renewed: as long before their end as this one, or earlier."""
+    """Return the age at which later certificates are renewed: as long before expiry as this one, or earlier."""
     return term.lifetime - min(term.expires - term.due, term.lifetime / 3)
 
 

@@ -1,7 +1,7 @@
-"""A world of careless ACME clients: what they use is known, shown as what it is, and never revoked by a guess.
+"""Careless ACME clients: certificates in use are tracked, labelled correctly, and never revoked by a guess.
 
-Hosts share accounts, order the same names twice, throw certificates away after a dry run, lose answers, add and split
-names, say what they replace, or don't, or name a wrong one, and revoke what they have.
+Hosts share accounts, order the same names twice, discard certificates after a dry run, lose responses, add and split
+names, send a correct, wrong or no `replaces`, and revoke their certificates.
 """
 
 from __future__ import annotations
@@ -43,9 +43,7 @@ class Host:
     key: str
     sends_replaces: bool  # whether its client sends `replaces`
     serves: str = ""
-    claimed_serials: set[str] = attrs.field(
-        factory=set
-    )  # what it has said to be replaced, perhaps without getting the answer
+    claimed_serials: set[str] = attrs.field(factory=set)  # serials sent as `replaces`, even if the response was lost
 
 
 @attrs.define
@@ -109,7 +107,7 @@ class Server:
         return serial
 
     def must_renew(self, serial: str, began: int) -> bool:
-        """What renewal information says: after a revocation, or if an operation wants another certificate."""
+        """Return True if ARI requests a renewal: after a revocation, or for a bulk operation."""
         existing = self.find(serial)
         return serial in self.revoked or (
             existing is not None and get_metadata_for_serial(existing, serial).issued_at < began
@@ -138,7 +136,7 @@ class World:
         host.serves = new if arrives else host.serves
 
     def act(self, host: Host, now: int) -> None:
-        """Let a host do what it does on a day: mostly nothing."""
+        """Simulate one day of a host, on which it usually does nothing."""
         served = self.server.issued.get(host.serves)
         strangers = [
             other_host.serves

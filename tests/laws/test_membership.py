@@ -94,7 +94,7 @@ scripts = st.lists(steps, min_size=10, max_size=50)
 
 @attrs.define
 class Walk:
-    """One core on its way through whatever comes."""
+    """Drives one membership state machine through arbitrary events."""
 
     core: SwimMembership
     now: float = 0.0
@@ -228,7 +228,7 @@ def test_nodes_agree_on_third_node_in_any_message_order(kinds: list[Any], incarn
         random.Random(seed).shuffle(shuffled)
         for claim in shuffled:
             walk.core.handle_message(claim, HERE, 0.0)
-        for _ in range(2):  # who knew too little when a claim first came hears it again
+        for _ in range(2):  # a node that could not use a claim the first time receives it again
             for claim in shuffled:
                 walk.core.handle_message(claim, HERE, 0.0)
         member = walk.core.get_member("b")

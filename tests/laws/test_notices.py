@@ -22,13 +22,16 @@ _DELAY_SECONDS = 900.0
 _ALERTS = {"x": Alert(key="x", tone=Severity.BAD, title="It is broken")}
 _DAY = 86400.0
 
-# Seconds until the next look, whether the problem is there, whether a message arrives, and whether we hear of that.
+# Seconds until the next check, whether the alert is active, whether a notification arrives, and whether it is
+# confirmed.
 _checks = st.tuples(st.floats(1, _DELAY_SECONDS / 2), st.booleans(), st.booleans(), st.booleans())
 
 
 def follow(checks: list[tuple[float, bool, bool, bool]]) -> list[tuple[float, Notification]]:
-    """All messages that arrive, with the times. A leader that hears nothing of it has died: the next one has only the
-    ledger from before."""
+    """Return all notifications that arrive, with their times.
+
+    A missing confirmation means that the leader has died: its successor has only the previous ledger.
+    """
     ledger, now, sent = NotificationState(), 1e9, []
     for pause, there, arrives, acknowledged in checks:
         now += pause

@@ -82,7 +82,7 @@ def test_plan_is_never_late_and_within_calendar_unless_flagged(
         later = now + (planned.due - now) / 2
         again = plan_renewal(certificate, state, policy, later)
         assert again is not None
-        same = (again.due, again.code) == (planned.due, planned.code)  # another thing may be in the way by then
+        same = (again.due, again.code) == (planned.due, planned.code)  # another obstacle may apply by then
         assert same or (again.due <= now and calendar.describe_restriction_at(later) is None)
 
 

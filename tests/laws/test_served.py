@@ -41,11 +41,11 @@ class Machine:
     reported: datetime = NOW
 
     def fails(self, now: datetime) -> bool:
-        """Whether a visitor sees an error."""
+        """Return True if a visitor sees an error."""
         return self.presented is None or _end(self.presented) <= now
 
     def report(self, now: datetime) -> InstalledCertificate:
-        """What its agent says."""
+        """Return the agent's report."""
         served = ServedCertificateProbe(why="no answer", at=format_rfc3339(now + self.ahead))
         if (presented := self.presented) is not None:
             served = attrs.evolve(served, ok=presented == self.installed, why="", serial=presented.serial)

@@ -1,4 +1,4 @@
-"""Requests may be as large as their fields say, and no larger."""
+"""Requests may be as large as the limits of their fields allow, and no larger."""
 
 from __future__ import annotations
 

@@ -124,7 +124,7 @@ class Ring(RuleBasedStateMachine):
 
     @rule(node=st.none() | nodes)
     def cut_off(self, node: int | None) -> None:
-        """One node is alone, and can't lead. None: everyone can talk again."""
+        """Isolate one node, which then can't lead. None heals the partition."""
         self.away = node
         if self.leader == node:
             self.term, self.leader = self.term + 1, (node + 1) % 3
@@ -182,14 +182,14 @@ class Ring(RuleBasedStateMachine):
 
     @rule(node=nodes, key=names)
     def be_away_for_a_day(self, node: int, key: str) -> None:
-        """What the horizon is for, and what single steps come to too rarely."""
+        """Isolate a node for a day. The horizon exists for this case, which single steps reach too rarely."""
         self.cut_off(node)
         self.remove(key, {0, 1, 2})
         self.time_passes(25, 100, reconciled=True)
         self.cut_off(None)
 
     def _reconcile(self) -> None:
-        """What a leader does after its election, and now and then: storage is the truth."""
+        """Correct the map from storage, as a leader does after its election and periodically."""
         copy = self.copies[self.leader]
         held = self._held(copy)
         for key in held.keys() - self.storage.keys():

@@ -1,8 +1,8 @@
-"""acme2certifier, a second CA: external account binding, profiles, renewal information (RFC 9773). Plain HTTP.
+"""Runs acme2certifier, a second CA with External Account Binding, profiles and ARI (RFC 9773), over plain HTTP.
 
-It builds its URLs from the Host header, so a proxy may stand before it. It validates http-01 on port 80 only, so use
-dns-01. It doesn't read `replaces`, and takes a revocation signed with a certificate's own key for one of an account
-that it doesn't know. An account needs a contact.
+The CA builds its URLs from the Host header, so it works behind a proxy. It validates http-01 only on port 80, so use
+dns-01. It ignores `replaces`, and treats a revocation signed with the certificate's own key as a request from an
+unknown account. An account needs a contact.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ eab_strict_mode: True
 
 @attrs.frozen(kw_only=True)
 class Acme2certifier:
-    """A running CA."""
+    """A running acme2certifier."""
 
     directory: str
     program: Program
 
     async def renew_now(self) -> None:
-        """From now on suggest windows that begin with the certificate. It is restarted, and forgets nothing."""
+        """Restart the CA, keeping its data, so that its renewal windows begin when a certificate is issued."""
         config = self.program.folder / "acme_srv.cfg"
         config.write_text(
             config.read_text().replace(f"pctg: {_NORMAL_RENEWAL_PERCENT}", f"pctg: {_URGENT_RENEWAL_PERCENT}")
@@ -88,11 +88,11 @@ async def acme2certifier(
     caa_identity: str = "a2c.test",
     persist: bool = False,
 ) -> AsyncIterator[Acme2certifier]:
-    """Start it, validating through the server at `dns`.
+    """Start acme2certifier, which validates through the name server at `dns`.
 
-    `eab` is {kid: base64url key} and makes a binding required; `days` is how long certificates are valid, and with
-    `renew_now` the suggested renewal windows are their first second. It says that CAA records call it `caa_identity`,
-    and looks at none. With `persist` it offers dns-persist-01, where records call it the same.
+    `eab` is {kid: base64url key} and makes EAB required. `days` is the certificate lifetime. With `renew_now`, the
+    suggested renewal window is a certificate's first second. The CA advertises `caa_identity` but checks no CAA
+    records. With `persist`, it offers dns-persist-01 under the same identity.
     """
 
     async def attempt() -> Acme2certifier:
@@ -132,7 +132,7 @@ async def acme2certifier(
 
 
 def _write_ca(folder: Path) -> None:
-    """Write an intermediate that it issues with, and the root above it."""
+    """Write the issuing intermediate and its root."""
     root = trustme.CA(organization_name="Second CA")
     sub = root.create_child_ca()
     (folder / "certs").mkdir()

@@ -1,8 +1,8 @@
-"""acme2certifier under a threading WSGI server: `python acme2certifier_server.py PORT DNS_PORT`.
+"""Runs acme2certifier under a threading WSGI server: `python acme2certifier_server.py PORT DNS_PORT`.
 
-Its configuration file is named by ACME_SRV_CONFIGFILE. It knows resolvers by address only, and port 53 is not for
-everybody to listen on; so this process, which does nothing else, looks names up on DNS_PORT instead. Two requests at
-once, such as nodes that register the same account, would leave its database locked for a minute.
+ACME_SRV_CONFIGFILE names the configuration file. acme2certifier accepts no port for a resolver, and port 53 is
+privileged, so this process sends all its DNS queries to DNS_PORT instead. Two concurrent requests, such as from nodes
+that register the same account, would leave the database locked for a minute.
 """
 
 from __future__ import annotations

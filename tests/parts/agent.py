@@ -80,7 +80,7 @@ class Agent:
 
     @contextmanager
     def serving(self, *flags: str) -> Iterator[Program]:
-        """Run it as a service for the length of a block."""
+        """Run the agent as a service for the duration of a block."""
         program = OurProgram(
             kind="client",
             argv=(*_ARGV, *self._flags, *flags),
@@ -108,5 +108,5 @@ _ARGV = (sys.executable, "-c", "import sys; from acme_manager.cli.start import c
 
 
 def agent_of(folder: Path, url: str, token: str) -> Agent:
-    """An agent of a server, without a certificate yet."""
+    """Return an agent for a server, with no certificate configured yet."""
     return Agent(url=f"{url}/api/v1", token=token, folder=new_folder(folder, "agent"))

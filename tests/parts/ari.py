@@ -30,7 +30,7 @@ class Windows:
     doomed: set[str] = attrs.field(factory=set)  # ARI certificate IDs
 
     def window(self, name: str, now: datetime) -> dict[str, str]:
-        """The window of a certificate."""
+        """Return the renewal window of a certificate."""
         start = now - 2 * _DAY if name in self.doomed else now + 60 * _DAY
         return {"start": start.isoformat(), "end": (start + _DAY).isoformat()}
 

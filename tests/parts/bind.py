@@ -1,4 +1,4 @@
-"""BIND: RFC 2136 with TSIG, rights per record type, and it follows a CNAME into another of its zones."""
+"""Runs BIND, which supports RFC 2136 with TSIG and permissions per record type, and follows CNAMEs across its zones."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ async def bind(
     elsewhere: Mapping[str, str] | None = None,
     keys: Mapping[str, TsigKey] | None = None,
 ) -> AsyncIterator[DnsServer]:
-    """Start BIND for `zones`, {zone: what the key may update}: `zonesub TXT`, `zonesub ANY`, or "" for nothing.
+    """Start BIND for `zones`, which maps each zone to its update policy: `zonesub TXT`, `zonesub ANY`, or "" for none.
 
-    `records` is {zone: lines}, see `zone_file`; `elsewhere` is {zone: address of the server to ask about it}, which
-    has BIND's own port. `keys` are of zones that have one of their own.
+    `records` is {zone: lines}; see `zone_file`. `elsewhere` maps a zone to the address of the server to query for it,
+    on BIND's own port. `keys` gives individual zones their own TSIG keys.
     """
     its_key = key or TsigKey()
 

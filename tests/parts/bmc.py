@@ -1,6 +1,6 @@
-"""A management board with Redfish's certificate service (DSP0266, DSP2046). It makes its own keys.
+"""A fake BMC with Redfish's certificate service (DSP0266, DSP2046) that generates its own keys.
 
-It works on each action for a while, and hangs up at a log-out once it has another certificate, as if it restarted.
+Each action takes a while. After a certificate change, the BMC drops the connection at logout, as if it had restarted.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Board:
                 self.command_lines.add(file.read_bytes())
 
     def generate(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Make a key, and a request for it."""
+        """Generate a key and a CSR for it."""
         key = ec.generate_private_key(ec.SECP256R1())
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, body["CommonName"])])
         others = x509.SubjectAlternativeName([x509.DNSName(alternative) for alternative in body["AlternativeNames"]])
@@ -70,7 +70,7 @@ class Board:
         return {"CSRString": request.public_bytes(Encoding.PEM).decode()}
 
     def replace(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Serve another certificate, with the key before it or the one that was made. Raises ssl.SSLError."""
+        """Serve another certificate, with the key that precedes it or the generated key. Raises ssl.SSLError."""
         text, file = body["CertificateString"], self.folder / "served.pem"
         file.write_text(text if "PRIVATE KEY" in text else self.made + text)
         self.context.load_cert_chain(file)

@@ -11,7 +11,7 @@ import attrs
 
 from tests.parts.program import LOOPBACK, Program, free_port, get, new_folder, on_free_ports
 
-# Nothing here makes it talk to a public CA: its own certificate comes from the internal one.
+# Caddy never contacts a public CA: its own certificate comes from its internal CA.
 _CONFIG = """
 {{
     admin off
@@ -29,14 +29,14 @@ https://localhost:{port} {{
 
 @attrs.frozen(kw_only=True)
 class Caddy:
-    """A running server. Its CA validates http-01 on port 80, and looks names up as this machine does."""
+    """A running Caddy. Its CA validates http-01 on port 80, and uses this machine's resolvers."""
 
     directory: str
     ca_pem: Path
     program: Program
 
     async def forget_accounts(self) -> None:
-        """Restart it without what its ACME server remembers."""
+        """Restart Caddy without the data of its ACME server."""
         await self.program.stop()
         shutil.rmtree(self.program.folder / ".local/share/caddy/acme_server")
         self.program.start()
@@ -45,7 +45,7 @@ class Caddy:
 
 @asynccontextmanager
 async def caddy(folder: Path) -> AsyncIterator[Caddy]:
-    """Start it on loopback."""
+    """Start Caddy on loopback."""
 
     async def attempt() -> Caddy:
         where, port = new_folder(folder, "caddy"), free_port()

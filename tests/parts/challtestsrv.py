@@ -17,7 +17,7 @@ from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, new_folder
 
 @attrs.frozen(kw_only=True)
 class Challtestsrv:
-    """A running server. Every name has the address 127.0.0.1 until told otherwise. It has no SOA records."""
+    """A running pebble-challtestsrv. Every name resolves to 127.0.0.1 by default. There are no SOA records."""
 
     dns: Address
     http_port: int
@@ -37,11 +37,11 @@ class Challtestsrv:
         await self._post("clear-txt", host=_dotted(host))
 
     async def txt(self, host: str) -> set[str]:
-        """The TXT values that it answers with now."""
+        """Return the current TXT values of a name."""
         return await txt_values(host, self.dns)
 
     async def set_cname(self, host: str, target: str) -> None:
-        """Make a name an alias; it is followed in answers."""
+        """Make a name an alias. Responses follow the CNAME."""
         await self._post("set-cname", host=_dotted(host), target=_dotted(target))
 
     async def _post(self, path: str, **body: str) -> None:
@@ -51,7 +51,7 @@ class Challtestsrv:
 
 @asynccontextmanager
 async def challtestsrv(folder: Path, http01: Address | None = None) -> AsyncIterator[Challtestsrv]:
-    """Start it on loopback; point Pebble at its `dns` and `http_port`. `http01` is where its responder listens."""
+    """Start the server on loopback. Point Pebble at its `dns` and `http_port`. The responder listens on `http01`."""
 
     async def attempt() -> Challtestsrv:
         dns_port, http_port, management_port = map(steady_port, ("chall dns", "chall http", "chall"))

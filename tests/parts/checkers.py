@@ -1,4 +1,4 @@
-"""Programs from npm that check pages. `scripts/test all` gets them, as tests/checkers/package-lock.json says."""
+"""Page checkers from npm. `scripts/test all` installs them from tests/checkers/package-lock.json."""
 
 from __future__ import annotations
 

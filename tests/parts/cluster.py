@@ -44,11 +44,11 @@ class Cluster:
 
     @property
     def names(self) -> list[str]:
-        """The nodes' instance ids."""
+        """Return the nodes' instance IDs."""
         return [node.name for node in self.nodes]
 
     def others(self, *nodes: Node) -> list[Node]:
-        """All nodes but these."""
+        """Return all nodes except the given ones."""
         return [node for node in self.nodes if node not in nodes]
 
     async def leader(self, among: Collection[Node] = ()) -> Node | None:
@@ -65,14 +65,14 @@ class Cluster:
         return next((node for node in running if reported == {node.name}), None)
 
     async def wait_for_leader(self, among: Collection[Node] = (), *, within: float = PATIENCE) -> Node:
-        """Wait until all nodes (or these) that run agree on who leads. Raises trio.TooSlowError."""
+        """Wait until all running nodes, or the given ones, agree on a leader. Raises trio.TooSlowError."""
         with trio.fail_after(within):
             while (leader := await self.leader(among)) is None:  # noqa: ASYNC110 nodes set no events of ours
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
         return leader
 
     async def wait_until_formed(self, *, within: float = PATIENCE) -> Node:
-        """Wait until the nodes agree on who leads and that each of them is a voter; returns the leader.
+        """Wait until the nodes agree on a leader and all are voters, and return the leader.
 
         Raises trio.TooSlowError.
         """
@@ -85,7 +85,7 @@ class Cluster:
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def start(self, *nodes: Node, ready: bool = True) -> None:
-        """Start nodes (by default all) at once, and wait until they answer."""
+        """Start nodes (by default all) concurrently, and wait until they respond."""
         async with trio.open_nursery() as nursery:
             for node in nodes or self.nodes:
                 node.program.start()
@@ -123,12 +123,11 @@ async def open_cluster(
     acme: tuple[str, int] | None = None,
     **options: Any,
 ) -> AsyncIterator[Cluster]:
-    """Start everything, the nodes on a network's hosts if there is one; `flags` are for all nodes.
+    """Start a cluster with its servers. With a network, the nodes run on its hosts.
 
-    `validity` of certificates is in seconds, `tls_port` is where the CA asks for tls-alpn-01, `issuer` are settings
-    that all issuers have besides, `acme` are the URL that leads to the nodes' ACME
-    servers, and their port, `options` are those of `new_node`. With `start` false no node runs yet, and none has
-    a token.
+    `flags` apply to all nodes. `validity` is the certificate lifetime in seconds. The CA validates tls-alpn-01 on
+    `tls_port`. `issuer` holds extra settings for all issuers. `acme` is the external URL and the port of the nodes'
+    ACME servers. `options` are passed to `new_node`. If `start` is false, no node is started and none has a token.
     """
     places = network.hosts if network else [Place(f"n{number}", f"127.0.0.{number}") for number in range(1, count + 1)]
     api_port, ring_port = (8989, 7946) if network else (steady_port("api"), steady_port("ring"))

@@ -22,7 +22,7 @@ from acme_manager.ring.shared_map.sync import (
 
 @attrs.define
 class Traffic:
-    """What a sync has cost and changed. `moved` and `largest` are bytes of message bodies, both ways."""
+    """The cost and effect of a sync. `moved` and `largest` count bytes of message bodies, in both directions."""
 
     moved: int = 0
     largest: int = 0
@@ -37,7 +37,7 @@ class Traffic:
 
 
 def sync(initiator: ReplicatedMap, responder: ReplicatedMap, now: float = 0.0, *, cut_after: int = 10_000) -> Traffic:
-    """Run one sync to its end, or to where the connection breaks: after so many requests."""
+    """Run one sync to completion, or break the connection after the given number of requests."""
     traffic = Traffic()
     course = DeltaSyncInitiator()
     request: SyncRequest | None = course.start(initiator)
@@ -59,12 +59,12 @@ def write(copy: ReplicatedMap, key: str, value: bytes | None, term: int = 1, now
 
 
 def everything(copy: ReplicatedMap) -> list[SharedMapEntry]:
-    """All entries, tombstones included."""
+    """Return all entries, including tombstones."""
     return [entry for number in range(256) for entry in copy.list_bucket_entries(number)]
 
 
 def assert_equal(*copies: ReplicatedMap) -> None:
-    """The copies hold the same, and their digests say so."""
+    """Assert that the replicas have equal entries and equal digests."""
     assert len({copy.compute_root_hash() for copy in copies}) == 1
     assert len({copy.horizon for copy in copies}) == 1
     first, *others = (dict(copy.items()) for copy in copies)
@@ -72,7 +72,7 @@ def assert_equal(*copies: ReplicatedMap) -> None:
 
 
 def filled(count: int, value_size: int = 600) -> ReplicatedMap:
-    """A copy with so many certificates."""
+    """Return a replica with the given number of certificates."""
     copy = ReplicatedMap()
     for number in range(count):
         name = f"certificate/letsencrypt/team-{number % 40:02}/host-{number:06}.example.com"

@@ -29,7 +29,7 @@ class Writable(Protocol):
 
     @property
     def zones(self) -> tuple[str, ...]:
-        """The zones, without a final dot."""
+        """Return the zone names, without a final dot."""
         ...
 
     async def add(self, zone: str, name: str, rdtype: str, value: str) -> None:
@@ -45,17 +45,17 @@ _VALUE = re.compile(r"[A-Za-z0-9_-]{43}")
 
 
 def zone_of(zones: Sequence[str], name: str) -> str:
-    """The longest of the zones that a name is in."""
+    """Return the longest zone that contains a name."""
     return max((zone for zone in zones if name == zone or name.endswith(f".{zone}")), key=len)
 
 
 def header(request: Request, name: str) -> str:
-    """A header's value, empty when it is missing."""
+    """Return a header's value, or an empty string if the header is missing."""
     return dict(request.headers).get(name.lower().encode(), b"").decode()
 
 
 def reply(status: int, document: object, **headers: str) -> Reply:
-    """A document as JSON."""
+    """Return a JSON response."""
     given = tuple((name.replace("_", "-").encode(), value.encode()) for name, value in headers.items())
     return Reply(
         status=status, headers=((b"Content-Type", b"application/json"), *given), body=json.dumps(document).encode()
@@ -67,7 +67,7 @@ def reply(status: int, document: object, **headers: str) -> Reply:
 
 @attrs.define
 class AcmeDns:
-    """https://github.com/joohoi/acme-dns: accounts with two values each, of which an update replaces the older."""
+    """A fake acme-dns (https://github.com/joohoi/acme-dns). Accounts hold two values; an update replaces the older."""
 
     dns: Writable
     zone: str
@@ -113,7 +113,7 @@ class AcmeDns:
 
 @asynccontextmanager
 async def acme_dns(dns: Writable, zone: str) -> AsyncIterator[tuple[AcmeDns, FaultProxy]]:
-    """Start one that answers for a zone."""
+    """Start a fake acme-dns for a zone."""
     server = AcmeDns(dns, zone)
     async with faulty_server(server.answer) as at:
         yield server, at
@@ -149,7 +149,7 @@ class HttpReq:
 
 @asynccontextmanager
 async def httpreq(dns: Writable) -> AsyncIterator[tuple[HttpReq, FaultProxy]]:
-    """Start one for all zones of a server."""
+    """Start an httpreq endpoint for all zones of a name server."""
     server = HttpReq(dns)
     async with faulty_server(server.answer) as at:
         yield server, at
@@ -164,13 +164,15 @@ def _digest(key_authorization: str) -> str:
 
 @attrs.define
 class Cloudflare:
-    """https://developers.cloudflare.com/api: zones and their DNS records, with envelopes, pages and error codes."""
+    """A fake Cloudflare API (https://developers.cloudflare.com/api), with its envelopes, pagination and error codes."""
 
     dns: Writable
     records: dict[str, dict[str, dict[str, Any]]]  # by zone id and record id
     zones: dict[str, dict[str, str]]  # by id
-    largest_page: int = 2  # so that there are pages
-    left: int | None = None  # requests in the next 300 seconds, as every response says; None: an old version
+    largest_page: int = 2  # small, to force pagination
+    left: int | None = (
+        None  # requests left in the next 300 seconds, reported in every response; None: an old API version
+    )
     email: str = "ops@example.org"
     key: str = attrs.field(factory=lambda: secrets.token_hex(18), repr=False)
     tokens: dict[str, str] = attrs.field(
@@ -179,7 +181,7 @@ class Cloudflare:
     _ids: itertools.count[int] = attrs.field(factory=itertools.count)
 
     def token(self, permissions: str) -> str:
-        """A new token."""
+        """Create an API token."""
         token = secrets.token_urlsafe(30)
         self.tokens[token] = permissions
         return token
@@ -279,7 +281,7 @@ def _errors(status: int, first: tuple[int, str], *chain: tuple[int, str]) -> Rep
 
 @asynccontextmanager
 async def cloudflare(dns: Writable, *, secure: bool = False) -> AsyncIterator[tuple[Cloudflare, FaultProxy]]:
-    """Start it with the zones of a server."""
+    """Start a fake Cloudflare API for the zones of a name server."""
     zones = {hashlib.md5(zone.encode()).hexdigest(): {"name": zone, "status": "active"} for zone in dns.zones}
     for identifier, zone in zones.items():
         zone["id"] = identifier
@@ -312,5 +314,5 @@ sys.exit(dns.query.tcp(update, {address!r}, port={port}, timeout=5).rcode())
 
 
 def exec_program(dns: DnsServer, python: str) -> str:
-    """A program for lego's provider `exec`, in both modes, that writes to a server."""
+    """Write a program for lego's provider `exec`, in both modes, that updates a name server."""
     return _PROGRAM.format(python=python, zones=dns.zones, key=dns.key, address=dns.address, port=dns.port)

@@ -41,19 +41,19 @@ class DnsServer:
 
     @property
     def at(self) -> Address:
-        """Address and port, as resolvers are configured."""
+        """Return the address and port, in the form used to configure resolvers."""
         return self.address, self.port
 
     async def ask(self, name: str, rdtype: str) -> dns.message.Message:
-        """The server's answer. Raises dns.exception.DNSException or OSError when there is none."""
+        """Query the server. Raises dns.exception.DNSException or OSError if it does not respond."""
         return await ask(name, rdtype, self.at)
 
     async def txt(self, name: str) -> set[str]:
-        """The values of a name's TXT records, through CNAMEs where the server follows them."""
+        """Return the values of a name's TXT records, through CNAMEs where the server follows them."""
         return await txt_values(name, self.at)
 
     async def add(self, zone: str, name: str, rdtype: str, value: str, ttl: int = 1) -> None:
-        """Add a record with the server's own key, behind the back of the program under test."""
+        """Add a record with the server's own key, bypassing the program under test."""
         update = self._update(zone)
         update.add(_absolute(name), ttl, rdtype, value)
         await self._send(update)
@@ -65,18 +65,18 @@ class DnsServer:
         await self._send(update)
 
     async def start(self) -> None:
-        """Start it again on the same port."""
+        """Start the server again on the same port."""
         self.program.start()
         await self.ready()
 
     async def stop(self) -> None:
-        """End it."""
+        """Stop the server."""
         await self.program.stop()
 
     async def ready(self) -> None:
-        """Wait until it serves every zone, over TCP and over UDP."""
+        """Wait until the server answers for every zone, over TCP and UDP."""
         for zone in self.zones:
-            # TCP first: a port that nobody has opened yet refuses at once, where UDP would be silent.
+            # TCP first: a closed TCP port refuses immediately, whereas a UDP query would time out.
             for transport in (dns.asyncquery.tcp, dns.asyncquery.udp):
                 await self.program.ready(partial(self._serves, zone, transport))
 
@@ -96,13 +96,13 @@ class DnsServer:
 
 
 async def ask(name: str, rdtype: str, at: Address) -> dns.message.Message:
-    """One server's answer. Raises dns.exception.DNSException or OSError when there is none."""
+    """Query a name server. Raises dns.exception.DNSException or OSError if it does not respond."""
     question = dns.message.make_query(name, rdtype)
     return await dns.asyncquery.tcp(question, at[0], port=at[1], timeout=PATIENCE)
 
 
 async def txt_values(name: str, at: Address) -> set[str]:
-    """The values of the TXT records in one server's answer."""
+    """Return the TXT values that a name server has for a name."""
     return {
         b"".join(record.strings).decode()
         for rrset in (await ask(name, "TXT", at)).answer
@@ -112,7 +112,7 @@ async def txt_values(name: str, at: Address) -> set[str]:
 
 
 def zone_file(zone: str, address: str, records: Mapping[str, Sequence[str]]) -> str:
-    """A zone in master-file form: its one name server is `ns` at `address`, and no answer is cached for long.
+    """Return a zone in master file format, with short TTLs and one name server, `ns` at `address`.
 
     `records` is {zone: lines}; a line is like `_acme-challenge.www CNAME www.auth.test.`, relative to the zone.
     """

@@ -38,7 +38,7 @@ _SECRETS_BY_NAME = {"secret": b"a secret of thirty-two bytes ...", "other": b"an
 
 @attrs.define(kw_only=True)
 class Embedded:
-    """A cluster. `secret` is the name of the file with the secret that the nodes have."""
+    """A cluster with embedded storage. `secret` is the name of the file with the nodes' shared secret."""
 
     folder: Path
     nodes: list[Node]
@@ -46,21 +46,21 @@ class Embedded:
     secrets: Sequence[str] = ("secret",)
 
     def path(self, node: Node) -> Path:
-        """The folder of a node's storage."""
+        """Return the folder of a node's storage."""
         return node.folder / "storage"
 
     def openbao(self, node: Node) -> list[int]:
-        """The processes of a node's OpenBao."""
+        """Return the processes of a node's OpenBao."""
         return processes_in(self.path(node))
 
     def set_clock(self, node: Node, ahead: int) -> None:
-        """Let a node's OpenBao see a time that is so many seconds ahead of the right one, or behind."""
+        """Offset the clock of a node's OpenBao by the given seconds, which may be negative."""
         for pid in self.openbao(node):
             if Path(f"/proc/{pid}/exe").readlink().name == "bao":
                 set_clock(pid, ahead)
 
     def power_off(self, node: Node) -> None:
-        """End a node with all that it has started, at once."""
+        """Kill a node and all its child processes immediately."""
         pids = self.openbao(node)
         node.program.kill()
         for pid in pids:
@@ -68,7 +68,7 @@ class Embedded:
                 os.kill(pid, signal.SIGKILL)
 
     def lose_data(self, node: Node) -> None:
-        """Let a node that is off forget everything that it has stored."""
+        """Delete all stored data of a stopped node."""
         shutil.rmtree(self.path(node))
 
     def configure(self, node: Node, **embedded: Any) -> None:
@@ -77,7 +77,7 @@ class Embedded:
         self.replace_storage(node, {"embedded": {**before["embedded"], **embedded}})
 
     def replace_storage(self, node: Node, storage: dict[str, Any]) -> dict[str, Any]:
-        """Replace the whole section of a node's configuration, and return what it was."""
+        """Replace the storage section of a node's configuration, and return the previous section."""
         file = node.folder / "config.yml"
         config = yaml.safe_load(file.read_text())
         before: dict[str, Any] = config["storage"]
@@ -90,7 +90,7 @@ class Embedded:
         return BaoAdminClient(VaultConfig.for_embedded_storage(self.path(node) / "api.sock", "keeper", secret_id))
 
     async def servers(self, node: Node, secret: str = "secret") -> Mapping[str, RaftServer]:
-        """The members of the storage, by host, as a node sees them; none while it sees no leader."""
+        """Return the storage members by host, as a node sees them. The result is empty while it sees no leader."""
         try:
             async with self.keeper(node, secret) as keeper:
                 return {server.host: server for server in (await fetch_raft_state(keeper)).servers.values()}
@@ -98,7 +98,7 @@ class Embedded:
             return {}
 
     async def identity(self, node: Node) -> str:
-        """The cluster to which a node's storage belongs."""
+        """Return the identity of the cluster to which a node's storage belongs."""
         async with self.keeper(node) as keeper:
             return (await keeper.fetch_health()).cluster_id
 
@@ -118,12 +118,12 @@ class Embedded:
         raise AssertionError(f"no whole storage after {within:g} s: {seen}\n{logs}")
 
     async def create_alone(self, node: Node) -> None:
-        """Let a node that waits for the others create the storage without them."""
+        """Make a node that is waiting for its peers create the storage without them."""
         await self.until_said("storage create")
         await self.command(node, "storage", "create")
 
     async def until_said(self, words: str) -> None:
-        """Wait until the log of a node has these words."""
+        """Wait until a node's log contains the text."""
         with trio.fail_after(60):
             while not any(words in node.program.log() for node in self.nodes if node.program.alive):  # noqa: ASYNC110
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
@@ -138,7 +138,7 @@ class Embedded:
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     async def command(self, node: Node, *words: str) -> str:
-        """Run `acme-manager-server …` for a node. Returns what it prints; raises CommandFailed."""
+        """Run `acme-manager-server …` for a node, and return the output. Raises CommandFailed."""
         flags = [word for word in node.program.argv if word.startswith("-ring.")]
         done = await completed([*words, *flags], folder=node.folder, env={"HOME": str(node.folder)})
         output = (done.stdout + done.stderr).decode()
@@ -148,11 +148,11 @@ class Embedded:
 
 
 class CommandFailed(Exception):
-    """A command ended with an error; the message is what it printed."""
+    """A command exited with an error. The message is its output."""
 
 
 def processes_in(folder: Path) -> list[int]:
-    """The ids of the processes that work in this folder."""
+    """Return the IDs of the processes that work in this folder."""
     pids = []
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -170,9 +170,9 @@ async def open_embedded_cluster(
     issuers: Mapping[str, Mapping[str, Any]] | None = None,
     **node_options: Any,
 ) -> AsyncIterator[Embedded]:
-    """Make nodes that are not started yet, on a network's hosts if there is one, and end them with their storage.
+    """Create nodes without starting them, on a network's hosts if given. Stop them and their storage at the end.
 
-    `node_options` are those of `new_node`.
+    `node_options` are passed to `new_node`.
     """
     for name, secret in _SECRETS_BY_NAME.items():
         (folder / name).write_bytes(secret)
@@ -210,7 +210,7 @@ class Traffic:
     longest_gap: float = attrs.field(default=0.0, init=False)
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Create tokens until cancelled."""
         rng, last = random.Random(self.seed), trio.current_time()
         while True:
             with suppress(httpx.HTTPError):

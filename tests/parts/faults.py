@@ -1,7 +1,7 @@
-"""A reverse proxy in front of a CA or a store that misbehaves on request.
+"""A reverse proxy that injects faults in front of a CA or storage server.
 
-It passes the Host header on, so a server that builds its URLs from it (Pebble does) keeps clients at the proxy.
-A fault is planned for requests whose line, as in `POST /order-plz`, matches a pattern; what is not planned for passes.
+The proxy forwards the Host header, so a server that builds its URLs from it (Pebble does) keeps clients at the proxy. A
+fault applies to requests whose line, such as `POST /order-plz`, matches a pattern. All other requests pass through.
 """
 
 from __future__ import annotations
@@ -72,36 +72,36 @@ class Fault(Protocol):
     """Decides the outcome of one request. `forward()` passes the request to the server."""
 
     async def apply(self, forward: Forward) -> Reply:
-        """The reply for the client, or HungUp."""
+        """Return the reply for the client, or raise HungUp."""
         ...
 
 
 @attrs.frozen
 class Answer:
-    """Answers in the server's place, which never hears of the request."""
+    """Responds instead of the server, which never receives the request."""
 
     status: int
     headers: Headers = ()
     body: bytes = b""
 
     async def apply(self, forward: Forward) -> Reply:
-        """The planned reply."""
+        """Return the configured reply."""
         return Reply(status=self.status, headers=self.headers, body=self.body)
 
 
 def busy(retry_after: str | None = None) -> Answer:
-    """503, with a Retry-After header if asked."""
+    """Return a fault that responds with 503, optionally with a Retry-After header."""
     return Answer(503, () if retry_after is None else ((b"Retry-After", retry_after.encode()),))
 
 
 @attrs.frozen(kw_only=True)
 class HangUp:
-    """Closes the connection: before the server hears of it, or `after` it has done the work, so the reply is lost."""
+    """Closes the connection before the request is forwarded, or `after` the server has handled it."""
 
     after: bool = False
 
     async def apply(self, forward: Forward) -> Reply:
-        """Never returns."""
+        """Raise HungUp."""
         if self.after:
             await forward()
         raise HungUp
@@ -109,26 +109,26 @@ class HangUp:
 
 @attrs.frozen
 class Delay:
-    """Passes the request on late. `math.inf` is a server that never answers."""
+    """Forwards the request after a delay. `math.inf` simulates a server that never responds."""
 
     seconds: float = math.inf
 
     async def apply(self, forward: Forward) -> Reply:
-        """The server's reply."""
+        """Return the server's reply after the delay."""
         await trio.sleep(self.seconds)
         return await forward()
 
 
 @attrs.frozen(kw_only=True)
 class Hold:
-    """Stops a request at an exact point, before or `after` the server's part, until the test sets `release`."""
+    """Holds a request, before or `after` the server handles it, until the test sets `release`."""
 
     after: bool = False
     reached: trio.Event = attrs.field(factory=trio.Event)
     release: trio.Event = attrs.field(factory=trio.Event)
 
     async def apply(self, forward: Forward) -> Reply:
-        """The server's reply, once released."""
+        """Return the server's reply once released."""
         reply = await forward() if self.after else None
         self.reached.set()
         await self.release.wait()
@@ -137,21 +137,21 @@ class Hold:
 
 @attrs.frozen
 class Cut:
-    """Closes the connection after that many bytes of the server's body."""
+    """Closes the connection after the given number of bytes of the response body."""
 
     size: int
 
     async def apply(self, forward: Forward) -> Reply:
-        """The shortened reply."""
+        """Return the truncated reply."""
         return attrs.evolve(await forward(), cut=self.size)
 
 
 @attrs.frozen
 class SpoilNonce:
-    """Hands the client an anti-replay nonce that the CA will not know."""
+    """Gives the client an anti-replay nonce that the CA will reject."""
 
     async def apply(self, forward: Forward) -> Reply:
-        """The server's reply with another Replay-Nonce."""
+        """Return the server's reply with an invalid Replay-Nonce."""
         reply = await forward()
         headers = tuple((k, b"c3BvaWxlZA" if k.lower() == b"replay-nonce" else v) for k, v in reply.headers)
         return attrs.evolve(reply, headers=headers)
@@ -177,19 +177,19 @@ class FaultProxy:
     _plans: list[_Plan] = attrs.field(factory=list)
 
     def plan(self, fault: Fault, *, on: str = "", times: float = 1) -> None:
-        """Let a fault have the next `times` requests whose line matches the regular expression `on`."""
+        """Apply a fault to the next `times` requests whose line matches the regular expression `on`."""
         self._plans.append(_Plan(fault, re.compile(on), times))
 
     def heal(self) -> None:
-        """Drop all plans."""
+        """Remove all planned faults."""
         self._plans.clear()
 
     def count(self, on: str) -> int:
-        """How many requests so far match."""
+        """Return the number of matching requests so far."""
         return sum(1 for request in self.seen if re.search(on, request.line))
 
     async def handle(self, request: Request, forward: Forward) -> Reply:
-        """Note a request, and let the first fault that waits for it decide."""
+        """Record a request, and apply the first matching fault."""
         self.seen.append(request)
 
         async def answered() -> Reply:
@@ -207,9 +207,9 @@ class FaultProxy:
 
 @asynccontextmanager
 async def fault_proxy(upstream: str, *, secure: bool | None = None) -> AsyncIterator[FaultProxy]:
-    """Start a proxy before `upstream`, the base URL of a server whose certificate, if any, is of our test CA.
+    """Start a proxy in front of `upstream`, the base URL of a server whose certificate, if any, is from the test CA.
 
-    It speaks TLS itself if the upstream does; `secure` says otherwise.
+    The proxy serves TLS if the upstream does, unless `secure` overrides that.
     """
     with_tls = upstream.startswith("https:") if secure is None else secure
     async with (
@@ -234,7 +234,7 @@ async def balancer(upstreams: Sequence[str], *, headers: Headers = ()) -> AsyncI
 
 @asynccontextmanager
 async def faulty_server(answer: Answering, *, secure: bool = False) -> AsyncIterator[FaultProxy]:
-    """Start a server whose answers are those of a function, where no fault is planned."""
+    """Start a server that responds through a function, unless a planned fault applies."""
     address = here().address
     listeners = await trio.open_tcp_listeners(0, host=address)
     host = f"{'localhost' if address == LOOPBACK else address}:{listeners[0].socket.getsockname()[1]}"
@@ -255,7 +255,7 @@ async def _serve(proxy: FaultProxy, answer: Answering, listeners: list[trio.Sock
 
 
 async def converse(proxy: FaultProxy, answer: Answering, stream: trio.abc.Stream) -> None:
-    """Answer the requests on one connection. h11 would take as much CPU time as all the rest."""
+    """Serve the requests on one connection. Parsing with h11 would double the CPU time."""
     arrived = bytearray()
     try:
         while (request := await _receive(arrived, stream)) is not None:
@@ -269,7 +269,7 @@ async def converse(proxy: FaultProxy, answer: Answering, stream: trio.abc.Stream
 
 
 async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | None:
-    """The next request of a client that says how long its body is; None at the end."""
+    """Read the next request, whose body needs a Content-Length. Return None at the end of the stream."""
     while (end := re.search(rb"\r?\n\r?\n", arrived)) is None:
         if not (more := await stream.receive_some()):
             return None
@@ -296,7 +296,7 @@ def _connections() -> HttpConnectionPool:
 
 
 async def _forward(pool: HttpConnectionPool, upstream: str, request: Request) -> Reply:
-    """Let the server answer."""
+    """Forward a request to the server, and return its reply."""
     forwarded = (header for header in request.headers if header[0] not in _HOP_BY_HOP)
     headers = [*forwarded, (b"Content-Length", b"%d" % len(request.body))]
     body, url = httpx.ByteStream(request.body), parse_url(upstream + request.target)

@@ -1,7 +1,7 @@
-"""The wall clock of a running Go program on x86-64, which can be set without touching this machine's.
+"""Sets the wall clock of a running Go program on x86-64, without changing this machine's clock.
 
-`time.Now` adds a constant, the years between two of its epochs, in one instruction. Whoever changes that in the memory
-of a process changes the time that it sees. Its timers go on, as they use another clock.
+`time.Now` adds a constant, the distance between two of Go's epochs, in one instruction. Patching that constant in a
+process's memory shifts the time that the process sees. Timers are unaffected, because they use the monotonic clock.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def _instruction(constant: int) -> bytes:
 
 @cache
 def _place_in(program: Path) -> int:
-    """Where the constant is in its file. Skips the test if it was built in another way."""
+    """Return the constant's offset in the binary. Skips the test if the binary was built differently."""
     code = program.read_bytes()
     if platform.machine() != "x86_64" or code.count(_instruction(_EPOCHS)) != 1:
         pytest.skip(f"the clock of {program.name} can't be set")
@@ -30,7 +30,7 @@ def _place_in(program: Path) -> int:
 
 
 def _address(pid: int) -> int:
-    """Where the constant is in memory."""
+    """Return the constant's address in memory."""
     place = _place_in(Path(f"/proc/{pid}/exe").readlink())
     for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
         span, _, offset, _, inode, *_ = line.split()
@@ -41,7 +41,7 @@ def _address(pid: int) -> int:
 
 
 def set_clock(pid: int, ahead: int) -> None:
-    """Let a process see a time that is so many seconds ahead of the right one, or behind."""
+    """Offset a process's clock by the given seconds, which may be negative."""
     address = _address(pid)
     with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
         memory.seek(address)

@@ -1,7 +1,7 @@
-"""Hosts in network namespaces of their own, on a switch that can lose, delay and cut what it carries.
+"""Hosts in their own network namespaces, on a switch that can drop and delay frames, and cut links.
 
-The namespaces have no names: the kernel removes them when the last process in them has ended, however the test ends.
-There is no way between them and this machine's network. The addresses are from 192.0.2.0/24 (RFC 5737).
+The namespaces are unnamed: the kernel removes them when their last process exits, however the test ends. They have no
+route to this machine's network. The addresses are from 192.0.2.0/24 (RFC 5737).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.parts.place import Place, new_namespace, use_places
 from tests.parts.program import PATH, NotInstalled, PartFailed, Program, new_folder
 
 _SUBNET = "192.0.2"
-_SERVICES = 100  # last part of the services' address; those of the hosts count from 1
+_SERVICES = 100  # last octet of the services' address; hosts are numbered from 1
 _SWITCH = Path(__file__).with_name("softswitch.py")
 _SWITCH_TIMEOUT_SECONDS = 5.0
 
@@ -47,9 +47,10 @@ def why_no_hosts() -> str:
 
 @attrs.define(eq=False)
 class Network:
-    """Hosts on a switch. `services` is one more host, for what all of them use.
+    """Hosts on a switch. `services` is an extra host for the servers that all hosts share.
 
-    Faults add up until they are healed, except that each way has one loss and one delay, the last one set.
+    Faults accumulate until they are healed, except that each direction has only the loss and the delay that were set
+    last.
     """
 
     hosts: Sequence[Place]
@@ -61,31 +62,31 @@ class Network:
 
     @property
     def everybody(self) -> Sequence[Place]:
-        """The hosts and the services."""
+        """Return all hosts, including `services`."""
         return (*self.hosts, self.services)
 
     async def cut(self, one: Place, *others: Place) -> None:
-        """Carry nothing between one place and these others."""
+        """Drop all frames between one place and the given others."""
         await self._set(self._loss, 1.0, [way for other in others for way in ((one, other), (other, one))])
 
     async def cut_off(self, host: Place) -> None:
-        """Carry nothing to and from a host, as if its cable were pulled."""
+        """Drop all frames to and from a host, as if its cable were pulled."""
         await self.cut(host, *(other for other in self.everybody if other is not host))
 
     async def one_way(self, source: Place, to: Place) -> None:
-        """Carry nothing from `source` to `to`; the other direction works."""
+        """Drop all frames from `source` to `to`. The other direction still works."""
         await self._set(self._loss, 1.0, [(source, to)])
 
     async def loss(self, share: float, among: Sequence[Place] = ()) -> None:
-        """Lose that share of the frames on each way between these places, by default between the hosts."""
+        """Drop a share of the frames in each direction between these places, by default between the hosts."""
         await self._set(self._loss, share, permutations(among or self.hosts, 2))
 
     async def delay(self, seconds: float, among: Sequence[Place] = ()) -> None:
-        """Let every frame between these places, by default the hosts, take that long."""
+        """Delay every frame between these places, by default between the hosts."""
         await self._set(self._delay, seconds, permutations(among or self.hosts, 2))
 
     async def heal(self) -> None:
-        """Carry everything at once again."""
+        """Remove all faults."""
         self._loss.clear()
         self._delay.clear()
         await self._send_plan()
@@ -112,9 +113,9 @@ class Network:
 
 @asynccontextmanager
 async def open_hosts(folder: Path, names: Sequence[str]) -> AsyncIterator[Network]:
-    """Make hosts with these names, `services`, and the switch between them. From then on we are at the services.
+    """Create the named hosts, `services` and the switch between them. The block runs on the host `services`.
 
-    Raises PartFailed; `why_no_hosts` tells beforehand whether it can work.
+    Raises PartFailed. Call `why_no_hosts` first to check whether hosts can be created here.
     """
     use_places()
     with ExitStack() as stack:
@@ -153,7 +154,7 @@ def _namespace(name: str, address: str) -> Iterator[Place]:
 
 
 def _connect(switch: Place, ports: Mapping[Place, str]) -> None:
-    """Lay a cable from each place's `eth0` to a port of the switch."""
+    """Connect each place's `eth0` to a port of the switch."""
     cables = [
         f"link add {port} type veth peer name eth0 netns /proc/self/fd/{place.namespace}\nlink set {port} up"
         for place, port in ports.items()

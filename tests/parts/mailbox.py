@@ -41,12 +41,12 @@ class Mailbox:
     letters: list[tuple[list[str], Message]] = attrs.field(factory=list)
     answers: dict[str, str] = attrs.field(factory=dict)
     heard: list[str] = attrs.field(factory=list)
-    refused: str = "-"  # posts with titles that begin like this are refused
+    refused: str = "-"  # posts with this title prefix are rejected
     unheard: str = "-"  # messages with this title prefix arrive, but are never acknowledged
 
     @property
     def receivers(self) -> list[dict[str, Any]]:
-        """`common.notifications` with both, for problems that last a second."""
+        """Return `common.notifications` with both receivers, for alerts that last a second."""
         mail = f"mailto://127.0.0.1:{self.smtp}?from=acme@example.com&to=operations@example.com&mode=insecure"
         return [
             {"name": "mail", "to": mail, "after": "1s"},
@@ -62,7 +62,7 @@ class Mailbox:
         return [dict(Counter(title for title, _ in messages)) for messages in matching]
 
     async def take_mail(self, stream: trio.abc.Stream) -> None:
-        """Speak SMTP, as far as a client needs it."""
+        """Receive mail with a minimal subset of SMTP."""
         with suppress(trio.BrokenResourceError):
             await stream.send_all(b"220 here\r\n")
             text, to, in_mail = b"", list[str](), False
@@ -91,7 +91,7 @@ class Mailbox:
         return next((replies[prefix] for prefix in replies if line.upper().startswith(prefix.upper())), "250 fine")
 
     async def take_post(self, request: Request) -> Reply:
-        """Take one request, and check its signature."""
+        """Receive one webhook request, and check its signature."""
         headers = {name.lower().decode(): value.decode() for name, value in request.headers}
         id, at = headers["webhook-id"], int(headers["webhook-timestamp"])
         assert headers["webhook-signature"] == compute_webhook_signature(SECRET, id, at, request.body)
@@ -115,7 +115,7 @@ def _read_mail(text: bytes) -> tuple[str, str]:
 
 @asynccontextmanager
 async def mailbox() -> AsyncIterator[Mailbox]:
-    """Serve both on free ports of the loopback address."""
+    """Start the mail server and the webhook on free loopback ports."""
     box = Mailbox()
     (plain,), (secure,) = [await trio.open_tcp_listeners(0, host=LOOPBACK) for _ in range(2)]
     box.smtp, box.smtps = (listener.socket.getsockname()[1] for listener in (plain, secure))

@@ -14,18 +14,18 @@ from tests.parts.program import LOOPBACK, Program, free_port, new_folder, on_fre
 
 @attrs.frozen(kw_only=True)
 class Memcached:
-    """A running server."""
+    """A running memcached."""
 
     port: int
     program: Program
 
     @property
     def server(self) -> tuple[str, int]:
-        """Where it listens."""
+        """Return the listen address."""
         return LOOPBACK, self.port
 
     async def get(self, key: str) -> str | None:
-        """The value of a key."""
+        """Return the value of a key."""
         async with await trio.open_tcp_stream(*self.server) as stream:
             await stream.send_all(f"get {key}\r\n".encode())
             answer = b""
@@ -36,7 +36,7 @@ class Memcached:
 
 @asynccontextmanager
 async def memcached(folder: Path) -> AsyncIterator[Memcached]:
-    """Start it on a loopback address, as a user that has no rights."""
+    """Start memcached on a loopback address, as an unprivileged user."""
 
     async def attempt() -> Memcached:
         port = free_port()

@@ -1,4 +1,4 @@
-"""Whether tests can have mounts of their own: some containers deny that to root, too."""
+"""Detects whether tests can create mount namespaces, which some containers deny even to root."""
 
 from __future__ import annotations
 

@@ -32,9 +32,10 @@ http {{
 
 @asynccontextmanager
 async def nginx(folder: Path, servers: Mapping[str, str], more: str = "") -> AsyncIterator[int]:
-    """Start it; `servers` has what is in the `server` block of each host name, `more` other blocks. Yields its port.
+    """Start nginx and yield its port.
 
-    Its worker has no rights, so it reads what everybody may.
+    `servers` has the content of the `server` block for each host name, and `more` has other blocks. The worker is
+    unprivileged, so it can read only world-readable files.
     """
 
     async def attempt() -> tuple[Program, int]:

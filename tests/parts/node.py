@@ -37,35 +37,35 @@ class Node:
     token: str = attrs.field(default="", repr=False)
 
     def client(self, token: str | None = None) -> httpx.AsyncClient:
-        """A client with a bearer token; by default the one with all scopes that `node` made."""
+        """Return a client with a bearer token, by default the token with all scopes that `node` created."""
         return self.anonymous(Authorization=f"Bearer {self.token if token is None else token}")
 
     def anonymous(self, **headers: str) -> httpx.AsyncClient:
-        """A client that runs beside the node: it reaches it whatever becomes of the network."""
+        """Return a client without a token on the node's own host, so that network faults don't affect it."""
         wire = self.program.place.wire()
         return httpx.AsyncClient(base_url=self.url, headers=headers, transport=wire, trust_env=False, timeout=120)
 
     async def new_token(self, username: str = "alice", **params: Any) -> str:
-        """Make a token as the administrator; all scopes unless `scope` says otherwise."""
+        """Create a token as the administrator, with all scopes unless `scope` is given."""
         body = {"username": username, "scope": ["create", "read", "update", "delete"], **params}
         async with self.anonymous(**AS_ADMINISTRATOR) as client:
             answer = await client.post("/api/v1/token", json=body)
         return str(answer.raise_for_status().json()["token"])
 
     def use(self, bao: OpenBao) -> None:
-        """Change the storage in its configuration."""
+        """Change the storage in the node's configuration."""
         path = self.folder / "config.yml"
         config = yaml.safe_load(path.read_text())
         config["storage"]["vault"] |= {"url": bao.url, "role_id": bao.role_id, "secret_id": bao.secret_id}
         path.write_text(yaml.safe_dump(config))
 
     async def start(self, *, ready: bool = True) -> None:
-        """Start it, and wait until it answers; with `ready`, until `/ready` says that everything works."""
+        """Start the node, and wait until it responds. With `ready`, wait until `/ready` succeeds."""
         self.program.start()
         await self.answering(ready=ready)
 
     async def answering(self, *, ready: bool = True) -> None:
-        """Wait until a node that has been started answers."""
+        """Wait until a started node responds."""
 
         async def answers() -> None:
             async with self.anonymous() as client:
@@ -93,12 +93,12 @@ def new_node(
     command: tuple[str, ...] = (),
     a_day_later: bool = False,
 ) -> Node:
-    """A node that is not started yet, at the place where we are: storage is `bao`, issuers are as in `config.yml`.
+    """Configure a node at the current place without starting it. Storage is `bao`; issuers are as in `config.yml`.
 
-    With `storage`, that section of the file is this; `sections` are further ones. `dns` is what dns-01 writes to.
-    Without a `name`, which needs flags for the ring, it is a cluster of one. `command` starts it, like COMMAND; without
-    one, it is forked (tests/parts/zygote.py). With `a_day_later` it destroys what has expired as if it had run for a
-    day.
+    `storage` replaces that section of the file, and `sections` adds other sections. dns-01 records are written to
+    `dns`. A node with a `name` needs ring flags; without a name, the node is a cluster of one. `command` starts the
+    node, like COMMAND; by default the node is forked (tests/parts/zygote.py). With `a_day_later`, the node destroys
+    expired data as if it had run for a day.
     """
     where = new_folder(folder, "node")
     address = f"{here().address}:{port or free_port()}"
@@ -120,7 +120,7 @@ def new_node(
 
 
 def node_in(folder: Path, address: str, flags: tuple[str, ...], *, name: str, command: tuple[str, ...] = ()) -> Node:
-    """A node that is not started yet, on the files in a folder."""
+    """Return a node for the files in a folder, without starting it."""
     argv = (*(command or COMMAND), f"-server.listen-address={address}", *flags)
     kind = Program if command else OurProgram
     program = kind(argv=argv, folder=folder, env=_ENVIRONMENT)
@@ -132,7 +132,7 @@ def node_in(folder: Path, address: str, flags: tuple[str, ...], *, name: str, co
 
 @asynccontextmanager
 async def node(folder: Path, *, ready: bool = True, **options: Any) -> AsyncIterator[Node]:
-    """Start a node; `options` are those of `new_node`."""
+    """Start a node. `options` are passed to `new_node`."""
 
     async def attempt() -> Node:
         made = new_node(folder, **options)
@@ -162,7 +162,7 @@ def _vault(bao: OpenBao | None) -> dict[str, str]:
 
 
 def dns_environment(dns: DnsServer) -> dict[str, str]:
-    """The variables with which our server writes to a name server, and reads from it."""
+    """Return the environment variables with which the server updates and queries a name server."""
     return {
         "RFC2136_NAMESERVER": f"{dns.address}:{dns.port}",
         "RFC2136_TSIG_KEY": dns.key.name,
@@ -174,5 +174,5 @@ def dns_environment(dns: DnsServer) -> dict[str, str]:
 
 
 def dotenv(environ: Mapping[str, str]) -> str:
-    """The text of an `.env` file."""
+    """Return the text of an `.env` file."""
     return "".join(f"{name}='{value}'\n" for name, value in environ.items())

@@ -26,13 +26,13 @@ USERS: Mapping[str, tuple[str, ...]] = {
 
 @attrs.frozen(kw_only=True)
 class Provider:
-    """A running provider. It takes any client, with any secret and any redirect URI."""
+    """A running identity provider that accepts any client, secret and redirect URI."""
 
     issuer: str
     program: Program
 
     async def log_in(self, url: str, user: str) -> dict[str, str]:
-        """Do what a browser does at the page that it was sent to; the query with which it is sent back."""
+        """Log in at the authorization URL as a browser would, and return the query of the redirect."""
         async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
             answer = await client.post(url, data={"sub": user})
         assert answer.status_code == httpx.codes.FOUND, answer.text
@@ -41,7 +41,7 @@ class Provider:
 
 @asynccontextmanager
 async def oidc_provider(folder: Path, users: Mapping[str, tuple[str, ...]] = USERS) -> AsyncIterator[Provider]:
-    """Start it on a loopback address. In a browser: `sub` is the field for the name, `Authorize` the button."""
+    """Start the provider on loopback. In a browser, `sub` is the user name field and `Authorize` is the button."""
 
     async def attempt() -> Provider:
         port = free_port()

@@ -1,4 +1,4 @@
-"""The mock provider without its style sheet, which a CDN has: `python oidc_server.py PORT CLAIMS...`."""
+"""Runs the mock provider without its style sheet, which is on a CDN: `python oidc_server.py PORT CLAIMS...`."""
 
 from __future__ import annotations
 

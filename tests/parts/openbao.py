@@ -1,8 +1,8 @@
-"""OpenBao, the Vault-compatible store, with AppRole and our policy; on request also an ACME CA (its PKI engine).
+"""Runs OpenBao with AppRole and the shipped policy, and optionally its PKI engine as an ACME CA.
 
-ACME_MANAGER_TEST_VAULT in the environment is the path of another `bao`, or of HashiCorp's `vault`, to test with.
-One that works may have served other tests (tests/parts/kept.py), and is empty.
-Sealed with a Shamir key of one share: a seal that unseals by itself can't be unsealed again without a restart.
+To test with another `bao`, or with HashiCorp's `vault`, set ACME_MANAGER_TEST_VAULT to its path. A server may be reused
+from earlier tests (tests/parts/kept.py), and is emptied first. It uses a Shamir seal with one share, because a sealed
+server with auto-unseal can't be unsealed without a restart.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, free_port,
 ENGINE = "secret"
 CERTIFICATES = "certificates"
 TOKENS = "tokens"
-POLICY = Path(__file__).parents[2] / "config" / "vault-policy.hcl"  # the one we ship
+POLICY = Path(__file__).parents[2] / "config" / "vault-policy.hcl"  # the shipped policy
 _ROLE = "acme-manager"
 _CHOSEN = os.environ.get("ACME_MANAGER_TEST_VAULT", "")  # read before tests remove it
 
@@ -46,7 +46,7 @@ class Product:
 
 @cache
 def product() -> Product:
-    """HashiCorp Vault, if that was chosen, or OpenBao. Raises EmbeddedStorageUnusable if that is not installed."""
+    """Return HashiCorp Vault if selected, otherwise OpenBao. Raises EmbeddedStorageUnusable if it is not installed."""
     if Path(_CHOSEN).name == "vault":
         return Product(_CHOSEN, disk="file", namespaces=False, counts_strings=False, standbys_read=False)
     return Product(_CHOSEN or find_openbao_binary())
@@ -54,7 +54,7 @@ def product() -> Product:
 
 @attrs.frozen(kw_only=True)
 class Eab:
-    """An external account binding; `hmac` is base64url as CAs hand it out."""
+    """EAB credentials. `hmac` is base64url, as CAs provide it."""
 
     kid: str
     hmac: str = attrs.field(repr=False)
@@ -74,7 +74,7 @@ class OpenBao:
 
     @property
     def directory(self) -> str:
-        """The ACME directory, when it was started with `pki_acme`."""
+        """Return the ACME directory URL of a server that was started with `pki_acme`."""
         return f"{self.url}/v1/pki/acme/directory"
 
     async def api(self, method: str, path: str, body: object = None) -> dict[str, Any]:
@@ -88,7 +88,7 @@ class OpenBao:
         return await call(self.url, method, path, body, self.root_token)
 
     async def read(self, key: str) -> dict[str, Any] | None:
-        """The latest version of a secret of the KV engine, by its path below `secret/`."""
+        """Return the latest version of a KV secret, by its path below `secret/`."""
         try:
             answer = await self.api("GET", f"{ENGINE}/data/{key}")
         except httpx.HTTPStatusError as error:
@@ -99,11 +99,11 @@ class OpenBao:
         return secret
 
     async def write(self, key: str, value: dict[str, Any]) -> None:
-        """Write a secret behind the back of the program under test."""
+        """Write a secret, bypassing the program under test."""
         await self.api("POST", f"{ENGINE}/data/{key}", {"data": value})
 
     async def keys(self, prefix: str) -> list[str]:
-        """The names directly below a prefix; folders end with a slash."""
+        """Return the names directly below a prefix. Folders end with a slash."""
         try:
             answer = await self.api("LIST", f"{ENGINE}/metadata/{prefix}")
         except httpx.HTTPStatusError as error:
@@ -113,35 +113,35 @@ class OpenBao:
         return list(answer["data"]["keys"])
 
     async def seal(self) -> None:
-        """Seal it: from now on it answers 503."""
+        """Seal the server, which then responds with 503."""
         await self.api("PUT", "sys/seal")
 
     async def unseal(self) -> None:
-        """Unseal it, and wait until it serves, if only as the standby of a cluster."""
+        """Unseal the server, and wait until it is active or a standby."""
         await call(self.url, "PUT", "sys/unseal", {"key": self.unseal_key})
         await self.program.ready(lambda: call(self.url, "GET", "sys/health?standbyok=true"))
 
     async def stop(self, number: signal.Signals = signal.SIGTERM) -> None:
-        """End the process; its data stays."""
+        """Stop the process and keep its data."""
         await self.program.stop(number)
 
     async def start(self, *, unsealed: bool = True) -> None:
-        """Start it again on the same port and data."""
+        """Start the server again, with the same port and data."""
         self.program.start()
         await self.program.ready(lambda: call(self.url, "GET", "sys/seal-status"))
         if unsealed:
             await self.unseal()
 
     def freeze(self) -> None:
-        """Let it accept connections and never answer."""
+        """Freeze the server: it accepts connections but never responds."""
         self.program.freeze()
 
     def thaw(self) -> None:
-        """Let a frozen server go on."""
+        """Resume a frozen server."""
         self.program.thaw()
 
     async def new_eab(self) -> Eab:
-        """An external account binding of the ACME CA. Good for one account only."""
+        """Create EAB credentials for the ACME CA. They are valid for one account only."""
         made = (await self.api("POST", "pki/acme/new-eab"))["data"]
         return Eab(kid=made["id"], hmac=made["key"])
 
@@ -254,7 +254,7 @@ def _config(folder: Path, url: str) -> Path:
         "disable_mlock": True,
         "listener": [{"tcp": {"address": url.removeprefix("http://"), "tls_disable": True}}],
         "api_addr": url,
-        "disable_clustering": True,  # or it would also take the port after ours
+        "disable_clustering": True,  # otherwise the server would also bind the next port
         "log_level": "warn",
     }
     path = folder / "config.json"

@@ -18,7 +18,7 @@ from tests.parts.program import LOOPBACK, Program, free_ports, new_folder, on_fr
 T = TypeVar("T")
 
 _SIZE = 3
-_DELAY = "30ms"  # by which the last server's copy is behind at least
+_DELAY = "30ms"  # minimum replication lag of the last server
 _ACTIVE, _STANDBY = 200, 429  # statuses of sys/health
 _WAIT_TIMEOUT_SECONDS = 60.0  # less than ten seconds are needed on an idle machine
 _POLL_INTERVAL_SECONDS = 0.05
@@ -58,7 +58,7 @@ class OpenBaoCluster:
         await self.standby()
 
     async def _agree(self) -> bool:
-        """Whether all know which one is active: a standby hears of it later, and refuses writes until then."""
+        """Return True if all servers know the active one. A standby learns it later, and rejects writes until then."""
         try:
             return (
                 len({(await call(server.url, "GET", "sys/leader")).get("leader_address") for server in self.servers})
@@ -70,9 +70,9 @@ class OpenBaoCluster:
 
 @asynccontextmanager
 async def openbao_cluster(folder: Path) -> AsyncIterator[OpenBaoCluster]:
-    """Start a cluster with what `openbao` has: KV v2 at `secret`, and an AppRole role under the policy that we ship.
+    """Start a cluster prepared like `openbao`: KV v2 at `secret`, and an AppRole role under the shipped policy.
 
-    Forming it takes some seconds, so let tests share one, and leave it whole.
+    Forming a cluster takes several seconds, so tests should share one and leave it healthy.
     """
     cluster = await on_free_ports(lambda: _start(folder))
     try:

@@ -1,8 +1,8 @@
-"""Pebble, the main CA of the tests. Debian's 2.4 has neither renewal information (RFC 9773) nor profiles.
+"""Runs Pebble, the main CA of the tests. Debian's 2.4 has neither renewal information (RFC 9773) nor profiles.
 
-It forgets everything when it is restarted, with a new root. Many orders in flight with quick polls can wedge it: keep
-to 8 orders and polls of 100 ms. One that works may have served other tests (tests/parts/kept.py): its accounts are
-theirs.
+A restart discards all data and creates a new root. Many concurrent orders with fast polling can deadlock Pebble: use at
+most 8 orders and a poll interval of 100 ms. A server may be reused from earlier tests (tests/parts/kept.py), and then
+still has their accounts.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.parts.program import LOOPBACK, PATIENCE, Address, Program, free_ports
 
 @attrs.frozen(kw_only=True)
 class Pebble:
-    """A running CA. `ca_pem` is the CA of its TLS certificate, not the one that it issues from (`root()`)."""
+    """A running Pebble. `ca_pem` is the CA of its TLS certificate; `root()` returns the root that it issues from."""
 
     directory: str
     management: str
@@ -30,20 +30,23 @@ class Pebble:
     program: Program
 
     async def status(self, serial: int) -> str:
-        """`Valid` or `Revoked`. Raises httpx.HTTPStatusError (404) for a certificate that it never issued."""
+        """Return `Valid` or `Revoked`.
+
+        Raises httpx.HTTPStatusError (404) for a certificate that Pebble never issued.
+        """
         return str((await self._get_management(f"cert-status-by-serial/{serial:x}")).json()["Status"])
 
     async def root(self, chain: int = 0) -> bytes:
-        """A root certificate in PEM; with `alternate_roots`, 1 and more are the others."""
+        """Return a root certificate in PEM. With `alternate_roots`, numbers from 1 select the alternate roots."""
         return (await self._get_management(f"roots/{chain}")).content
 
     async def start(self) -> None:
-        """Start it again on the same ports, with no account, order or root of before."""
+        """Start Pebble again on the same ports, without its previous accounts, orders and root."""
         self.program.start()
         await self._ready()
 
     async def stop(self) -> None:
-        """End it."""
+        """Stop Pebble."""
         await self.program.stop()
 
     async def restart(self) -> None:
@@ -130,10 +133,10 @@ async def pebble(
 
 
 async def _works(ca: Pebble) -> bool:
-    """Whether it can still read what it has issued; a wedged one can't."""
+    """Return True if Pebble can still look up certificates. A deadlocked Pebble can't."""
     try:
         await ca.status(0)
-    except httpx.HTTPStatusError:  # it knows no such certificate
+    except httpx.HTTPStatusError:  # Pebble has no such certificate
         return True
     except httpx.TransportError:
         return False

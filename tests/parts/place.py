@@ -1,8 +1,8 @@
-"""Where sockets are made and programs started: this machine, or a host in a network namespace (see hosts.py).
+"""Selects where sockets are created and programs run: on this machine, or in a network namespace (see hosts.py).
 
-Code between `with place.here():` and the block's end, and every task started there, is at that place without knowing
-it: Trio's sockets, and so httpx and dnspython, are made there, and so are our `free_ports`; a Program stays at the
-place where it was made.
+Code inside `with place.here():`, and every task started there, uses that place transparently. Trio's sockets, and thus
+those of httpx and dnspython, are created there, and `free_ports` checks ports there. A Program always runs at the place
+where it was created.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Place:
 
     @contextmanager
     def here(self) -> Iterator[None]:
-        """Be at this place for the length of a block."""
+        """Make this the current place for the duration of a block."""
         token = _place.set(self)
         try:
             yield
@@ -60,7 +60,7 @@ class Place:
             os.close(home)
 
     def socket(self, family: int, type: int, proto: int = 0) -> socket.socket:
-        """A socket that belongs to this place for ever."""
+        """Return a socket that permanently belongs to this place."""
         with self.entered():
             return socket.socket(family, type, proto)
 
@@ -74,14 +74,14 @@ _place: ContextVar[Place] = ContextVar("place", default=THIS_MACHINE)
 
 
 def here() -> Place:
-    """The place where we are."""
+    """Return the current place."""
     return _place.get()
 
 
 def new_namespace() -> int:
-    """A file descriptor of a new network namespace without a name: the kernel removes it with its last user.
+    """Return the file descriptor of a new unnamed network namespace, which the kernel removes with its last user.
 
-    Raises OSError where this process may not make one.
+    Raises OSError if this process lacks the privilege.
     """
     home = os.open(_OURS, os.O_RDONLY)
     try:
@@ -95,7 +95,7 @@ def new_namespace() -> int:
 
 
 def use_places() -> None:
-    """Have this run of Trio make its sockets where we are, not only where this process runs."""
+    """Make this Trio run create its sockets at the current place instead of in the process's namespace."""
     trio.socket.set_custom_socket_factory(_Sockets())
 
 

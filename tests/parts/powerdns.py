@@ -1,4 +1,4 @@
-"""PowerDNS: an authoritative server that is changed over its HTTP API. It follows a CNAME into another of its zones.
+"""Runs PowerDNS, an authoritative server with an HTTP API that follows CNAMEs across its zones.
 
 It is set up as by Debian's packages, with SQLite, which refuses a write while another one is in progress.
 """
@@ -42,7 +42,7 @@ setgid=
 
 @attrs.frozen(kw_only=True)
 class PowerDns:
-    """A running server with its API, which wants `key`."""
+    """A running PowerDNS whose API requires `key`."""
 
     at: Address
     url: str
@@ -50,18 +50,18 @@ class PowerDns:
     program: Program
 
     async def txt(self, name: str) -> set[str]:
-        """The values of a name's TXT records, as DNS shows them."""
+        """Return the values of a name's TXT records, queried over DNS."""
         return await txt_values(name, self.at)
 
     async def call(self, method: str, path: str, body: object = None) -> httpx.Response:
-        """One request to the API."""
+        """Send one API request."""
         async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
             url = f"{self.url}/api/v1/servers/localhost{path}"
             answer = await client.request(method, url, json=body, headers={"X-API-Key": self.key})
         return answer.raise_for_status()
 
     async def start(self, zones: Sequence[str], records: Mapping[str, Sequence[tuple[str, str, str]]]) -> None:
-        """Start it, and make the zones over its API."""
+        """Start PowerDNS, and create the zones through its API."""
         self.program.start()
         await self.program.ready(lambda: self.call("GET", ""))
         for zone in zones:

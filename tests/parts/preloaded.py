@@ -41,7 +41,7 @@ def preloaded(folder: Path, script: Path, imports: str) -> Iterator[Path]:
         listener.bind(path)
         listener.listen()
         command = [sys.executable, "-m", __name__, str(listener.fileno()), str(script), imports]
-        # Without a terminal, as nobody is there to answer the script.
+        # Without a terminal, so that the script can't wait for input.
         process = subprocess.Popen(
             command, cwd=Path(__file__).parents[2], pass_fds=[listener.fileno()], start_new_session=True
         )
@@ -56,7 +56,7 @@ def main(number: str, script: str, imports: str) -> None:
     """Run the script in a fork for each connection."""
     exec(imports, {})
     gc.freeze()
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the forks are never waited for
     listener = socket.socket(fileno=int(number))
     while True:
         connection, _ = listener.accept()

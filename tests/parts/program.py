@@ -49,7 +49,7 @@ class PartFailed(Exception):
 
 
 class NotInstalled(PartFailed):
-    """A program is missing. A test that wants it is skipped (tests/conftest.py)."""
+    """A program is missing. A test that needs it is skipped (tests/conftest.py)."""
 
     def __init__(self, program: str) -> None:
         how = f"apt install {PACKAGES[program]}" if program in PACKAGES else "no package of Debian has it"
@@ -69,7 +69,7 @@ class Process(Protocol):
         """Return the exit status, or None while the process runs."""
 
     def wait(self, timeout: float) -> int:
-        """Wait until it has ended."""
+        """Wait until the process has exited."""
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -80,33 +80,33 @@ class Program:
     folder: Path
     env: Mapping[str, str] = attrs.field(factory=dict, repr=False)
     passed: tuple[int, ...] = ()  # file descriptors that it inherits
-    place: Place = attrs.field(factory=here)  # where it runs: where we are when this is made
+    place: Place = attrs.field(factory=here)  # defaults to the current place when the Program is created
     pid: int = attrs.field(default=0, init=False)  # of the present or last run
     disturbed: bool = attrs.field(default=False, init=False)  # whether it was ever sent a signal
     _process: Process | None = attrs.field(default=None, init=False)
-    _group: int | None = attrs.field(default=None, init=False)  # until we have killed it
+    _group: int | None = attrs.field(default=None, init=False)  # until the process is killed
 
     @property
     def name(self) -> str:
-        """The binary's name."""
+        """Return the name of the binary."""
         return Path(self.argv[0]).name
 
     @property
     def alive(self) -> bool:
-        """Whether it runs (a frozen one does)."""
+        """Return True if the process exists, even if it is frozen."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def returncode(self) -> int | None:
-        """The exit status of the last run; None while the program runs."""
+        """Return the exit status of the last run, or None while the program runs."""
         return self._process.poll() if self._process else None
 
     def log(self) -> str:
-        """Everything it has written so far."""
+        """Return all output so far."""
         return (self.folder / "log").read_text(errors="replace")
 
     def start(self) -> None:
-        """Start it in its own process group. It is killed when this process dies, however that happens."""
+        """Start the program in its own process group. It is killed when this process dies, however that happens."""
         if self.alive:
             raise PartFailed(f"{self.name} is running already")
         self.kill()
@@ -142,7 +142,7 @@ class Program:
                 while self.alive:
                     with suppress(*_NOT_YET):
                         await answers()
-                        if self.alive:  # or somebody else has answered on that port
+                        if self.alive:  # or another process has responded on that port
                             return
                     await trio.sleep(pause)
                     pause = min(
@@ -157,26 +157,26 @@ class Program:
             raise
 
     def send(self, number: signal.Signals) -> None:
-        """Send it a signal."""
+        """Send a signal to the program."""
         if not self.alive:
             raise PartFailed(f"{self.name} is not running")
         self.disturbed = True
         os.kill(self.pid, number)
 
     def freeze(self) -> None:
-        """Let it accept connections, as the kernel does for it, and never answer.
+        """Stop the program's threads. The kernel still accepts connections, but the program never responds.
 
-        Returns once all its threads stand still: the signal alone leaves them time for an answer or two.
+        Returns once all threads have stopped: after the signal alone, they could still send a response or two.
         """
         self.send(signal.SIGSTOP)
         os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def thaw(self) -> None:
-        """Let a frozen program go on."""
+        """Resume a frozen program."""
         self.send(signal.SIGCONT)
 
     async def stop(self, number: signal.Signals = signal.SIGTERM, within: float = PATIENCE) -> None:
-        """Ask it to end, and kill it if it has not after `within` seconds."""
+        """Ask the program to exit, and kill it after `within` seconds."""
         if self.alive:
             self.send(number)
         with trio.move_on_after(within, shield=True):
@@ -185,7 +185,7 @@ class Program:
         self.kill()
 
     def kill(self) -> None:
-        """End it and everything it started, at once; children may have outlived it. Does nothing the second time."""
+        """Kill the program and its descendants, which may have outlived it. A second call does nothing."""
         if self._process is None or self._group is None:
             return
         with suppress(ProcessLookupError):
@@ -195,7 +195,7 @@ class Program:
 
 
 def find_program(name: str) -> str:
-    """Return its path. Raises NotInstalled."""
+    """Return the path of a program. Raises NotInstalled."""
     path = shutil.which(name, path=PATH)
     if path is None:
         raise NotInstalled(name)
@@ -203,7 +203,7 @@ def find_program(name: str) -> str:
 
 
 async def on_free_ports(attempt: Callable[[], Awaitable[T]]) -> T:
-    """Call `attempt`, which picks ports and starts a program, again while it loses the race for a port."""
+    """Call `attempt`, which picks ports and starts a program, and retry if another process takes a port first."""
     for _ in range(_ATTEMPTS - 1):
         with suppress(PortTaken):
             return await attempt()
@@ -211,16 +211,16 @@ async def on_free_ports(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 def free_ports(count: int = 1, address: str = "") -> list[int]:
-    """Different ports that are free for TCP and for UDP, by default on the address of the place where we are.
+    """Return distinct ports that are free for TCP and UDP, by default on the address of the current place.
 
-    Nobody else is given them, so they are still free when a program that has ended comes back. So is the port after
-    each of them, which embedded storage takes too.
+    No other caller gets these ports, so they are still free when a program restarts. The same holds for the port after
+    each, which embedded storage also binds.
     """
     own, ports = _own_ports(), list[int]()
     taken = {port for reserved in _steady.values() for port in reserved}
     while len(ports) < count:
         port = own[0]
-        own.rotate(-1)  # it is the last to be given again
+        own.rotate(-1)  # so that this port is reused last
         if port not in taken and _is_free(port, address or here().address):
             ports.append(port)
     return ports
@@ -228,7 +228,7 @@ def free_ports(count: int = 1, address: str = "") -> list[int]:
 
 @cache
 def _own_ports() -> deque[int]:
-    """Every other port of a share that no other run of the tests has: one of them is held until this process ends."""
+    """Return every second port of a range reserved for this test run, which holds one port as a lock until it exits."""
     for first in _PORTS[::_PORTS_PER_RUN]:
         with socket.socket(type=socket.SOCK_DGRAM) as held, suppress(OSError):
             held.bind((LOOPBACK, first))
@@ -238,14 +238,14 @@ def _own_ports() -> deque[int]:
 
 
 def free_port(address: str = "") -> int:
-    """A port that is free for TCP and for UDP, by default on the address of the place where we are."""
+    """Return a port that is free for TCP and UDP, by default on the address of the current place."""
     return free_ports(1, address)[0]
 
 
 def steady_port(purpose: str) -> int:
-    """A free port on every address of this machine, if possible one that had the same purpose in a test before.
+    """Return a port that is free on all addresses, preferably the one that an earlier test used for this purpose.
 
-    So a server that outlives that test still knows where the others are (tests/parts/kept.py).
+    A pooled server that outlives a test can then still reach the other servers (tests/parts/kept.py).
     """
     if here() is not THIS_MACHINE:
         return free_port()
@@ -272,7 +272,7 @@ def _is_free(port: int, address: str) -> bool:
 
 
 def new_folder(parent: Path, name: str) -> Path:
-    """A fresh folder for one program."""
+    """Create a new folder for one program."""
     return Path(tempfile.mkdtemp(prefix=f"{name}-", dir=parent))
 
 
@@ -290,6 +290,6 @@ def executes(pid: int) -> bool:
 
 
 async def get(url: str) -> httpx.Response:
-    """Ask a program that may still be starting. Raises httpx.HTTPError."""
+    """Send a GET request to a program that may still be starting. Raises httpx.HTTPError."""
     async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=PATIENCE) as client:
         return await client.get(url)

@@ -42,7 +42,7 @@ _QUIET = """
 
 @asynccontextmanager
 async def apache(folder: Path, directives: str, port: int) -> AsyncIterator[None]:
-    """Start it with these directives; it listens on the port."""
+    """Start Apache on the port, with these directives."""
     where = new_folder(folder, "apache")
     modules = "\n".join(f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so" for name in _MODULES)
     text = _APACHE.format(folder=where, address=LOOPBACK, port=port, modules=modules)
@@ -54,7 +54,7 @@ async def apache(folder: Path, directives: str, port: int) -> AsyncIterator[None
 
 @asynccontextmanager
 async def haproxy(folder: Path, rules: str, port: int) -> AsyncIterator[None]:
-    """Start it with these `frontend` and `backend` sections, one of which listens on the port."""
+    """Start HAProxy with these `frontend` and `backend` sections, one of which listens on the port."""
     where = new_folder(folder, "haproxy")
     (where / "haproxy.cfg").write_text(f"{_DEFAULTS}\n{rules}\n")
     async with _running(("haproxy", "-db", "-f", "haproxy.cfg"), where, port):
@@ -63,7 +63,7 @@ async def haproxy(folder: Path, rules: str, port: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def caddy_proxy(folder: Path, sites: str, port: int) -> AsyncIterator[None]:
-    """Start it with these sites, one of which listens on the port."""
+    """Start Caddy with these sites, one of which listens on the port."""
     where = new_folder(folder, "caddy")
     (where / "Caddyfile").write_text(f"{_QUIET}\n{sites}\n")
     async with _running(("caddy", "run", "--config", "Caddyfile"), where, port):

@@ -27,7 +27,7 @@ class Meter:
 
 
 class _Metered(trio.abc.Stream):
-    """The dialler's end of a connection: everything passes through it."""
+    """The client side of a connection, which counts the bytes in both directions."""
 
     def __init__(self, inner: trio.abc.Stream, meter: Meter) -> None:
         self._inner, self._meter = inner, meter
@@ -55,7 +55,7 @@ class _SystemTime:
 
 @asynccontextmanager
 async def open_rings(count: int, meter: Meter) -> AsyncIterator[Sequence[Ring]]:
-    """The rings of so many nodes on 127.0.0.1, .2 and so on; the first of them leads, and all are voters."""
+    """Start the given number of ring nodes on 127.0.0.1, .2 and so on. The first is the leader, and all are voters."""
     fences, port = MemoryFence(), free_port(EVERYWHERE)
 
     async def run(number: int, *, task_status: trio.TaskStatus[Ring]) -> None:

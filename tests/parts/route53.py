@@ -21,7 +21,7 @@ _REQUEST += "<CallerReference>{0}</CallerReference></CreateHostedZoneRequest>"
 
 @attrs.frozen(kw_only=True)
 class Route53:
-    """A running server."""
+    """A running mock of Route 53."""
 
     url: str
     program: Program
@@ -31,7 +31,7 @@ class Route53:
         await self._call("POST", _API, _REQUEST.format(zone))
 
     async def txt(self, name: str) -> set[str]:
-        """The values of a name's TXT records, in whichever zone it is."""
+        """Return the values of a name's TXT records, from any zone."""
         values: set[str] = set()
         for zone in re.findall(r"<Id>/hostedzone/(\w+)</Id>", await self._call("GET", _API)):
             for record_set in re.findall(
@@ -49,7 +49,7 @@ class Route53:
 
 @asynccontextmanager
 async def route53(folder: Path) -> AsyncIterator[Route53]:
-    """Start it on a loopback address."""
+    """Start the Route 53 mock on a loopback address."""
 
     async def attempt() -> Route53:
         port = free_port()

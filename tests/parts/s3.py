@@ -1,4 +1,4 @@
-"""A server that speaks S3, with one bucket that everybody may read."""
+"""An S3 server with one publicly readable bucket."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ BUCKET = "answers"
 
 @attrs.frozen(kw_only=True)
 class S3Server:
-    """A running server. `environ` are the variables of a user who may write into the bucket."""
+    """A running S3 server. `environ` has the credentials of a user who may write to the bucket."""
 
     url: str
     environ: Mapping[str, str] = attrs.field(repr=False)
     program: Program
 
     async def get(self, key: str) -> str | None:
-        """The content of an object in the bucket."""
+        """Return the content of an object in the bucket."""
         async with httpx.AsyncClient(verify=False, trust_env=False, timeout=PATIENCE) as client:
             answer = await client.get(f"{self.url}/{BUCKET}/{key}")
         return None if answer.status_code == httpx.codes.NOT_FOUND else answer.raise_for_status().text
@@ -33,7 +33,7 @@ class S3Server:
 
 @asynccontextmanager
 async def s3(folder: Path) -> AsyncIterator[S3Server]:
-    """Start it on a loopback address."""
+    """Start the S3 server on a loopback address."""
 
     async def attempt() -> S3Server:
         where, port = new_folder(folder, "s3"), free_port()

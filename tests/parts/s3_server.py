@@ -1,8 +1,8 @@
-"""moto as an S3 server: `python s3_server.py PORT BUCKET KEY_FILE`.
+"""Runs moto as an S3 server: `python s3_server.py PORT BUCKET KEY_FILE`.
 
-It checks signatures with botocore's own code, which is not ours, and policies. The key file gets the id and the secret
-of a user who may write and delete, and nothing else. Anybody may read, as moto has no anonymous access: what comes
-without a signature is signed here for a user who may read.
+moto checks policies, and checks signatures with botocore's code, which is independent of ours. The key file receives
+the ID and secret of a user who may only write and delete. moto has no anonymous access, so unsigned requests are signed
+here as a read-only user.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ def main(port: int, bucket: str, key_file: Path) -> None:
     boto3.client("s3", **access).create_bucket(Bucket=bucket)
     writer = _user(boto3.client("iam", **access), "writer", ["s3:PutObject", "s3:DeleteObject"])
     application.reader = Credentials(*_user(boto3.client("iam", **access), "reader", ["s3:GetObject"]))
-    httpx.post(f"{url}/moto-api/reset-auth", content=b"0", trust_env=False, timeout=60)  # from now on it checks
+    httpx.post(
+        f"{url}/moto-api/reset-auth", content=b"0", trust_env=False, timeout=60
+    )  # from here on, moto checks authentication
     key_file.with_suffix(".new").write_text("\n".join(writer))
     key_file.with_suffix(".new").rename(key_file)
     thread.join()

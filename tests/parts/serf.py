@@ -1,4 +1,4 @@
-"""serf: another implementation of memberlist's protocol (HashiCorp's own), as an agent and its command line."""
+"""Runs serf, HashiCorp's implementation of the memberlist protocol, as an agent with its command line."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _POLL_INTERVAL_SECONDS = 0.05
 
 @attrs.frozen(kw_only=True)
 class Serf:
-    """A running agent."""
+    """A running serf agent."""
 
     name: str
     address: Address
@@ -26,7 +26,7 @@ class Serf:
     program: Program
 
     async def members(self) -> dict[str, str]:
-        """Its members with their status: alive, leaving, left, failed. A suspect is alive."""
+        """Return each member's status: alive, leaving, left or failed. A suspect member counts as alive."""
         answer = json.loads(await self._command("members", "-format=json"))
         return {member["name"]: member["status"] for member in answer["members"]}
 
@@ -35,11 +35,11 @@ class Serf:
         await self._command("join", "{}:{}".format(*address))
 
     async def leave(self) -> None:
-        """Leave gracefully; the agent ends."""
+        """Leave the cluster gracefully, which stops the agent."""
         await self._command("leave")
 
     async def shows(self, name: str, status: str | None) -> None:
-        """Wait until it shows a member so; None: not at all. Raises trio.TooSlowError."""
+        """Wait until a member has the given status, or is unlisted if the status is None. Raises trio.TooSlowError."""
         with trio.fail_after(PATIENCE):
             while (await self.members()).get(name) != status:  # noqa: ASYNC110 another program's status
                 await trio.sleep(_POLL_INTERVAL_SECONDS)

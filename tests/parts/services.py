@@ -1,4 +1,4 @@
-"""Chat and incident services of the internet, played by the test: a proxy on loopback that ends TLS itself."""
+"""Simulates chat and incident services with a loopback proxy that terminates TLS."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.parts.program import LOOPBACK
 
 @asynccontextmanager
 async def services(folder: Path, answer: Answering) -> AsyncIterator[Mapping[str, str]]:
-    """Answer all requests to any host; yields an environment in which they come here, and nowhere else."""
+    """Respond to requests for any host. Yields an environment that routes all requests to this proxy."""
 
     async def take(stream: trio.SocketStream) -> None:
         head = b""

@@ -1,10 +1,10 @@
-"""A switch that loses, delays and cuts: `python softswitch.py FD PORT…`, in the network namespace that has the ports.
+"""A software switch that drops and delays frames: `python softswitch.py FD PORT…`, in the ports' network namespace.
 
-A bridge with netem would do the same, but not every kernel has netem. FD is a SOCK_SEQPACKET socket: each message is a
-plan, the JSON of a list of `[from, to, loss, delay]` (port names, a share of the frames, seconds); ways that are not
-in it are perfect. It answers `ok`, and ends when the other side closes.
+A bridge with netem would do the same, but not every kernel has netem. FD is a SOCK_SEQPACKET socket. Each message is a
+JSON list of `[from, to, loss, delay]` (port names, a share of the frames, seconds); directions that are not listed have
+no faults. The switch replies `ok`, and exits when the peer closes the socket.
 
-A program of its own: it imports nothing of ours, so that it starts in a few milliseconds.
+The program imports none of our modules, so that it starts in a few milliseconds.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from contextlib import suppress
 _PACKET_VNET_HDR = 15  # <linux/if_packet.h>
 _SOL_PACKET = 263
 _EVERYTHING = 3  # ETH_P_ALL
-# Before each frame the kernel says how far it has got with checksum and segmentation, and reads it back from us: so
+# The kernel prefixes each frame with its checksum and segmentation state, and reads that header back from us. So
 # neither has to be finished here, and nothing has to be turned off at the hosts.
 _HEADER = 10
 _MAX_FRAME_BYTES = 1 << 17
@@ -41,7 +41,7 @@ class Switch:
         self._random = random.Random()
 
     def run(self, control: socket.socket) -> None:
-        """Switch until the other side of `control` closes it."""
+        """Forward frames until the peer closes `control`."""
         poll = select.epoll()
         poll.register(control, select.EPOLLIN)
         names = {port.fileno(): name for name, port in self._ports.items()}

@@ -79,7 +79,7 @@ class Stock:
 
 
 def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.Certificate, StoredCertificate]]:
-    """Make real certificates of 90 days, none of which is due yet, with the secrets that have them."""
+    """Create real 90-day certificates that are not yet due, with their stored secrets."""
     key, ca = ec.generate_private_key(ec.SECP256R1()), x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "stock")])
     identifier, certificates = x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), []
     for number, name in enumerate(names):
@@ -111,7 +111,7 @@ def issued(names: Sequence[str], issuer: str, now: datetime) -> list[tuple[x509.
 
 
 async def fill(bao: OpenBao, count: int, owners: int = OWNERS) -> None:
-    """Put so many certificates into a store, behind the back of the program under test."""
+    """Write the given number of certificates to storage, bypassing the program under test."""
     stock = Stock()
     await store(bao, range(count), lambda number: record_of(stock.secret(number, owners)))
 

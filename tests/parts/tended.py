@@ -44,16 +44,19 @@ class TendedHost:
 
     @property
     def paths(self) -> CertificatePaths:
-        """Where its certificate's files are."""
+        """Return the paths of the certificate's files."""
         return get_certificate_paths(CommonSection(certificate_dir=self.agent.certificates), f"{ISSUER}/{self.domain}")
 
     @property
     def switched_at(self) -> float:
-        """The Unix time at which the current certificate was activated: the last rename of the link."""
+        """Return the Unix time at which the current certificate was activated: the last rename of the link."""
         return self.paths.current.lstat().st_ctime
 
     async def serial(self) -> str:
-        """Which certificate a client is shown now. Raises OSError, trio.BrokenResourceError and trio.TooSlowError."""
+        """Return the serial of the presented certificate.
+
+        Raises OSError, trio.BrokenResourceError or trio.TooSlowError.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with trio.fail_after(_HANDSHAKE):
@@ -79,18 +82,18 @@ class TendedHost:
                 self.shown.append(Shown(serial=serial, at=SystemClock().now().timestamp()))
 
     async def greet(self, stream: trio.SocketStream) -> None:
-        """Shake hands with a client."""
+        """Perform the TLS handshake with a client."""
         with trio.move_on_after(_HANDSHAKE), suppress(trio.BrokenResourceError):
             if self._context is not None:
                 tls = trio.SSLStream(stream, self._context, server_side=True, https_compatible=True)
                 await tls.do_handshake()
-                await tls.receive_some(1)  # until the client has gone
+                await tls.receive_some(1)  # until the client disconnects
         await trio.aclose_forcefully(stream)
 
 
 @asynccontextmanager
 async def tended_host(agent: Agent, domain: str) -> AsyncIterator[TendedHost]:
-    """Configure an agent for one certificate, and serve that for the length of a block. The agent does not run yet."""
+    """Configure an agent for one certificate, and serve that certificate during a block. The agent is not started."""
     listeners = await trio.open_tcp_listeners(0, host=LOOPBACK)
     host = TendedHost(agent=agent, domain=domain, port=listeners[0].socket.getsockname()[1])
     reload_fifo = agent.folder / "load"
@@ -101,7 +104,7 @@ async def tended_host(agent: Agent, domain: str) -> AsyncIterator[TendedHost]:
         cmd_shell=True,
         post_cmd_run=f"echo >{reload_fifo}",
     )
-    # Open for writing too: otherwise it would end with the first command that has written.
+    # Open for writing too: otherwise the pipe would reach EOF after the first command.
     async with (
         trio.lowlevel.FdStream(os.open(reload_fifo, os.O_RDWR | os.O_NONBLOCK)) as pipe,
         run_in_background(partial(trio.serve_listeners, host.greet, listeners), partial(host.obey, pipe)),

@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 @attrs.frozen(kw_only=True)
 class ServerFiles:
-    """Paths of PEM files: what a server on loopback needs, and the CA that its clients have to trust."""
+    """Paths of the PEM files for a server on loopback, and of the CA that its clients must trust."""
 
     chain: Path
     key: Path
@@ -27,7 +27,7 @@ class ServerFiles:
 
 @cache
 def authority() -> trustme.CA:
-    """The CA of this test run."""
+    """Return the CA of this test run."""
     return trustme.CA()
 
 
@@ -42,7 +42,7 @@ def server_files(folder: Path) -> ServerFiles:
 
 
 def server_context(*names: str) -> ssl.SSLContext:
-    """For a TLS server inside the test."""
+    """Return a TLS context for a server inside the test process."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority().issue_cert(*dict.fromkeys(("localhost", "127.0.0.1", *names))).configure_cert(context)
     return context
@@ -50,14 +50,14 @@ def server_context(*names: str) -> ssl.SSLContext:
 
 @cache
 def client_context() -> ssl.SSLContext:
-    """Trusts our CA, and no other. One for all, since a context takes its time to make."""
+    """Return a TLS context that trusts only the test CA. It is shared, because creating a context is slow."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     authority().configure_trust(context)
     return context
 
 
 def self_signed(folder: Path, *, expired: bool = False) -> tuple[Path, Path]:
-    """Make a certificate that names no address, as the administrator guide does with openssl, and its key."""
+    """Create a key and a self-signed certificate without addresses, as the administrator guide does with openssl."""
     key, begun = ec.generate_private_key(ec.SECP256R1()), datetime(2020, 1, 1, tzinfo=UTC)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "acme-manager.example.com")])
     certificate = (

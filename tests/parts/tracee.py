@@ -19,14 +19,14 @@ _libc.ptrace.restype = ctypes.c_long
 
 
 class Tracee:
-    """Stands still between two calls of `step`."""
+    """A traced process, which is stopped between calls of `step`."""
 
     def __init__(self, pid: int) -> None:
         self._pid = pid
         self.status: int | None = None  # its exit code
 
     def step(self) -> bool:
-        """Go on to where the next system call begins or ends; false when it has come to its end."""
+        """Run to the next system call entry or exit. Return False if the process has exited."""
         _ptrace(_SYSCALL, self._pid)
         _, status = os.waitpid(self._pid, 0)
         if os.WIFSTOPPED(status):
@@ -36,7 +36,7 @@ class Tracee:
         return False
 
     def kill(self) -> None:
-        """Kill -9, where it stands."""
+        """Kill the process with SIGKILL at its current position."""
         if self.status is None:
             os.kill(self._pid, signal.SIGKILL)
             _, status = os.waitpid(self._pid, 0)
@@ -45,7 +45,7 @@ class Tracee:
 
 @contextmanager
 def tracee(work: Callable[[], object]) -> Iterator[Tracee]:
-    """Run `work` in a copy of this process; it is killed at the end of the block, if it has not ended."""
+    """Run `work` in a fork of this process, which is killed at the end of the block if it is still running."""
     pid = os.fork()
     if pid == 0:
         _be_traced(work)
@@ -60,7 +60,7 @@ def tracee(work: Callable[[], object]) -> Iterator[Tracee]:
 
 
 def _be_traced(work: Callable[[], object]) -> None:
-    """Never returns."""
+    """Run the work under ptrace in the child process. Never returns."""
     code = 1
     try:
         gc.disable()

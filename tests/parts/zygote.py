@@ -55,7 +55,7 @@ class Fork:
         return self.returncode
 
     def wait(self, timeout: float) -> int:
-        """Wait until it has ended. Raises TimeoutError."""
+        """Wait until the process has exited. Raises TimeoutError."""
         until = time.monotonic() + timeout
         while (ended := self.poll()) is None:
             if time.monotonic() > until:
@@ -66,7 +66,7 @@ class Fork:
 
 @attrs.define(eq=False)
 class Zygote:
-    """The process that has imported our programs. It starts when the first of them is wanted."""
+    """The process that has imported our programs. It starts on the first request."""
 
     _process: subprocess.Popen[bytes] | None = None
     _control: socket.socket | None = None
@@ -82,11 +82,11 @@ class Zygote:
         network: int | None = None,
         program: str = "server",
     ) -> Fork:
-        """Run the server, or the `client`, in a session of its own, with `log` as its output.
+        """Run the server, or the `client`, in its own session, with `log` as its output.
 
-        It trusts the CAs that we do, unless `env` names others: reading the system's takes a third of a start.
-
-        `errors` is where it writes errors, if elsewhere. It is killed when this process dies.
+        Unless `env` names other CAs, the program trusts the same CAs as this process: loading the system's takes a
+        third of a start. `errors` is a separate destination for standard error. The program is killed when this process
+        dies.
         """
         control = self._control or self._start()
         request = {"program": program, "arguments": arguments, "folder": str(folder), "env": {**_roots(), **env}}
@@ -120,7 +120,7 @@ _zygote: Zygote | None = None
 
 @contextmanager
 def forked_servers() -> Iterator[None]:
-    """Have all programs of ours forked that are started while the block runs."""
+    """Start all our programs by forking for the duration of the block."""
     global _zygote  # noqa: PLW0603 one for a run of the tests, whoever starts a program
     _zygote = Zygote()
     try:
@@ -138,7 +138,7 @@ def current() -> Zygote | None:
 async def completed(
     arguments: Sequence[str], *, folder: Path, env: Mapping[str, str], program: str = "server"
 ) -> subprocess.CompletedProcess[bytes]:
-    """Run the server, or the `client`, to its end. Raises trio.TooSlowError."""
+    """Run the server, or the `client`, to completion. Raises trio.TooSlowError."""
     assert _zygote is not None
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = _zygote.fork(
@@ -159,7 +159,7 @@ async def completed(
 
 @attrs.define(kw_only=True, eq=False)
 class OurProgram(Program):
-    """The server, or the `client`, forked where there is a zygote. `argv` begins with three words that start it."""
+    """The server, or the `client`, forked if a zygote is active. The first three words of `argv` start the program."""
 
     kind: str = "server"
 
@@ -177,7 +177,7 @@ class OurProgram(Program):
 
 
 def main(control: socket.socket) -> int:
-    """Fork a program for each request, until nobody can send any. Returns an exit code: in a fork, its program's."""
+    """Fork a program for each request until the socket is closed. In a fork, return the program's exit code."""
     import httpcore  # noqa: F401, PLC0415 httpx imports it for its first client
     from cryptography.hazmat.backends import openssl  # noqa: F401, PLC0415 and josepy that for its first key
 
@@ -192,7 +192,7 @@ def main(control: socket.socket) -> int:
     with suppress(ConfigInvalid):
         load_config(_ROOT / "config/example.yml", {})  # makes the functions that read each section
     gc.collect()
-    gc.freeze()  # else the collections of each program would write to all pages, and so copy them
+    gc.freeze()  # otherwise each program's garbage collection would write to all pages, and so copy them
     test_run = os.getppid()
     while True:
         request, files, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 3)

@@ -17,7 +17,7 @@ from acme_manager.ring.types import Address
 
 
 class Host(Protocol):
-    """What can be put into the network. It sends with `Network.send` from inside these calls."""
+    """A participant in the network. It sends with `Network.send` from inside these calls."""
 
     def handle_message(self, payload: Any, source: Address, now: float) -> None:
         """A datagram has come."""
@@ -31,7 +31,7 @@ class Host(Protocol):
 
 @attrs.frozen(kw_only=True)
 class Weather:
-    """How well packets travel. Times are seconds, the others shares of all packets."""
+    """Network conditions. Times are in seconds; the other values are shares of all packets."""
 
     loss: float = 0.0
     duplicates: float = 0.0
@@ -50,7 +50,7 @@ class _Place:
 
 @attrs.define
 class Traffic:
-    """What was sent, whether it arrived or not."""
+    """Counts what was sent, whether or not it arrived."""
 
     packets: int = 0
     packet_bytes: int = 0
@@ -97,7 +97,7 @@ class Network:
         self.poke(address)
 
     def poke(self, address: Address) -> None:
-        """Ask a host for its deadline again: somebody has called it from outside."""
+        """Query a host's deadline again, after the host was called from outside the network."""
         place = self._places.get(address)
         if place is not None:
             deadline = place.host.next_deadline()
@@ -108,13 +108,13 @@ class Network:
                     self.at(due, lambda: self._tick(address, place, due, deadline))
 
     def clock(self, address: Address) -> float:
-        """What a host's clock says."""
+        """Return the time on a host's clock."""
         return self.now * self._places[address].drift
 
     # --- cuts ---
 
     def partition(self, *groups: Iterable[Address]) -> None:
-        """Only those in one group hear each other; who is in none hears everybody."""
+        """Allow traffic only within each group. A host in no group reaches all others."""
         self._groups = [frozenset(group) for group in groups]
 
     def cut(self, source: Address, to: Address) -> None:
@@ -127,7 +127,7 @@ class Network:
         self._cuts.clear()
 
     def reaches(self, source: Address, to: Address) -> bool:
-        """Whether a packet could get through, with luck."""
+        """Return True if a packet could get through, apart from random loss."""
         if (source, to) in self._cuts:
             return False
         ours = [group for group in self._groups if source in group]
@@ -145,9 +145,10 @@ class Network:
             self.at(self.now + self._travel(), lambda: self._arrive(source, to, payload))
 
     def exchange(self, source: Address, to: Address, size: int, ask: Callable[[Host], Callable[[], None]]) -> None:
-        """A TCP exchange: `ask(host)` happens there, and what it returns happens here with the answer.
+        """Simulate a TCP exchange: `ask(host)` runs on the remote host, and its result runs here with the response.
 
-        TCP makes up for loss; where either direction is cut, or nobody listens or runs, nothing happens at all.
+        TCP compensates for loss. Nothing happens if either direction is cut, or if the remote host is not listening or
+        running.
         """
         self.traffic.streams += 1
         self.traffic.stream_bytes += size
@@ -175,11 +176,11 @@ class Network:
         heapq.heappush(self._events, (when, next(self._order), action))
 
     def run(self, seconds: float) -> None:
-        """Let time pass."""
+        """Advance virtual time."""
         self.run_until(lambda: False, seconds)
 
     def run_until(self, condition: Callable[[], bool], limit: float, step: float = 0.01) -> float | None:
-        """Let time pass until the condition holds, looked at every `step`. How long it took; None after `limit`."""
+        """Advance time until the condition holds, checked every `step`. Return the duration, or None after `limit`."""
         start = self.now
         next_check = start
         while True:

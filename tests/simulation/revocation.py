@@ -1,4 +1,4 @@
-"""`scripts/simulate revocation`: a CA wants all of its certificates replaced at once, and an operation does that.
+"""`scripts/simulate revocation`: a bulk operation replaces all certificates of a CA after a mass revocation.
 
 The services are the real ones, with the pace and the number of orders that the real client learns, in virtual time.
 """
@@ -55,7 +55,7 @@ _PARTS = 12
 
 @attrs.frozen(kw_only=True)
 class Outcome:
-    """What has become of a fleet. Seconds count from the start of the operation."""
+    """The results for a fleet. Seconds count from the start of the operation."""
 
     done: Sequence[float]  # when each was replaced
     refusals: Sequence[str]  # orders that the CA has refused for its rate limits
@@ -115,7 +115,7 @@ class _Ca(MemoryCa):
         return downloaded
 
     async def fetch_renewal_info(self, certificate_id: str, deadline: float) -> RenewalInfo:
-        """Those from before the operation are to be replaced, the new ones in two months."""
+        """Request replacement now for certificates from before the operation, and in two months for new ones."""
         await self._work("renewal info")
         start = self.now() + timedelta(days=60) if certificate_id in self._new else NOW - HOUR
         return RenewalInfo(start=start, end=start + HOUR / 2, ask_again=6 * HOUR.total_seconds())
@@ -133,7 +133,7 @@ def _names(request: OrderRequest) -> set[str]:
 
 
 def simulate(certificates: int, seed: int = 0, log_progress: Callable[[str], object] = lambda _: None) -> Outcome:
-    """Have a fleet replaced. `log_progress` gets a line from time to time."""
+    """Simulate the replacement of a fleet. `log_progress` periodically receives a status line."""
     return trio.run(_replace, certificates, Random(seed), log_progress, clock=virtual_clock())
 
 

@@ -39,9 +39,9 @@ class Job:
     """Somebody who wants certificates for the same names again and again."""
 
     names: tuple[str, ...]
-    pause: timedelta  # from one certificate to the wish for the next
+    pause: timedelta  # from one certificate to the request for the next
     works: bool = True
-    max_retry_jitter: timedelta = timedelta()  # comes back later by up to this, when told to
+    max_retry_jitter: timedelta = timedelta()  # maximum extra delay after a Retry-After
     tries: int = 0
     issued: list[datetime] = attrs.field(factory=list)
 
@@ -155,7 +155,7 @@ def test_weeks_of_thousands_of_names_pass_without_a_refusal() -> None:
     first_hours = sum(job.issued[0] < START + 3 * HOUR for job in [*short_lived, *one_domain])
     assert 500 <= first_hours <= 600  # a full bucket, and what comes back meanwhile
     assert sorted(job.issued[0] for job in one_domain)[100] < START + 8 * DAY  # at best 7.1 days
-    assert len(greedy.issued) >= 19  # at best 5 + 15, and some that nobody holds back
+    assert len(greedy.issued) >= 19  # at best 5 + 15, plus some orders that are not throttled
     assert [1152 <= job.tries <= 1152 + 21 for job in broken] == [True, True]
 
 

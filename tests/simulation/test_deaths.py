@@ -1,6 +1,6 @@
-"""A leader is killed before and after each of its requests to storage and to the CA: whoever comes next finishes it.
+"""A leader is killed before and after each of its requests to storage and the CA. Its successor finishes the work.
 
-The node is the real one, in memory, with virtual time. What it asked for before its death has had its effect, or not.
+The node is the real one, in memory, with virtual time. Its last request may or may not have taken effect.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ async def revoke_with_its_key(world: World) -> None:
 
 @attrs.frozen(kw_only=True)
 class Errand:
-    """What somebody wants, and asks for again after a death. `there`: whether there was a certificate before."""
+    """A client's request, which is repeated after the leader's death. `there`: whether a certificate existed before."""
 
     ask: Callable[[World], Awaitable[object]]
     there: bool = True

@@ -252,7 +252,7 @@ async def test_delete_removes_and_optionally_revokes() -> None:
             name="",
             owner="web",
         )
-        (await go.send("POST", PATH, go_request())).record(201)  # at once: it is not pending
+        (await go.send("POST", PATH, go_request())).record(201)  # immediately: the certificate is not pending
 
 
 async def test_post_is_retried_after_a_failure_or_a_lost_response() -> None:

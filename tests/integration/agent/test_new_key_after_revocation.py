@@ -1,4 +1,4 @@
-"""Revoking does what the dialog says: with a real agent, a real CA, and nginx as the judge of client certificates."""
+"""Revocation has the effect that the dialog describes, with a real agent, a real CA and nginx verifying clients."""
 
 import socket
 from functools import partial

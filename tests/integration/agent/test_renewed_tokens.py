@@ -43,7 +43,7 @@ class Scene:
         return self.agent.folder / "token"
 
     async def run(self, agent: Agent | None = None) -> int:
-        """One run of the agent as a process."""
+        """Run the agent once, as a process."""
         ran = await (agent or self.agent).run("-client.once", f"-client.token-file={self.token_file}")
         return int(ran.returncode)
 

@@ -48,7 +48,7 @@ SERVICE_ENDPOINTS = (
     ("redis", "127.0.0.1:6380"),
 )
 
-# One more certificate, whose command looks around and leaves something running.
+# One more certificate, whose command inspects its environment and leaves a process running.
 OWN = """
   - name: own
     domain: own.example.com

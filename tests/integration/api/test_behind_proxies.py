@@ -188,7 +188,7 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
             server.api.world.cluster.leading = False
             for _ in range(2):  # what one caller is refused is no reason to refuse others
                 refused = await browser.put("/api/v1/certificate", headers=server.api.token() | HOP)
-                assert refused.status_code in {503, 502}  # nginx then asks those that are off
+                assert refused.status_code in {503, 502}  # nginx then tries the nodes that are down
             for _ in range(6):  # whichever node's turn it is
                 answer = await browser.get("/ui/certificates")
                 assert answer.status_code == 200, answer.text

@@ -31,7 +31,7 @@ _FUZZ = settings(
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 
-# Not those that expect a refusal of every body outside of the schema: unknown and null members are fine, as in Go.
+# Not the checks that expect every body outside the schema to fail: unknown and null members are accepted, as in Go.
 _CHECKS = [
     checks.not_a_server_error,
     openapi_checks.status_code_conformance,

@@ -74,7 +74,7 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         assert isinstance(load_pem_private_key(key.encode(), None), rsa.RSAPrivateKey)
         assert (agent.certificates / "pebble/www.example.test.combined.pem").read_text().startswith(key)
 
-        # A command that fails with a new version: back to the version before, and the run says so.
+        # A command fails with a new version: the agent rolls back and reports the rollback.
         installed, accepted = agent.certificates / "pebble/www.example.test.crt", tmp_path / "accepted"
         accepted.write_bytes(installed.read_bytes())
         agent.configure({**stronger, "san": "", "rollback": True}, post_cmd_run=f"cmp -s {accepted} {installed}")

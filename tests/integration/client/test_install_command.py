@@ -280,4 +280,4 @@ async def test_host_keeps_working_after_a_rename_and_without_the_enrolling_node(
             assert "The agent is stopped" in done.stdout, done.stdout
             assert host.site.read_text() == f"# by hand\n{PLAIN}"
             assert not list((host.folder / "etc").rglob("*.yml"))
-            await eventually(is_plain)  # nginx closes the port after it has said that it reloads
+            await eventually(is_plain)  # nginx closes the port only after it has confirmed the reload

@@ -1,7 +1,7 @@
-"""The lines for ACME clients, which are also those of docs/deployment/acme-clients.md, entered on hosts of their own.
+"""Runs the ACME client commands of docs/deployment/acme-clients.md on simulated hosts.
 
-A host here is this machine with its own `/etc`, `/var/lib` and `/var/log`: the lines are run as they are, and leave no
-trace. It trusts the CA, as hosts in a house do.
+A host is this machine with its own `/etc`, `/var/lib` and `/var/log`, so the commands run unchanged and leave no trace.
+Each host trusts the CA, as hosts in an organization do.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ class Host:
                 await self.run("env", *variables, "sh", "-c", command, fine=fine)
 
     def has(self, certificate: str) -> bool:
-        """Whether a file of this host has that certificate, maybe encoded once more."""
+        """Return True if a file on this host contains the certificate, possibly encoded once more."""
         body = certificate.partition("-----END")[0].encode()
         encoded = b64encode(body)[:-4]
         places = [self.folder / "root", *(self.folder / own for own in OWN)]
@@ -162,9 +162,9 @@ class Host:
 
 
 async def run_client(command: Sequence[str], environ: Mapping[str, str], *, fine: Collection[int] = (0,)) -> str:
-    """Run a client, and return what it says.
+    """Run a client, and return its output.
 
-    Again if it was told that there is no leader: a machine may be so busy that the nodes need another one.
+    Retry if the server reports that there is no leader: a busy machine can cause a new election.
     """
     for _ in range(5):
         done = await trio.run_process(command, capture_stdout=True, stderr=subprocess.STDOUT, env=environ, check=False)
@@ -185,7 +185,7 @@ class Recipes:
     folder: Path
 
     async def follow_all(self, programs: Mapping[str, str] = PROGRAMS) -> str:
-        """Get a certificate with each client at once; returns why some or all were left out."""
+        """Obtain a certificate with each client concurrently. Return the reasons why clients were skipped."""
         if not may_mount():
             return "a host of its own for each client takes root, and a kernel that allows mounts"
         missing = [program for program in programs.values() if not shutil.which(program, path=PATH)]
@@ -232,7 +232,7 @@ class Recipes:
             raise
 
     async def _is_there(self, host: Host, name: str, *, renewals: int = 0) -> bool:
-        """Whether the host and the inventory have the same certificate, the latter with its client."""
+        """Return True if the host and the inventory have the same certificate, and the inventory names its client."""
         listed = (await self.api.get("/api/v1/certificate/metadata")).raise_for_status().json() or []
         mine = next((certificate for certificate in listed if certificate["domain"] == name), None)
         if mine is None or mine.get("renewal_count", 0) < renewals:
@@ -243,7 +243,7 @@ class Recipes:
         return host.has(response.json()["cert"])
 
     async def _want_another(self, name: str) -> None:
-        """Have the next order get a new certificate, though it comes within an hour and with the same key."""
+        """Make the next order issue a new certificate, although it comes within an hour and with the same key."""
 
         async def begun() -> bool:  # not while a busy cluster elects a leader
             selection = {"names": [name]}
@@ -269,7 +269,7 @@ def _traefik(host: Host, name: str) -> AbstractAsyncContextManager[Program]:
 
 
 async def _renew_early(host: Host, caddy: Program) -> None:
-    """Start it again with a setting by which each certificate is due at once."""
+    """Restart the client with a setting that makes each certificate due immediately."""
     await caddy.stop()
     adapted = f"caddy adapt --config /etc/caddy/Caddyfile | jq '{RENEW_IMMEDIATELY}' >/etc/caddy/caddy.json"
     await host.run("bash", "-o", "pipefail", "-ec", adapted)
@@ -278,7 +278,7 @@ async def _renew_early(host: Host, caddy: Program) -> None:
 
 
 async def _expect_a_long_life(host: Host, traefik: Program) -> None:
-    """Start it again for certificates that last a year: then it renews those that end within four months."""
+    """Restart the client for one-year certificates, so that it renews those that expire within four months."""
     await traefik.stop()
     file = host.folder / "etc/traefik/traefik.yml"
     file.write_text(file.read_text().replace("    acme:\n", "    acme:\n      certificatesDuration: 8760\n"))
@@ -318,7 +318,7 @@ async def _haproxy(host: Host) -> AsyncIterator[int]:
 
 
 async def _is_shown(host: Host, port: int) -> bool:
-    """Whether a server shows a certificate of that host."""
+    """Return True if a server presents a certificate of this host."""
     with suppress(OSError):
         return host.has(await trio.to_thread.run_sync(ssl.get_server_certificate, (LOOPBACK, port)))
     return False

@@ -18,12 +18,12 @@ _PAUSE = 0.1
 
 
 def certificate_request(domain: str, issuer: str = "pebble", **more: Any) -> dict[str, Any]:
-    """A certificate whose key the caller has, so that every node may keep a copy of it."""
+    """Return a request for a certificate whose key the caller holds, so that every node may cache the certificate."""
     return {"issuer": issuer, "domain": domain, "csr": csr_for(domain), **more}
 
 
 def path_of(domain: str, issuer: str = "pebble") -> str:
-    """Where it is read."""
+    """Return the API path of a certificate."""
     return f"/api/v1/certificate/{issuer}/{domain}"
 
 
@@ -41,7 +41,7 @@ async def tokens_shown_by(node: Node) -> set[str]:
 
 
 async def is_noted(node: Node, action: str, by: str = "acme-manager-server storage") -> bool:
-    """Whether the audit log has an action that succeeded, of the server or of a command that was run on a host."""
+    """Return True if the audit log has a successful action, by the server or by a command run on a host."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         entries = (await client.get("/api/v1/audit", params={"action": action})).raise_for_status().json()["entries"]
     return any(by in entry["actor"] and "error" not in entry for entry in entries)
@@ -54,7 +54,7 @@ async def metadata(node: Node) -> list[dict[str, Any]]:
 
 
 async def no_order_is_left(cluster: Cluster) -> bool:
-    """Whether storage has no record of an order."""
+    """Return True if storage has no order record."""
     return await cluster.bao.keys("certificates/.acme-manager/orders") == []
 
 
@@ -85,7 +85,7 @@ async def written_with_one_retry(nodes: Collection[Node], max_retry_delay: float
 
 
 async def _balanced(nodes: Collection[Node]) -> httpx.Response:
-    """Ask the first node that takes a connection: a balancer passes over those that refuse it."""
+    """Send a request to the first node that accepts the connection, as a load balancer does."""
     *before, last = nodes
     for node in before:
         try:

@@ -37,8 +37,8 @@ from tests.parts.hosts import open_hosts, why_no_hosts
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.program import PartFailed
 
-LEAST = 30  # writes that must have succeeded: fewer would say little
-_WRITERS = 4  # Pebble takes that many orders at once without locking itself up
+LEAST = 30  # minimum number of successful writes for a meaningful result
+_WRITERS = 4  # the number of concurrent orders that Pebble handles without a deadlock
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
 _RECONCILE = "-check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
@@ -47,7 +47,7 @@ _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
 
 @attrs.frozen(kw_only=True)
 class Report:
-    """What came of it. `violations` is empty when all is well."""
+    """The result of a campaign. `violations` is empty if it passed."""
 
     faults: int
     writes: Sequence[Write]
@@ -102,7 +102,7 @@ async def run(folder: Path, seconds: float, seed: int, log_progress: Callable[[s
 async def _find_violations(
     cluster: Cluster, writers: Sequence[Writer], readers: Sequence[Reader], book: OrderBook
 ) -> Sequence[str]:
-    """What is wrong once the copies have had their time to become equal: to look at them can take long, too."""
+    """Return the violations that remain after the replicas have had time to converge. Reading them can be slow, too."""
     until = trio.current_time() + _EQUAL
     while violations := check(await _history(cluster, writers, readers, book)):
         if trio.current_time() > until:
@@ -146,7 +146,7 @@ async def _versions(bao: OpenBao, key: str) -> list[str | None]:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Returns the exit code: 1 when there is something to complain of, 2 when there can't be a campaign."""
+    """Run a campaign. Return the exit code: 1 if there are violations, 2 if the campaign can't run."""
     parser = argparse.ArgumentParser(prog="scripts/campaign", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--seconds", type=float, default=120, help="how long to do harm")
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same faults in the same order")

@@ -23,8 +23,8 @@ from tests.parts.node import AS_ADMINISTRATOR, Node
 OWNER = "alice"
 _WRITE_TIMEOUT_SECONDS = 20.0  # seconds for one answer
 _PAUSE = (0.1, 1.0)  # seconds between two requests of a writer: more would only keep the processor busy
-_KEYS = 4  # certificates that a writer has at once; then it changes and deletes more than it makes
-_TRIES = 3  # of a wish of unknown outcome
+_KEYS = 4  # certificates per writer; beyond that, it changes and deletes more than it creates
+_TRIES = 3  # of a request with an unknown outcome
 _NOTHING_DONE = ("/not-leader", "/no-quorum", "/ring-not-ready", "/operation-in-progress")
 _READ_INTERVAL_SECONDS = 0.25  # seconds
 _READ_TIMEOUT_SECONDS = 5.0
@@ -35,7 +35,7 @@ _TOKENS = "/api/v1/token"
 
 
 def state_of(key: str, labels: str) -> str:
-    """What distinguishes one wish for a certificate from another."""
+    """Return the state that distinguishes one certificate request from another."""
     return f"{key} {labels}"
 
 
@@ -86,7 +86,7 @@ class Writer:
         await self._write(method, _CERTIFICATES, certificate.domain, state_of(key, body["labels"]), body)
         outcome = self.writes[-1].outcome
         if outcome is Outcome.UNKNOWN:
-            certificate.certain = False  # and a refusal of the next wish does not change that
+            certificate.certain = False  # and a rejection of the next request does not change that
         elif outcome is Outcome.DONE:
             certificate.csr, certificate.certain = body["csr"], True
         elif outcome is Outcome.REFUSED and method == "POST":
@@ -149,7 +149,10 @@ class Writer:
     async def _ask(
         self, method: str, path: str, body: dict[str, Any] | None, responses: list[str]
     ) -> httpx.Response | None:
-        """The answer; None when there was none and it may have been heard. `responses` gets it in words."""
+        """Return the response, or None if the request may have arrived but got none.
+
+        Appends a summary to `responses`.
+        """
         node = self._rng.choice(self._nodes)
         headers = AS_ADMINISTRATOR if path.startswith(_TOKENS) else {"Authorization": f"Bearer {node.token}"}
         description = f"{method} at {node.name}"
@@ -221,7 +224,7 @@ class Reader:
 
 
 def token_of(user: str) -> str:
-    """How a token is known to the checker."""
+    """Return the key under which the checker tracks a token."""
     return f"token of {user}"
 
 

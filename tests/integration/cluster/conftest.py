@@ -1,4 +1,4 @@
-"""Skips tests that need hosts of their own where those can't be made."""
+"""Skips tests that need network namespaces where those can't be created."""
 
 from __future__ import annotations
 

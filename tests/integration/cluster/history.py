@@ -1,16 +1,16 @@
-"""What happened in a campaign, and whether it may have: a pure function from the one to a list of complaints.
+"""Checks the history of a campaign: a pure function from the history to a list of violations.
 
-Every key has one writer, which asks for one thing after the other. The rules:
+Every key has one writer, which sends its requests sequentially. The rules:
 
 1. At the end each node and storage show the last acknowledged write of a key, or a later one whose outcome its writer
    never learnt: so nothing acknowledged is lost, replaced by something older, or comes back after its deletion; and
    what was refused was not done.
 2. All nodes show the same as storage.
-3. The versions that storage has kept of a key are in the order in which they were asked for.
+3. The versions that storage has kept of a key are in the order in which they were requested.
 4. A certificate is not ordered twice without cause: of two orders with the same signing request, the earlier one must
-   have failed at the CA, or must have had no record in storage when its holder stopped leading. (Each wish of the
-   writers has a signing request of its own; repeating a wish repeats the request.)
-5. A running node that has once answered a read goes on answering reads, whatever is cut, lost, slow, or sealed.
+   have failed at the CA, or must have had no record in storage when its holder stopped leading. (Each request of the
+   writers has a signing request of its own; a retry sends the same one.)
+5. A running node that has once answered a read keeps answering reads, whatever is cut, lost, slow, or sealed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import attrs
 
 
 class Outcome(enum.StrEnum):
-    """What the writer was told."""
+    """The outcome of a write, as reported to the writer."""
 
     DONE = "acknowledged"
     REFUSED = "refused"  # with an answer that promises that nothing was done
@@ -32,7 +32,7 @@ class Outcome(enum.StrEnum):
 
 @attrs.frozen
 class Write:
-    """A wish to have a key in a state; None is to have it gone. No two writes of a key wish for the same state."""
+    """A request to set a key to a state; None deletes the key. No two writes of a key request the same state."""
 
     key: str
     state: str | None

@@ -37,7 +37,7 @@ FAULTS = (
 
 @attrs.frozen
 class Step:
-    """One fault: after so many seconds of calm, for so many seconds. `victim` and `other` are numbers of nodes."""
+    """One fault, with the seconds of calm before it and its duration. `victim` and `other` are node numbers."""
 
     fault: str
     calm: float
@@ -62,7 +62,7 @@ def plan(rng: random.Random, seconds: float, nodes: int) -> list[Step]:
 
 
 class Nemesis:
-    """Does what the plan says. `log_progress` is told in words."""
+    """Injects the planned faults, and reports each to `log_progress`."""
 
     def __init__(
         self, cluster: Cluster, network: Network, readers: Sequence[Reader], log_progress: Callable[[str], None]

@@ -26,13 +26,13 @@ class OrderBook:
     def __init__(self, to_ca: FaultProxy, to_bao: FaultProxy) -> None:
         self._orders: dict[str, Order] = {}  # by the last part of their URLs
         self._of: dict[str, str] = {}  # the same of each authorization's URL, with that of its order
-        self._unknown: set[str] = set()  # those without a record when the next leader looked for records
-        self._leader = b""  # the token for storage of whoever has looked for records last
+        self._unknown: set[str] = set()  # orders that had no record when the next leader listed the records
+        self._leader = b""  # the storage token of the node that listed the records last
         to_ca.observe, to_bao.observe = self._ca_answered, self._storage_answered
 
     @property
     def orders(self) -> list[Order]:
-        """What is known of them by now."""
+        """Return the orders observed so far."""
         return list(self._orders.values())
 
     def _ca_answered(self, request: Request, reply: Reply) -> None:
@@ -70,7 +70,7 @@ class OrderBook:
 
 
 def key_of(csr: bytes) -> str:
-    """What a signing request (DER) and the certificate made from it have in common, in short."""
+    """Return a short identifier that a CSR (DER) shares with the certificate issued for it."""
     return short(x509.load_der_x509_csr(csr).public_key())
 
 
@@ -80,12 +80,12 @@ def short(key: Any) -> str:
 
 
 def payload_of(request: Request) -> dict[str, Any]:
-    """What a signed request to a CA says."""
+    """Return the payload of a signed request to a CA."""
     return dict(json.loads(unpadded(json.loads(request.body)["payload"])))
 
 
 def unpadded(text: str) -> bytes:
-    """What base64url without padding stands for."""
+    """Decode base64url without padding."""
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 

@@ -39,7 +39,7 @@ PLACED, FINALIZE = "POST /order-plz", "POST /finalize-order/"
 
 @attrs.define(eq=False)
 class Balancer:
-    """What a name with several addresses is for clients: each connection goes to the next node."""
+    """Simulates a name with several addresses: each connection goes to the next node."""
 
     url: str
     port: int
@@ -109,7 +109,7 @@ class AcmeCluster:
     certbot_program: Path  # for our Python
 
     async def run(self, *command: str) -> str:
-        """Run a client as a process; what it says. Raises CalledProcessError."""
+        """Run a client as a process, and return its output. Raises CalledProcessError."""
         environ = {"PATH": os.environ["PATH"], "HOME": str(self.folder)}
         trusted = {"REQUESTS_CA_BUNDLE": str(self.root), "LEGO_CA_CERTIFICATES": str(self.root)}
         return await run_client(["timeout", "120", *command], environ | trusted)
@@ -212,7 +212,7 @@ async def lose_the_leader(
 
 
 async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
-    """Have a client register with the key of another token, as the manual says."""
+    """Register a client with the EAB credentials of another token, as the manual describes."""
     old = await acme_cluster.cluster.nodes[0].new_token("web", domains=["*.example.test"])
     async with acme_cluster.cluster.nodes[0].client(old) as api:
         eab = (await api.post("/api/v1/token/self/acme-key")).raise_for_status().json()

@@ -1,4 +1,4 @@
-"""`acme-manager-server api-key` on one node of a cluster, while administrators go on working on all of them."""
+"""`acme-manager-server api-key` on one node of a cluster, while administrators keep working on all nodes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ Run = Callable[..., Awaitable[str]]
 
 @pytest.fixture(name="run")
 def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs the command on a node's host, and returns what it says."""
+    """Return a function that runs the command on a node's host and returns its output."""
 
     async def run(node: Node, *words: str) -> str:
         monkeypatch.setattr("sys.stdin", io.StringIO())
@@ -37,7 +37,7 @@ def fixture_run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[s
 
 
 async def opens(node: Node, key: str) -> bool:
-    """Whether a key reads and writes: the leader does the latter."""
+    """Return True if a key can read and write. The leader handles the write."""
     async with node.anonymous(**{"X-API-Key": key}) as client:
         read = await client.get("/api/v1/token")
         written = await client.post("/api/v1/token", json={"username": "x", "scope": ["read"], "duration": "1h"})
@@ -46,7 +46,7 @@ async def opens(node: Node, key: str) -> bool:
 
 
 async def names_a_caller(node: Node, key: str) -> bool:
-    """Whether the page Cluster says of each node who comes with a replaced key."""
+    """Return True if the Cluster page lists, for each node, a caller that uses a replaced key."""
     async with node.anonymous(**{"X-API-Key": key, "Accept": "application/json"}) as client:
         warned = (await client.get("/ui/cluster")).json()["warned"].values()
     texts = ["\n".join(line["text"] for line in lines) for lines in warned]
@@ -54,7 +54,7 @@ async def names_a_caller(node: Node, key: str) -> bool:
 
 
 async def first_answer(node: Node, key: str) -> int:
-    """What a node that has just been started says to a key, as soon as it listens."""
+    """Return the first response of a newly started node to a key."""
     answers: list[int] = []
 
     async def has_answered() -> bool:
@@ -73,7 +73,7 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
         files = {node.name: (node.folder / "config.yml").read_text() for node in cluster.nodes}
 
         async def work(node: Node) -> None:
-            """A script that has the old key until somebody has moved it."""
+            """Simulate a script that uses the old key until it is updated."""
             while not moved.is_set():
                 assert await opens(node, API_KEY)
                 await trio.sleep(0.25)  # the nodes need the processor, too

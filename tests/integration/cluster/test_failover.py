@@ -1,4 +1,4 @@
-"""The leader dies, hangs or stops, and the others go on without losing or repeating anything."""
+"""The leader dies, hangs or stops, and the other nodes continue without losing or repeating anything."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ async def an_order_goes_on_under_the_next_one(cluster: Cluster) -> None:
             return (await client.get(path_of(domain))).is_success
 
         await eventually(is_stored)
-        # Until then, whoever asks for the same joins the order.
+        # Until then, an identical request joins the order.
         await eventually(partial(no_order_is_left, cluster))
         assert (await client.post("/api/v1/certificate", json=body)).status_code == 409
         serial = int((await client.get(path_of(domain))).json()["serial"], 16)
@@ -155,7 +155,7 @@ async def a_graceful_stop_is_seen_by_no_client_that_retries_once(cluster: Cluste
     assert {answer.status_code for answer in answers} == {201}
     await eventually(lambda: has_ended(leader))
     assert leader.program.returncode == 0
-    assert 'reason="handing over"' in leader.program.log()  # so nobody has waited for its lease to end
+    assert 'reason="handing over"' in leader.program.log()  # so no node has waited for its lease to expire
     given = {answer.json()["id"] for answer in answers}
     for node in others:
         await eventually(partial(shows_tokens, node, given))
@@ -242,7 +242,7 @@ async def the_last_of_three_can_be_made_to_go_on_alone_and_the_others_join_it(cl
 
 
 async def reads(node: Node, certificate: dict[str, Any]) -> bool:
-    """Whether a node answers the owner of a certificate with it."""
+    """Return True if a node serves a certificate to its owner."""
     async with node.client() as client:
         answer = await client.get(path_of(certificate["domain"]))
     assert answer.status_code == 503 or answer.json() == certificate
@@ -258,7 +258,7 @@ async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Pat
             assert deleted.status_code == 201, deleted.text
             assert (await client.delete(path_of("old.example.test"))).status_code == 204
         tokens = await tokens_shown_by(cluster.nodes[0])
-        await fill(cluster.bao, 200, owners=1)  # so many that the next leader keeps a picture of them
+        await fill(cluster.bao, 200, owners=1)  # enough for the next leader to write an index snapshot
         for node in cluster.nodes:
             node.program.kill()
 

@@ -107,7 +107,7 @@ async def a_change_is_seen_on_every_node_whether_asked_for_or_due_or_made_by_han
 
 
 async def a_key_that_any_node_has_handed_out_is_in_the_log_of_all(cluster: Cluster) -> None:
-    """Also if that node is killed at once."""
+    """The audit entry survives even if that node is killed immediately."""
     leader, place = await cluster.wait_for_leader(), path_of("keys.example.test", "web")
     async with leader.client() as client:
         made = await client.post("/api/v1/certificate", json={"issuer": "web", "domain": "keys.example.test"})
@@ -163,7 +163,7 @@ async def tokens_end_in_time(cluster: Cluster, via_node: Node) -> None:
 
 
 async def changes_by_hand_are_taken_up(cluster: Cluster, via_node: Node) -> None:
-    """In Vault somebody deletes a certificate and a token, and a node of the Go program would write another one."""
+    """A certificate and a token are deleted directly in Vault, and a certificate is written as a Go node would."""
     retained, deleted = (f"by-{node.name}.example.test" for node in cluster.others(await cluster.wait_for_leader()))
     bearer = await via_node.new_token("erin")
     [token] = await cluster.bao.keys("tokens/erin")
@@ -228,5 +228,5 @@ async def shows(node: Node, domain: str, labels: str) -> bool:
 
 
 def asked_for_challenge(node: Node) -> int:
-    """How often somebody asked it for an http-01 answer, and got one."""
+    """Return the number of http-01 challenge requests that a node has answered."""
     return len(re.findall(r"path=/\.well-known/acme-challenge/\S+ status_code=200", node.program.log()))

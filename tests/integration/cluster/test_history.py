@@ -15,7 +15,7 @@ DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
 
 
 def a_history(**changed: Any) -> History:
-    """Three keys: one changed twice, one deleted, one whose last change nobody knows the outcome of."""
+    """Return a history of three keys: one changed twice, one deleted, one whose last change has an unknown outcome."""
     now = {"one": "b", "three": "x"}
     usual: dict[str, Any] = {
         "writes": [
@@ -110,7 +110,7 @@ def test_unjustified_repeated_order_is_detected() -> None:
 @pytest.mark.parametrize(
     "first",
     [
-        Order(url="/1", request="a"),  # nobody could know of it
+        Order(url="/1", request="a"),  # no leader could know of the order
         Order(url="/1", request="a", recorded=True, failed=True),
         Order(url="/1", request="other", recorded=True),
         Order(url="/1"),  # never finalized

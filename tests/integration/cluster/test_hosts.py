@@ -115,7 +115,7 @@ async def round_trip(source: Place, to: Place, *, connects: bool = True) -> floa
 
 
 async def quick_round_trip(source: Place, to: Place, *, below: float = 0.2, connects: bool = True) -> float:
-    """Wait for one that takes less than so many seconds: any of them may have to wait for the processor."""
+    """Wait for a round trip that takes less than the given seconds. Any single one may be delayed by CPU load."""
     with trio.fail_after(PATIENCE):
         while (took := await round_trip(source, to, connects=connects)) >= below:
             pass
@@ -123,7 +123,7 @@ async def quick_round_trip(source: Place, to: Place, *, below: float = 0.2, conn
 
 
 async def count_received_datagrams(network: Network, source: Place, to: Place, count: int = 20) -> int:
-    """How many of so many datagrams arrive."""
+    """Send `count` datagrams, and return how many arrive."""
     with to.here():
         ear = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
     with source.here():
@@ -141,7 +141,7 @@ async def count_received_datagrams(network: Network, source: Place, to: Place, c
 
 
 async def drained(ear: trio.socket.SocketType) -> int:
-    """How many datagrams come until there is silence."""
+    """Return the number of datagrams that arrive until the socket is idle."""
     arrived = 0
     while True:
         with trio.move_on_after(0.1) as silence:

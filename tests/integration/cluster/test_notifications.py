@@ -66,7 +66,7 @@ async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_
             return len(box.posts) > before
 
         await eventually(is_notified)
-        await trio.sleep(3)  # the others have looked by then, and say nothing
+        await trio.sleep(3)  # by then, the other nodes have checked and sent nothing
         ((notification, id),) = box.posts[before:]
         assert notification == title
         await cluster.bao.unseal()

@@ -76,7 +76,7 @@ async def shows_all_replaced(node: Node) -> bool:
 
 
 async def operation(node: Node) -> dict[str, Any]:
-    """What a node shows of it; nothing, where its copy does not have it yet."""
+    """Return the bulk operation as a node reports it; empty if the node's replica does not have it yet."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         answer = await client.get(f"{OPERATIONS}/1")
     return {} if answer.status_code == 404 else dict(answer.raise_for_status().json())

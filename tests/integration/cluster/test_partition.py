@@ -1,4 +1,4 @@
-"""The network is cut: the majority goes on, the minority reads, and both agree again once it is whole."""
+"""During a network partition, the majority continues and the minority serves reads. Both converge afterwards."""
 
 from __future__ import annotations
 

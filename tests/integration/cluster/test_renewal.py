@@ -32,7 +32,7 @@ LIFE = 24  # seconds, on a machine that has nothing else to do
 CERTIFICATES = 5
 EARLY = 0.15  # of the window
 METADATA = "/api/v1/certificate/metadata"
-_SAMPLE = 1.0  # seconds of CPU time: a shorter look may fall on a quiet moment
+_SAMPLE = 1.0  # seconds of CPU time: a shorter sample may fall on a quiet moment
 WRITES = "(PUT|POST) /v1/secret/data/certificates/"
 
 
@@ -82,7 +82,9 @@ async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewi
                     watcher.paths.append(path_of(domain))
                 await trio.sleep(life / 3 / CERTIFICATES)  # so that at any time one of them is renewed soon
             await kill_the_leader(cluster, cluster.to_ca, "POST /finalize-order/", life)
-            await kill_the_leader(cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life)  # it is issued, and nobody has it
+            await kill_the_leader(
+                cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life
+            )  # the certificate is issued, but no node has it
             await eventually(partial(all_renewed, cluster.nodes[0]), within=life)
         await eventually(partial(at_rest, cluster, book, domains))
         assert [refusal for watcher in watchers for refusal in watcher.refused] == []
@@ -91,7 +93,7 @@ async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewi
 
 
 def slowness() -> float:
-    """How many times longer than alone a computation takes on this machine now."""
+    """Return the factor by which the current load slows down a computation."""
     began, used = time.monotonic(), time.thread_time()
     while time.thread_time() < used + _SAMPLE:
         pass
@@ -119,7 +121,7 @@ async def shows(node: Node, domain: str) -> bool:
 
 
 async def kill_the_leader(cluster: Cluster, proxy: FaultProxy, moment: str, life: float) -> None:
-    """Kill whoever leads at that moment of its next renewal, start it again, and let its successor catch up."""
+    """Kill the leader at the given step of its next renewal, restart it, and let its successor catch up."""
     leader, fault = await cluster.wait_until_formed(), Lost()
     proxy.plan(fault, on=moment)
     with trio.fail_after(life):
@@ -142,7 +144,7 @@ async def all_renewed(node: Node) -> bool:
 
 
 async def at_rest(cluster: Cluster, book: OrderBook, domains: list[str]) -> bool:
-    """Nothing is under way, and all agree: each recorded order has led to one version in storage, and left nothing."""
+    """Check that the nodes are idle and agree: each recorded order has produced one stored version and no leftovers."""
     stored = {domain: await cluster.bao.read(f"certificates/{OWNER}/pebble/{domain}") or {} for domain in domains}
     versions = [
         (await cluster.bao.api("GET", f"secret/metadata/certificates/{OWNER}/pebble/{domain}"))["data"]

@@ -50,7 +50,7 @@ async def test_a_window_that_moves_is_seen_on_every_node_and_leads_to_a_renewal(
         assert renewals[0]["reason"].startswith("the CA suggests renewal between ")
 
         await ca.renew_now()
-        # What a CA has said is in no storage, so that nodes which all start anew ask it at once.
+        # Renewal windows are not stored, so after a full restart the nodes query the CA immediately.
         for node in cluster.nodes:
             node.program.kill()
         await cluster.start()
@@ -89,7 +89,7 @@ async def is_renewed(node: Node) -> bool:
 
 
 def ari_id(certificate: x509.Certificate) -> str:
-    """What a CA calls a certificate (RFC 9773 section 4.1)."""
+    """Return the ARI identifier of a certificate (RFC 9773 section 4.1)."""
     extension = certificate.extensions.get_extension_for_oid(ExtensionOID.AUTHORITY_KEY_IDENTIFIER).value
     assert isinstance(extension, x509.AuthorityKeyIdentifier)
     assert extension.key_identifier is not None

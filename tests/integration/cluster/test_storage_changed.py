@@ -88,7 +88,10 @@ async def restart_with_tokens_elsewhere(node: Node) -> None:
 
 
 async def is_noted(bao: OpenBao, domain: str) -> bool:
-    """Whether the leader has written the identity record since it stored this certificate; it does within seconds."""
+    """Return True if the leader has written the identity record since it stored this certificate.
+
+    That takes seconds.
+    """
     keys = IDENTITY.build_path("certificates"), f"certificates/alice/pebble/{domain}"
     noted, stored = [(await bao.api("GET", f"secret/metadata/{key}"))["data"]["updated_time"] for key in keys]
     return datetime.fromisoformat(noted) > datetime.fromisoformat(stored)

@@ -1,4 +1,4 @@
-"""A running cluster changes from http to https, and then its key, while its clients go on."""
+"""A running cluster changes from HTTP to HTTPS, and then changes its key, while clients keep working."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def configure(node: Node, tls: dict[str, Any]) -> None:
 
 @attrs.define
 class Clients:
-    """One at each node, which changes something again and again, and reads what came of it."""
+    """One client per node, which repeatedly writes and reads back the result."""
 
     urls: dict[str, str]
     pins: tuple[str, ...] = attrs.field(default=(), init=False)  # of the only servers that they trust, if there are any
@@ -100,7 +100,7 @@ async def test_no_request_fails_while_a_cluster_changes_to_https(tmp_path: Path,
         await clients.go_on(*plain.values())
 
         leader = await cluster.wait_for_leader()
-        for node in (leader, *cluster.others(leader)):  # those that have no TLS yet come to a leader that has it
+        for node in (leader, *cluster.others(leader)):  # nodes without TLS forward to a leader with TLS
             configure(node, {**TLS, "allow_plain_http": True})
             await eventually(partial(speaks, secure[node.name]))
             await clients.go_on(*clients.urls.values())
@@ -146,12 +146,12 @@ async def change_key(cluster: Cluster, clients: Clients) -> None:
 
 
 async def log_contains(node: Node, text: str) -> bool:
-    """Whether it is in a node's log."""
+    """Return True if a node's log contains the text."""
     return text in node.program.log()
 
 
 async def speaks(url: str) -> bool:
-    """Whether a server has TLS."""
+    """Return True if a server accepts TLS."""
     async with httpx.AsyncClient(verify=False, trust_env=False) as client:
         try:
             return (await client.get(f"{url}/health")).is_success

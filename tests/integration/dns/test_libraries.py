@@ -93,7 +93,7 @@ async def test_ca_validates_library_records_and_none_remain(site: Site) -> None:
         (lego, "httpreq", {}),
         (lego, "httpreq", {"HTTPREQ_MODE": "RAW"}),
         (lego, "exec", {}),
-        (lego, "cloudflare", {}),  # one of those that must be removed by the process that wrote them
+        (lego, "cloudflare", {}),  # a provider whose records must be removed by the process that wrote them
         (lexicon, "pdns", {}),
     ):
         domain = f"{source.name}-{name}.{'power' if name == 'pdns' else 'example'}.test"

@@ -98,7 +98,7 @@ async def test_ca_validates_each_plugins_records_and_none_remain(site: Site) -> 
 
 
 async def _issue_with_many_names(site: Site) -> None:
-    """PowerDNS on SQLite takes few changes at once."""
+    """Issue a certificate with many names. PowerDNS on SQLite accepts few concurrent changes."""
     names = [f"host{number}.power.test" for number in range(15)]
     assert (await issue(site.issuer, make_request(*names), site.solver("pdns"))).chain
     for name in names:

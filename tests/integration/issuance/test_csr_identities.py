@@ -137,7 +137,7 @@ async def open_paths(site):
 
 
 def foreign_identities(certificate):
-    """Return what a certificate says beyond names in the zone. This is independent of the server's validation."""
+    """Return a certificate's identities other than names in the zone, independently of the server's validation."""
     with warnings.catch_warnings(action="ignore"):
         identities = [attribute.value for attribute in certificate.subject]
     for extension in certificate.extensions:

@@ -22,7 +22,7 @@ from tests.parts.ari import ari_front
 from tests.parts.node import AS_ADMINISTRATOR
 
 PATH = "/api/v1/certificate"
-MANY = 10  # windows that a CA moves at once
+MANY = 10  # windows that a CA moves simultaneously
 
 
 @attrs.frozen(kw_only=True)

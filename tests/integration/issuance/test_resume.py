@@ -37,7 +37,7 @@ async def test_order_resumes_after_its_process_died(tmp_path: Path, step: Issuan
     async with challtestsrv(tmp_path) as world, pebble(tmp_path, dns=world.dns) as ca:
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
             left = await _die_at(step, issuer, request, DnsSolver(world))
-        for trace in left.traces:  # as if nobody had cleaned up
+        for trace in left.traces:  # as if the cleanup had not run
             await world.set_txt(trace["host"], trace["value"])
         record = Record()
         async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:

@@ -38,7 +38,7 @@ UNKNOWN_SERIAL = 0x0FA0_0003
 
 
 async def issue_directly(bao: OpenBao, name: str, role: str = "clients", uri: str = "") -> x509.Certificate:
-    """Issue a certificate that the server never hears of."""
+    """Issue a certificate directly from the engine, bypassing the server."""
     csr = x509.CertificateSigningRequestBuilder(build_x509_name(name))
     if uri:
         csr = csr.add_extension(x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)]), critical=False)
@@ -82,7 +82,7 @@ async def test_revocations_are_published_by_every_node_or_fail_with_advice(tmp_p
 
 async def unpublished_revocation_fails(bao: OpenBao, leader: CaNode, other: CaNode) -> None:
     leaf = (await leader.issue("first"))[0]
-    for _ in range(2):  # the second time, the engine says that it has revoked the certificate
+    for _ in range(2):  # the second time, the engine reports that it has revoked the certificate
         assert_refused(await leader.revoke_and_delete("first"), 500, """Allow 'read' on "pki/crl/rotate\"""")
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE)
     assert (await leader.revoke_and_delete("first")).is_success

@@ -81,7 +81,7 @@ class Scenario:
     nodes: list[CaNode] = attrs.field(factory=list)  # the leader first
     history: list[str] = attrs.field(factory=list)
     clients: list[Client] = attrs.field(factory=list)
-    managed: set[Client] = attrs.field(factory=set)  # those that the server has a record of
+    managed: set[Client] = attrs.field(factory=set)  # the certificates that the server has a record of
     revoked: set[Client] = attrs.field(factory=set)
     known_to_offline_host: set[Client] = attrs.field(factory=set)
     roots: list[str] = attrs.field(factory=list)  # the trusted ones, oldest first

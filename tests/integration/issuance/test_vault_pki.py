@@ -53,7 +53,7 @@ async def run(commands: str, bao: OpenBao, folder: Path) -> None:
 
 
 async def replace_root(client: httpx.AsyncClient, bao: OpenBao, folder: Path, issued: dict[str, Any]) -> None:
-    """Have another root sign from now on."""
+    """Replace the root that signs new certificates."""
     await end_with_ca(client)
     await run(ANOTHER_ROOT, bao, folder)
     request = {"issuer": "private-client", "domain": "new.example.com"}

@@ -18,7 +18,7 @@ from tests.parts.stock import OWNERS, Stock, fill
 
 _COUNT = 200
 _OWNER = 7
-ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nobody is there: this is about the rest
+ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nothing listens there: the test does not need it
 
 
 async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_ready(
@@ -38,7 +38,7 @@ async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_re
         assert await listed(second) == listing
         assert await certificates_on(first) == await certificates_on(second) == _COUNT
 
-        await cluster.bao.seal()  # so that it can have them from nobody but its peers
+        await cluster.bao.seal()  # so that the node can get them only from its peers
         await cluster.start(late)
         assert await certificates_on(late) == _COUNT
         assert await listed(late) == listing
@@ -72,13 +72,13 @@ async def listed(node: Node) -> list[dict[str, Any]]:
 
 
 async def opens(node: Node) -> bool:
-    """Whether a node knows its token yet."""
+    """Return True if a node accepts its token."""
     async with node.client() as client:
         return (await client.get("/api/v1/certificate/metadata")).is_success
 
 
 async def certificates_on(node: Node) -> int:
-    """How many a node has in its copy of the map."""
+    """Return the number of certificates in a node's replica of the map."""
     async with node.anonymous(Accept="application/json") as client:
         answer = (await client.get("/memberlist")).raise_for_status()
     return int(answer.json()["statistics"]["map"]["keys"]["certificate"])

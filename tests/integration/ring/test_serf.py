@@ -63,7 +63,7 @@ async def until(condition: Callable[[], bool]) -> None:
 
 
 async def unchanged(read_value: Callable[[], object], seconds: float) -> None:
-    """Wait for so many seconds in which nothing changes. On a busy machine, answers to some probes come late."""
+    """Wait until a value has been stable for the given seconds. On a busy machine, some probe replies arrive late."""
     with trio.fail_after(10 * seconds):
         before = None
         while (current := read_value()) != before:

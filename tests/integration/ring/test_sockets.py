@@ -100,7 +100,7 @@ async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Gossi
                 await trio.sleep(0.02)
         await trio.sleep(3.2)  # who has just started may not vote for another
         with capture_logs() as logs:
-            leader.scope.cancel()  # at once, but it still gives its lease back
+            leader.scope.cancel()  # immediately, but the node still releases its lease
             new = await agreed([node for node in nodes if node is not leader])
         assert "handing over" in [line.get("reason") for line in logs]
         new.ring.put("certificate/after", b"1")

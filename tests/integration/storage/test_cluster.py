@@ -51,7 +51,7 @@ async def _setting(folder: Path) -> AsyncIterator[Setting]:
 
 
 async def accepts_login(server: OpenBao, role: VaultConfig) -> bool:
-    """Whether a server lets the role log in: standbys learn of it a little later."""
+    """Return True if a server accepts the role's login. Standbys learn of the role a little later."""
     try:
         await call(server.url, "POST", "auth/approle/login", {"role_id": role.role_id, "secret_id": role.secret_id})
     except httpx.HTTPError:

@@ -156,7 +156,7 @@ async def test_locked_role_id_is_reported_and_recovers_after_unlock(
     bao: OpenBao, config: VaultConfig, registry: CollectorRegistry, forward_clock: MockClock
 ) -> None:
     invalid_config = attrs.evolve(config, secret_id="wrong")
-    for _ in range(5):  # five nodes at once
+    for _ in range(5):  # five concurrent nodes
         async with open_vault(invalid_config, CollectorRegistry()) as storage:
             assert "invalid role or secret ID" in (await storage.check_health() or "")
     async with open_vault(config, registry) as storage:

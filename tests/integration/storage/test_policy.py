@@ -1,4 +1,4 @@
-"""What the policy must grant, tried on a real OpenBao."""
+"""Tests the permissions that the policy must grant, on a real OpenBao."""
 
 from __future__ import annotations
 

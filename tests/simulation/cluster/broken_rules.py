@@ -71,7 +71,7 @@ def _count_from_the_answer(core: ElectionStateMachine, name: str, reply: LeaseRe
 
 
 def _everyone_in_sight(term: LeaderTerm, peers: Mapping[str, ElectionPeer], now: float) -> tuple[str, ...] | None:
-    """What a ring does that has no fixed list of voters."""
+    """Behave like a ring without a fixed list of voters."""
     sight = tuple(sorted(peer.name for peer in peers.values() if peer.is_present))
     return sight if sight != term.fence.voters and term.claim.name in sight else None
 

@@ -28,7 +28,7 @@ class Copy:
     _request_count: int = 0
 
     def knows(self, key: str, version: int, *, deleted: bool) -> bool:
-        """Whether storage having this is no news to the map."""
+        """Return True if the map already reflects this stored record."""
         if self._seen_versions.get(key, 0) > version:
             return True
         self._seen_versions[key] = version
@@ -91,6 +91,9 @@ class Copy:
             self._last_visible_at[entry.key] = version
 
     def _is_true(self, key: str, version: int) -> bool:
-        """Whether storage has it: a node that was away too long forgets what it alone knew, and is told again."""
+        """Return True if storage has the entry.
+
+        A node that was away too long drops entries that only it had, and resyncs.
+        """
         newest, record = self.storage.data.get(key, (0, None))
         return newest == version and record is not None and not getattr(record, "deleted", True)

@@ -161,7 +161,7 @@ class Faults:
                 self._start_later(node, rng.uniform(0.01, 0.3))
 
     def _fade_out(self) -> None:
-        """A leader is still told, late, what nobody would tell it any more."""
+        """Deliver messages to a leader late, when their senders would no longer send them."""
         name = self._victim().name
         self._slow_down()
         self.cluster.network.stray = 0.3
@@ -189,7 +189,7 @@ class Faults:
         self._later(world.rng.uniform(1, 10), self._set_storage)
 
     def _storage_answers_late(self) -> None:
-        """A writer has its answer when it should wait no more; and nobody leads, so that somebody will write."""
+        """Delay a storage response beyond the writer's deadline, while there is no leader, so that another node writes."""
         world = self.cluster.world
         self.cluster.storage.slow_answers = 0.5
         world.note("storage", "answers late")
@@ -203,7 +203,7 @@ class Faults:
     # --- calm
 
     def end(self) -> Sequence[Node]:
-        """Stop; some who are no majority may stay away for now. Returns those who can talk."""
+        """End the faults, except that a minority may stay unreachable. Return the nodes that can communicate."""
         self._aside = self._choose_aside()
         aside = {node.name for node in self._aside}
         self.cluster.world.note("faults", f"end, but for {sorted(aside)}")
@@ -216,7 +216,7 @@ class Faults:
         return talking
 
     def end_all(self) -> None:
-        """Now everybody can talk."""
+        """End all faults, so that all nodes can communicate."""
         self.cluster.world.note("faults", "end")
         self._calm()
         for node in self.cluster.nodes:

@@ -39,7 +39,7 @@ class LongFaults(Faults):
         self.cluster.world.note("network", f"cut off: {sorted(lone)}")
 
     def _plan_for(self, node: Node) -> None:
-        """What happens to one node, at any time, for any time."""
+        """Plan the faults of one node, with arbitrary start times and durations."""
         world = self.cluster.world
         rng = world.rng
         kinds = [self._keep_from_storage, self._keep_from_storage, self._freeze, self._kill, self._leave, None, None]

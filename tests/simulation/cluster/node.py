@@ -57,7 +57,7 @@ Work = Generator[Callable[[Callable[[Any], None]], None], Any, None]
 
 @attrs.frozen
 class Operation:
-    """What a client asks for: the `number`th change of a key."""
+    """A client's request: the `number`th change of a key."""
 
     client: str
     key: str
@@ -94,13 +94,13 @@ class SyncReply:
 
 
 def is_stranger(name: str) -> bool:
-    """Whether the node of that name has another storage than the cluster."""
+    """Return True if the named node uses a different storage from the cluster."""
     return name.startswith(STRANGER)
 
 
 @attrs.define(eq=False)
 class Node:
-    """One name through all its lives. While `core` is None it is down; while `paused` everything for it queues up."""
+    """A node across all its restarts. It is down while `core` is None; its events queue up while it is `paused`."""
 
     name: str
     world: World
@@ -111,7 +111,7 @@ class Node:
     offset: float
     others: list[str]
     check_leases: Callable[[], None]
-    earlier: float  # how many of its lives are those of an earlier release
+    earlier: float  # the number of its runs that use an earlier release
     core: ElectionStateMachine | None = None
     life: int = 0
     paused: bool = False
@@ -133,7 +133,7 @@ class Node:
 
     @property
     def is_earlier(self) -> bool:
-        """Whether this life is one of an earlier release."""
+        """Return True if the node currently runs an earlier release."""
         return self._config is EARLIER
 
     def local(self) -> float:
@@ -174,7 +174,9 @@ class Node:
             self.run(call, *args)
 
     def leave(self) -> None:
-        """A graceful stop: hand over, or note that nobody leads; stay a moment to vote, say goodbye."""
+        """Stop gracefully: hand over or record that there is no leader, stay briefly to vote, and announce the
+        departure.
+        """
         assert self.core is not None
         self.world.note(self.name, "stops")
         self.stopping, led = True, self.term() is not None
@@ -236,7 +238,7 @@ class Node:
                 self._perform(self.core.handle_message(source, self._restrict_to_release(message), self.local()))
 
     def _restrict_to_release(self, message: Any) -> Any:
-        """What this node's release sends or reads of a message."""
+        """Return a message reduced to the parts that this node's release sends or reads."""
         earlier = self.is_earlier and isinstance(message, LeaseRenewalRequest)
         return replace(message, promise_ms=0, successor="") if earlier else message
 
@@ -252,9 +254,9 @@ class Node:
         self._perform(self.core.tick(self.local()))
 
     def see(self, peers: dict[str, ElectionPeer]) -> None:
-        """What the failure detector says."""
+        """Apply the failure detector's view of the other nodes."""
         assert self.core is not None
-        if self.is_earlier:  # then everybody may vote
+        if self.is_earlier:  # then every node may vote
             peers = {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}
         if peers != self.peers:
             self.peers = peers
@@ -455,11 +457,11 @@ class Node:
         self.copy.reconciled = term
 
     def is_news(self, key: str, version: int, record: Record) -> bool:
-        """Whether the map doesn't have yet what storage has."""
+        """Return True if the map does not yet reflect storage."""
         return not self.copy.knows(key, version, deleted=record.deleted)
 
     def knows_order(self, order_records: Journal | None, operation: Operation) -> bool:
-        """Whether the journal has an order for it already."""
+        """Return True if the journal already has an order for the operation."""
         return order_records is not None and order_records.op == operation.number
 
     def _reconcile_again(self) -> None:
@@ -469,5 +471,5 @@ class Node:
         self.world.after(RECONCILE_EVERY, self.mine(self._reconcile_again))
 
     def status(self) -> MemberStatus:
-        """What others will find out sooner or later."""
+        """Return the status that other nodes will eventually detect."""
         return MemberStatus.LEFT if self.left else MemberStatus.DEAD if self.core is None else MemberStatus.ALIVE

@@ -1,4 +1,4 @@
-"""One run: nodes, clients, faults, then calm; every invariant of docs/internals/leadership.md checked on the way.
+"""Simulates a cluster with clients, faults and then calm, and checks each invariant of docs/internals/leadership.md.
 
 A seed determines everything. `simulate(seed)` raises Broken naming the invariant.
 """
@@ -27,14 +27,14 @@ ELECTED_WITHIN = 10.0
 EQUAL_WITHIN = 30.0
 TAKEN_OVER_WITHIN = 75.0
 UNNOTICED_FOR = 5.0
-CLOSING = 20.0  # of them without new wishes: tombstones expire, and everybody hears of that
+CLOSING = 20.0  # of them without new requests: tombstones expire, and every node learns of that
 KEYS = 3
 SHORT_LIFE = 5.0
 
 
 @attrs.frozen(kw_only=True)
 class Result:
-    """What happened in a run, to see that it was worth running."""
+    """Statistics of a run, which show that it exercised the cluster."""
 
     seed: int
     steps: int
@@ -42,7 +42,7 @@ class Result:
     acknowledged: int
     orders: int
     doubled_orders: int
-    away: float  # how many of all the seconds nobody led
+    away: float  # seconds without a leader
 
 
 @attrs.define(eq=False)
@@ -52,7 +52,7 @@ class Client:
     name: str
     key: str
     cluster: Cluster
-    until: float  # a key that is left alone from then on must be found by those who have forgotten everything
+    until: float  # a key that is not written again must be found by nodes that have lost their state
     number: int = 0
     acknowledged: int = 0
     pending_operation: Operation | None = None
@@ -153,7 +153,7 @@ class Cluster:
         talking = faults.end()
         self.calm = True
         if self.storage.restored:
-            self._run(TAKEN_OVER_WITHIN)  # those who know of later records must be sure that nobody leads
+            self._run(TAKEN_OVER_WITHIN)  # nodes that know of later records must be sure that there is no leader
         self._check_elected(talking)
         if isinstance(faults, LongFaults):
             self._check_untouched(talking)
@@ -195,7 +195,7 @@ class Cluster:
             node.see({other.name: self._peer(node, other, now) for other in self.nodes if self._knows(node, other)})
 
     def _knows(self, node: Node, other: Node) -> bool:
-        """Who was never met in this life is not known, not even as dead."""
+        """Return True if a node has met another since its start. Otherwise the other is unknown, not even dead."""
         if other is node or self._meets(node, other):
             self._met.add((node.name, node.life, other.name))
         return (node.name, node.life, other.name) in self._met
@@ -270,7 +270,7 @@ class Cluster:
             raise Broken(f"8: there was nobody but {names} for {TAKEN_OVER_WITHIN:g} s, and none of them leads")
 
     def _check_strangers_go(self) -> None:
-        """Invariant 9, second half. Whoever has another storage is gone at once, and the leader leads on."""
+        """Check the second half of invariant 9: a node with another storage is excluded immediately; the leader stays."""
         strangers, leader = [node for node in self.nodes if is_stranger(node.name)], self.leader()
         fence = self.storage.data[FENCE][1]
         if leader is None or not isinstance(fence, FenceRecord) or any(map(is_stranger, fence.voters)):
@@ -305,7 +305,7 @@ class Cluster:
             raise Broken(f"5: everybody has been here for {EQUAL_WITHIN:g} s, and the list of voters is {fence}")
 
     def talking_majority(self, aside: set[str]) -> bool:
-        """Whether those who are not set aside are more than half of the voters."""
+        """Return True if the nodes that are not isolated are a majority of the voters."""
         _, fence = self.storage.data.get(FENCE, (0, None))
         voters = fence.voters if isinstance(fence, FenceRecord) else ()
         return len({*voters} - aside) >= majority_size(len(voters))
@@ -334,12 +334,11 @@ def simulate(
     meets: bool = False,
     lines: list[str] | None = None,
 ) -> Result:
-    """Run one seed. Raises Broken. What happens is added to `lines`, as text for people.
+    """Run one seed, and append a readable trace to `lines`. Raises Broken.
 
-    `expire`: tombstones last for so short a time that nodes are away for longer, and miss deletions altogether.
-    `lasting`: faults last for minutes, and in the end only a minority is there for a while.
-    `strangers`: so many more nodes have another storage.
-    `meets`: another cluster, with another storage, has nodes with the same names and addresses.
+    `expire`: tombstones expire so quickly that absent nodes miss deletions altogether. `lasting`: faults last for
+    minutes, and only a minority is available for a while at the end. `strangers`: the number of extra nodes with
+    another storage. `meets`: another cluster, with another storage, has nodes with the same names and addresses.
     """
     life = SHORT_LIFE if expire else store.TOMBSTONE_TTL_SECONDS
     with mock.patch.object(store, "TOMBSTONE_TTL_SECONDS", life):

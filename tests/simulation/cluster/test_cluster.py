@@ -25,7 +25,7 @@ ENOUGH = 100  # seeds in which a broken rule must have shown itself
 
 
 def seeds(usual: int, long: int) -> list[Any]:
-    """Where each chunk of seeds begins, up to those of a usual run and of a long one."""
+    """Return the first seed of each chunk, for a default run and for a long run."""
     return [pytest.param(first, marks=[pytest.mark.long] * (first >= usual)) for first in range(0, long, CHUNK)]
 
 

@@ -20,7 +20,7 @@ class Broken(AssertionError):
 
 
 class World:
-    """One queue of events and one source of chance: a seed determines everything."""
+    """An event queue and a random generator: the seed determines everything."""
 
     def __init__(self, seed: int, lines: list[str] | None = None) -> None:
         self.rng = random.Random(seed)
@@ -79,7 +79,7 @@ class Network:
                 self.world.after(delay, self.others.meet, self.origin, source, to, message)
 
     def meet(self, origin: ClusterOrigin, source: str, to: str, message: Any) -> None:
-        """Receive what a node of another cluster sends to an address that one of ours has."""
+        """Receive a packet that a node of another cluster sends to the address of one of our nodes."""
         if source.startswith("node") and to.startswith("node") and not self.origin.is_different_cluster(origin):
             self._arrive(source, to, message)
 
@@ -87,5 +87,5 @@ class Network:
         self.handlers[to](source, message)
 
     def talk(self, first: str, other: str) -> bool:
-        """Whether both directions work."""
+        """Return True if two nodes can reach each other in both directions."""
         return (first, other) not in self.cut and (other, first) not in self.cut

@@ -67,7 +67,7 @@ def _hours(outcome: Outcome, attribute: str) -> str:
 
 
 def _calls(outcome: Outcome) -> str:
-    """The closest calls, by lifetime, of those whose trouble ends."""
+    """Report the renewals closest to expiry, by lifetime, among certificates whose failures end."""
     rows = [("lifetime", "renewals", "least left of the life", "median")]
     for name, lifetime in LIFETIMES.items():
         left = sorted(
@@ -81,7 +81,7 @@ def _calls(outcome: Outcome) -> str:
 
 
 def _spreads(outcome: Outcome) -> str:
-    """How many were drawn for each tenth of their windows."""
+    """Report how many renewals fell in each tenth of their windows."""
     rows = [("window from", *(str(tenth + 1) for tenth in range(BINS)), "chi-square")]
     for rule, rule_renewals in sorted(by_rule(outcome.book.renewals).items()):
         counts = spread(rule_renewals)

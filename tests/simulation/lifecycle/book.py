@@ -20,7 +20,7 @@ Window = tuple[datetime, datetime]
 
 @attrs.define(eq=False, kw_only=True)
 class Leaf:
-    """A certificate that a CA has issued. `ari` is when that wants it to be renewed, None where it does not say."""
+    """An issued certificate. `ari` is the CA's suggested renewal window, or None if the CA has no ARI."""
 
     issuer: str
     names: frozenset[str]
@@ -40,7 +40,7 @@ class Leaf:
 
     @property
     def rule(self) -> str:
-        """What its window comes from."""
+        """Return the rule that determines the renewal window."""
         if self.moved_at is not None:
             return "moved"
         return "ari" if self.ari else "share" if self.lifetime < timedelta(days=40) else "days"
@@ -48,7 +48,7 @@ class Leaf:
 
 @attrs.frozen(kw_only=True)
 class Renewal:
-    """One certificate in the place of another: when that was first tried, and when it was done."""
+    """The replacement of a certificate, with the times of the first attempt and of completion."""
 
     member: Member
     before: Leaf
@@ -58,29 +58,29 @@ class Renewal:
 
     @property
     def left(self) -> float:
-        """What was left of the one before, as a share of its life; negative when it had expired."""
+        """Return the share of the previous certificate's lifetime that was left; negative if it had expired."""
         return (self.before.end - self.done) / self.before.lifetime
 
     @property
     def phase(self) -> float:
-        """Where in the window it was first tried: from 0 to 1, beyond that too early or too late."""
+        """Return the position of the first attempt in the window: from 0 to 1, and outside that if early or late."""
         start, end = self.before.window
         return (self.tried - start) / max(end - start, _SECOND)
 
     @property
     def early(self) -> timedelta:
-        """How long before its window it was tried."""
+        """Return how long before the window the renewal was attempted."""
         return max(timedelta(), self.before.opened - self.tried - _SECOND)
 
     @property
     def late(self) -> timedelta:
-        """How long after its window, or after the CA has moved that, it was tried."""
+        """Return how long after the window, or after the CA moved the window, the renewal was attempted."""
         return max(timedelta(), self.tried - max(self.before.window[1], self.before.moved_at or self.before.start))
 
 
 @attrs.define(eq=False)
 class Life:
-    """What has become of one member of the fleet."""
+    """The history of one certificate of the fleet."""
 
     member: Member
     first: Leaf | None = None
@@ -103,7 +103,7 @@ class Life:
         return Renewal(member=self.member, before=before, tried=tried, done=at, refusals=refusals)
 
     def expected(self, until: datetime) -> int:
-        """How many renewals there are when each is in the middle of its window."""
+        """Return the number of renewals if each happens in the middle of its window."""
         if self.first is None:
             return 0
         start, end = configured_window(self.member, self.first) if self.first.ari is None else self.first.ari
@@ -111,13 +111,13 @@ class Life:
 
 
 class Book:
-    """One page per certificate."""
+    """The histories of all certificates."""
 
     def __init__(self, fleet: Iterable[Member]) -> None:
         self.lives = {member.names: Life(member) for member in fleet}
         self.renewals: list[Renewal] = []
         self.revoked_in_service: list[Leaf] = []
-        self.attempted = trio.Event()  # the next time that an order is on its way
+        self.attempted = trio.Event()  # the next time that an order is sent
         self._leaves: dict[str, Leaf] = {}
 
     def member(self, names: frozenset[str]) -> Member:
@@ -129,7 +129,7 @@ class Book:
         return self._leaves.get(fingerprint)
 
     def attempt(self, names: frozenset[str], at: datetime) -> None:
-        """An order is on its way to a CA, which may be away."""
+        """Record that an order is sent to a CA, which may be down."""
         life = self.lives[names]
         life.tried = life.tried or at
         self.attempted.set()
@@ -158,7 +158,7 @@ class Book:
             self.renewals.append(renewal)
 
     def unfetched(self) -> list[Leaf]:
-        """What has been issued for nobody."""
+        """Return the certificates that were issued but never fetched."""
         return [leaf for leaf in self._leaves.values() if not leaf.fetched]
 
     def in_service(self, issuer: str) -> list[Leaf]:

@@ -38,12 +38,12 @@ class Period:
     end: datetime
 
     def covers(self, at: datetime) -> bool:
-        """Whether it is then."""
+        """Return True if the period contains the given time."""
         return self.start <= at < self.end
 
 
 class SimulatedCa(MemoryCa):
-    """Issues what its limits allow, tells `book` of everything, and forgets no order."""
+    """A CA that issues within its rate limits, records everything in `book`, and keeps all orders."""
 
     def __init__(self, name: str, clock: Clock, book: Book, rng: Random, *, ari: bool) -> None:
         super().__init__()
@@ -69,7 +69,8 @@ class SimulatedCa(MemoryCa):
         replaced = self.book.leaf(hash_pem_text(request.replaces)) if request.replaces else None
         if replaced is not None and replaced.names != names:
             raise AssertionError("an order says that it replaces a certificate for other names")
-        # A CA without ARI gets orders without that, and one that has replaced it already says so: the client obeys.
+        # The client omits `replaces` for a CA without ARI, and when the CA reports that the certificate is already
+        # replaced.
         replaces = self.said.renewal_info and replaced is not None and not replaced.replaced
         self.limits.new_order(names, self.now(), replaces=replaces)
         url = f"https://{self.name_of_issuer}/order/{self.limits.orders}"
@@ -137,7 +138,7 @@ class SimulatedCa(MemoryCa):
         raise AssertionError("a renewal has revoked a certificate")
 
     async def fetch_renewal_info(self, certificate_id: str, deadline: float) -> RenewalInfo | None:
-        """Let's Encrypt's windows: a hundredth of the life around its last third, its last half where it is short."""
+        """Return a window like Let's Encrypt's: 1 % of the lifetime, at two thirds of it, or at half if it is short."""
         self.questions += 1
         self._be_there()
         await trio.lowlevel.checkpoint()

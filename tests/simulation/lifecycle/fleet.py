@@ -25,7 +25,7 @@ _WINDOWS = ("", "", "", "30", "10-20", "25-35")  # renewal_days; empty: the conf
 
 @attrs.frozen
 class ValidationFailure:
-    """From when to when a name can't be validated, and what the CA says then."""
+    """A period in which a name can't be validated, and the CA's error during that period."""
 
     start: datetime
     end: datetime
@@ -39,7 +39,7 @@ class Member:
     params: CertificateParams
     joins: timedelta
     validation_failures: tuple[ValidationFailure, ...]
-    for_good: bool  # its trouble never ends: nobody could keep it from expiring
+    for_good: bool  # its validation failure never ends, so expiry is unavoidable
 
     @property
     def names(self) -> frozenset[str]:
@@ -48,23 +48,25 @@ class Member:
 
     @property
     def lifetime(self) -> timedelta:
-        """How long each of its certificates is valid."""
+        """Return the lifetime of each of its certificates."""
         return LIFETIMES[self.params.profile]
 
     def failure_at(self, at: datetime) -> ValidationFailure | None:
-        """What is wrong with its names at that time."""
+        """Return the validation failure that applies at a time, if any."""
         return next((failure for failure in self.validation_failures if failure.start <= at < failure.end), None)
 
     def well(self, start: datetime, end: datetime) -> bool:
-        """Whether nothing was wrong with them from one instant to another."""
+        """Return True if no validation failure applies between two times."""
         return all(failure.end < start or end < failure.start for failure in self.validation_failures)
 
 
 def make_fleet(
     count: int, length: timedelta, rng: Random, *, share_of_ari: float, share_of_short_lived: float, crowd: int
 ) -> list[Member]:
-    """The crowd arrives on the first day, and half of the rest in two. One in 100 has a trouble for good, one in ten
-    some that pass."""
+    """Create the fleet. The crowd arrives on the first day, and half of the rest within two days.
+
+    One certificate in 100 has a permanent validation failure, and one in ten has temporary failures.
+    """
     domains = ["crowd.example" if number < crowd else f"t{number // _PER_DOMAIN}.example" for number in range(count)]
     arrival = [DAY if number < crowd else (2 if number % 2 else 14) * DAY for number in range(count)]
     return [

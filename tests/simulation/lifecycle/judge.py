@@ -17,7 +17,7 @@ _EXPECTED_ALARMS = {"renewal failed, needs manual action"}
 
 
 def find_violations(outcome: Outcome) -> list[str]:
-    """Every promise that was not kept, in words."""
+    """Return a description of every violated guarantee."""
     return [
         *(f"expired: {life.member.params.domain}" for life in outcome.expired),
         *(f"refused by a CA: {refusal}" for refusal in outcome.refusals),
@@ -33,7 +33,7 @@ def find_violations(outcome: Outcome) -> list[str]:
 
 
 def _errors_before_they_were_forecast(outcome: Outcome) -> Iterable[str]:
-    """Nobody was told to sleep longer than until a certificate expired whose renewal was failing already."""
+    """Check that no forecast promised safety beyond the expiry of a certificate whose renewal was already failing."""
     for life in outcome.book.expired(outcome.end):
         if life.leaf is None or life.tried is None:
             continue
@@ -55,7 +55,10 @@ def _outside_of_windows(renewals: Iterable[Renewal]) -> Iterable[str]:
 
 
 def _more_or_less_than_there_should_be(outcome: Outcome) -> Iterable[str]:
-    """Orders are for one certificate each, but those that fail or take too long; those of a killed node go on."""
+    """Check that each order yields one certificate, unless it fails or times out.
+
+    A killed node's orders are resumed.
+    """
     lives = list(outcome.book.lives.values())
     lost = outcome.book.unfetched()
     for leaf in lost:
@@ -85,7 +88,7 @@ def _unevenly_spread(renewals: Sequence[Renewal]) -> Iterable[str]:
 
 
 def by_rule(renewals: Iterable[Renewal]) -> dict[str, list[Renewal]]:
-    """What was drawn from windows of some length, by what those came from, without those that CAs have moved.
+    """Return the renewals drawn from non-empty windows, by rule, excluding windows that a CA has moved.
 
     Where the instant depends on the name alone, only the first renewal of each certificate is a draw.
     """
@@ -98,7 +101,7 @@ def by_rule(renewals: Iterable[Renewal]) -> dict[str, list[Renewal]]:
 
 
 def spread(renewals: Iterable[Renewal]) -> list[int]:
-    """How many were first tried in each tenth of their window."""
+    """Return the number of first attempts in each tenth of the window."""
     counts = [0] * BINS
     for renewal in renewals:
         counts[min(BINS - 1, max(0, int(renewal.phase * BINS)))] += 1
@@ -106,6 +109,6 @@ def spread(renewals: Iterable[Renewal]) -> list[int]:
 
 
 def chi_square(counts: Sequence[int]) -> float:
-    """How far counts are from being equal (Pearson)."""
+    """Return Pearson's chi-square statistic for a uniform distribution of the counts."""
     mean = sum(counts) / len(counts)
     return sum((count - mean) ** 2 / mean for count in counts)

@@ -29,7 +29,7 @@ _RECONCILE_INTERVAL_SECONDS = 7 * 86400.0
 
 @attrs.frozen(kw_only=True)
 class Node:
-    """What it takes to lead."""
+    """The parts of a node that it needs as the leader."""
 
     seat: Seat
     world: World
@@ -46,7 +46,7 @@ class Node:
 async def open_node(
     name: str, shared: SingleNode, storage: MemoryStorage, clock: Clock, cas: Mapping[str, SimulatedCa]
 ) -> AsyncIterator[Node]:
-    """It does not lead yet."""
+    """Create a node that is not the leader yet."""
     seat, registry = Seat(name, shared), CollectorRegistry()
     common = CommonConfig(rate_limit_enabled=True, rate_limit_max_requests=20)
     async with open_world(

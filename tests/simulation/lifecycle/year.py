@@ -43,7 +43,7 @@ _SECONDS_TO_ELECT = 5.0
 
 @attrs.frozen(kw_only=True)
 class Plan:
-    """What is simulated. Everything that is drawn is drawn from `seed`."""
+    """The parameters of a simulation. All randomness derives from `seed`."""
 
     certificates: int
     seed: int = 0
@@ -56,7 +56,7 @@ class Plan:
 
 @attrs.define(kw_only=True)
 class Outcome:
-    """What is left at the end."""
+    """The results of a simulation."""
 
     plan: Plan
     book: Book
@@ -64,25 +64,23 @@ class Outcome:
     end: datetime
     handovers: int = 0
     kills: int = 0
-    killed_orders: int = 0  # orders under way when their node was killed
+    killed_orders: int = 0  # orders in progress when their node was killed
     timed_out: int = 0  # orders that took longer than cert_timeout
     renewal_reasons: Counter[str] = attrs.field(factory=Counter)  # log lines of renewals, by reason
     alarms: Counter[str] = attrs.field(factory=Counter)  # log lines of level error
-    lost: list[str] = attrs.field(
-        factory=list
-    )  # what storage or the map should hold and do not, or the other way round
+    lost: list[str] = attrs.field(factory=list)  # missing or unexpected entries in storage or the map
     promises: list[tuple[datetime, datetime]] = attrs.field(factory=list)  # when, and until when nobody is needed
     failed_rounds: float = 0
     cpu: float = 0.0  # seconds
 
     @property
     def refusals(self) -> list[str]:
-        """What the CAs have refused for their rate limits."""
+        """Return the orders that the CAs rejected because of rate limits."""
         return [refusal for ca in self.cas.values() for refusal in ca.limits.refusals]
 
     @property
     def expired(self) -> list[Life]:
-        """Certificates that have expired although somebody could have renewed them."""
+        """Return the certificates that expired although they could have been renewed."""
         return [life for life in self.book.expired(self.end) if not life.member.for_good]
 
 
@@ -111,7 +109,7 @@ def simulate(plan: Plan) -> Outcome:
 
 
 async def _run_here(work: Callable[..., Any], *arguments: Any, **_: object) -> Any:
-    """Do what belongs in a thread at once: virtual time would go on for months while that one begins."""
+    """Run a thread's work inline: virtual time would advance by months while a thread starts."""
     await trio.lowlevel.checkpoint()
     return work(*arguments)
 
@@ -166,7 +164,7 @@ class _Year:
             periods.append(Period(begin, begin + self._rng.uniform(HOUR / max_duration, 1) * max_duration))
 
     async def _lead(self) -> None:
-        """One node after the other, each for about a week; every other one is killed in the middle of an order."""
+        """Run one leader after another, each for about a week. Every second leader is killed during an order."""
         async with AsyncExitStack() as everybody:
             lives = [await everybody.enter_async_context(AsyncExitStack()) for _ in range(self._plan.nodes)]
             nodes = [await life.enter_async_context(self._node(at)) for at, life in enumerate(lives)]
@@ -237,7 +235,7 @@ class _Year:
             await trio.sleep(pause)
 
     async def _incident(self, after: timedelta, notice: timedelta, share: float) -> None:
-        """The CA has to revoke many: it asks for their renewal, at once or within days, and then does it."""
+        """Simulate a mass revocation: the CA requests renewals, immediately or within days, and then revokes."""
         await trio.sleep(after.total_seconds())
         at = self._clock.now()
         leaves = [leaf for leaf in self._book.in_service(ARI) if self._rng.random() < share]
@@ -247,7 +245,7 @@ class _Year:
         self._book.revoke(leaves, self._clock.now())
 
     async def _calm_down(self) -> None:
-        """Wait for a moment in which nothing is under way."""
+        """Wait until no work is in progress."""
         with trio.fail_after(2 * DAY.total_seconds()):
             while self._leader is None or self._leader.world.jobs.running_keys():  # noqa: ASYNC110 two conditions, of others
                 await trio.sleep(5)
@@ -301,7 +299,7 @@ _REASONS = (
 
 @contextmanager
 def _listening(outcome: Outcome) -> Iterator[None]:
-    """Count what the log says, and drop it."""
+    """Count log events and discard them."""
 
     def count(_logger: object, level: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
         if event["event"] == "certificate issued" and "reason" in event:  # else it is only the step

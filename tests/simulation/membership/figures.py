@@ -28,7 +28,7 @@ class Figures:
     )
     suspected: float | None  # from a crash until the first member suspects
     dead_everywhere: float | None  # from a crash until the last member holds it dead
-    dead_formula: tuple[float, float]  # suspicion alone: confirmed by enough, confirmed by nobody
+    dead_formula: tuple[float, float]  # duration of the suspicion: fully confirmed, and unconfirmed
     packets_per_second: float  # per member, when nothing happens
     bytes_per_second: float  # per member, packets and streams, without headers of IP and TCP
 
@@ -70,7 +70,7 @@ def measure(members: int, seed: int = 1, weather: Weather | None = None) -> Figu
 
 
 def settled(network: Network, size: int, config: RingConfig | None = None) -> Ring:
-    """A ring whose members all know each other and have nothing left to say."""
+    """Return a ring whose members all know each other and have no pending gossip."""
     ring = Ring(network, 0, config)
     for number in range(1, size + 1):
         ring.nodes[number] = ring.new(number)
@@ -90,7 +90,7 @@ def settled(network: Network, size: int, config: RingConfig | None = None) -> Ri
 
 
 def spread_by_hand(ring: Ring, network: Network) -> float | None:
-    """Let everybody pass on what it hears, as the shared map does. How long until all have heard something."""
+    """Have each node relay a message, as the shared map does. Return the time until all have received it."""
     passed = {1}
 
     def all_received() -> bool:

@@ -25,7 +25,7 @@ _NODE_BYTES = 110  # about what one node takes in a push/pull, with our meta
 
 
 class Node:
-    """One member, and what it went through: `seen` is its changes of status, with their times."""
+    """A simulated member. `seen` has the status changes that it observed, with their times."""
 
     answers_tcp_pings = True
 
@@ -63,7 +63,7 @@ class Node:
         return self.core.next_deadline()
 
     def carry_out(self, effects: Iterable[Effect]) -> None:
-        """What the driver would do."""
+        """Execute effects, as the driver would."""
         for effect in effects:
             match effect:
                 case SendPacket():
@@ -94,12 +94,12 @@ class Node:
         self.network.remove(self.address)
 
     def gossip(self, key: str, payload: bytes) -> None:
-        """Gossip something."""
+        """Queue a message for gossip."""
         self.core.broadcast(key, payload, self._clock())
         self.network.poke(self.address)
 
     def status(self, name: str) -> MemberStatus | None:
-        """What this node holds of another."""
+        """Return the status that this node has for another node."""
         member = self.core.get_member(name)
         return member.status if member else None
 
@@ -160,7 +160,7 @@ class Ring:
         self.nodes = {number: self.start(number) for number in range(1, size + 1)}
 
     def new(self, number: int) -> Node:
-        """A node that looks for nobody."""
+        """Create a node without seeds."""
         return Node(self.network, name(number), address(number), self.config)
 
     def start(self, number: int) -> Node:
@@ -180,9 +180,9 @@ class Ring:
         del self.nodes[number]
 
     def all_see(self, number: int, status: MemberStatus) -> bool:
-        """Whether every running node holds that of one of them."""
+        """Return True if every running node has the given status for a member."""
         return all(node.status(name(number)) is status for node in self.nodes.values())
 
     def complete(self) -> bool:
-        """Whether everybody sees everybody alive."""
+        """Return True if all nodes see each other as alive."""
         return all(self.all_see(number, MemberStatus.ALIVE) for number in self.nodes)

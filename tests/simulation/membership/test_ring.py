@@ -16,12 +16,12 @@ LONG_AGO = 1200
 
 @pytest.fixture
 def seeds(request: pytest.FixtureRequest) -> range:
-    """For what chance has a say in."""
+    """Return the seeds for tests that depend on randomness."""
     return range(10 if request.config.getoption("--long") else 2)
 
 
 def complete(size: int, seed: int = 1, weather: Weather | None = None, config: RingConfig | None = None) -> Ring:
-    """A ring in which everybody sees everybody, and has for ten seconds."""
+    """Return a ring in which all nodes have seen each other for ten seconds."""
     network = Network(seed, weather)
     ring = Ring(network, size, config)
     assert network.run_until(ring.complete, 30) is not None
@@ -54,7 +54,7 @@ def test_node_started_before_its_seed_joins_later() -> None:
 
 @pytest.mark.parametrize(("size", "bound"), [(2, 6.5), (3, 7.5), (5, 10.5), (50, 15.0)])
 def test_crashed_node_is_declared_dead_by_all_within_bounds(size: int, bound: float, seeds: range) -> None:
-    """At most one round of probes until somebody asks, a second for the answer, then the shortest suspicion."""
+    """The bound is one round of probes, a second for the reply, and the shortest suspicion timeout."""
     for seed in seeds:
         ring = complete(size, seed)
         ring.crash(2)
@@ -233,7 +233,7 @@ def test_an_update_reaches_all_well_under_a_second(seeds: range) -> None:
 
 
 def all_received(ring: Ring) -> bool:
-    """Whether all have heard something; who has, passes it on once, as the shared map does."""
+    """Return True if all nodes have received a message. Each receiver relays it once, as the shared map does."""
     for number, node in ring.nodes.items():
         if number != 1 and node.received and not hasattr(node, "passed_on"):
             node.passed_on = True  # type: ignore[attr-defined]

@@ -136,7 +136,7 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
 ) -> None:
     """The service would fail to restart, and would stop receiving renewals of its other certificates."""
     enabled, available = host.folder / "etc/nginx/sites-enabled/www", host.folder / "etc/nginx/sites-available/www"
-    copy = host.folder / "etc/acme-manager/set-ups/1/after/www"  # of `setup`, for the way back
+    copy = host.folder / "etc/acme-manager/set-ups/1/after/www"  # of `setup`, for rollback
     for path in (enabled, available, copy):
         path.parent.mkdir(parents=True)
     enabled.symlink_to(available)

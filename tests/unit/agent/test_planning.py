@@ -485,7 +485,7 @@ def from_server(cert: str, issued_at: int) -> StoredCertificate:
         (0, SINCE - 1, None, True),
         (0, SINCE, None, False),
         (0, 1, None, True),
-        (0, 0, None, False),  # the Go program does not say when
+        (0, 0, None, False),  # the Go program does not report the time
         (-1, 1, None, True),
         (1, 1, None, False),
         (0, SINCE + 4, RECORDED, True),

@@ -30,7 +30,7 @@ def make_response(
 
 
 def rrsets(text: str) -> list[dns.rrset.RRset]:
-    """Records in zone file form, one a line; those of one name and type make one set."""
+    """Parse records in zone file format, one per line, into RRsets by name and type."""
     sets: dict[tuple[str, str], list[str]] = {}
     for name, _, _, kind, data in (line.split(maxsplit=4) for line in text.splitlines()):
         sets.setdefault((name, kind), []).append(data)

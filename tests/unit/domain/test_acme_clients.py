@@ -35,7 +35,7 @@ def test_cron_job_contains_neither_directory_url_nor_secret() -> None:
         for step, before in zip(filled.steps, client.steps, strict=True):
             in_cron = step.where.startswith("/etc/cron.d/")
             assert (directory in step.text) == (not in_cron and bool(re.search(r"\bDIRECTORY\b", before.text)))
-            assert not in_cron or "secret" not in step.text  # everybody on the host can read it
+            assert not in_cron or "secret" not in step.text  # every user on the host can read it
 
 
 @pytest.mark.parametrize("name", ["Traefik", "cert-manager", "Ansible"])

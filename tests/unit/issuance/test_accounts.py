@@ -219,7 +219,7 @@ async def test_key_rotation_interrupted_at_any_step_leaves_a_working_account(
         assert after.next_key == ""
         assert after.registration == before.registration
         if completed:
-            assert step >= 4  # next key read and written, CA told, next key adopted
+            assert step >= 4  # next key read and written, CA notified, next key adopted
             return
 
 

@@ -85,7 +85,7 @@ def test_a_program_uses_a_python_that_its_libraries_are_for(
 
 
 def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tmp_path: Path) -> None:
-    """rpm runs the scripts of the old package after those of the new one; they are told how many are left."""
+    """rpm runs the old package's scripts after the new package's, and passes the number of remaining packages."""
     program = PROGRAMS[1]
     (tmp_path / "run/systemd/system").mkdir(parents=True)
     home = tmp_path / "usr/lib" / program.package

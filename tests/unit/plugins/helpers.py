@@ -19,7 +19,7 @@ SECRET = ("KEY", "TOKEN", "PASSWORD")  # in the names of variables
 
 @attrs.frozen
 class Outcome:
-    """How a run ended. `response` is the document on its standard output."""
+    """The result of a plugin run. `response` is the JSON document on its standard output."""
 
     code: int
     response: dict[str, Any]

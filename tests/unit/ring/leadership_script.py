@@ -27,7 +27,7 @@ THREE = ["node1", "node2", "node3"]
 
 @attrs.define(eq=False)
 class Script:
-    """`down` nodes hear and do nothing; `away` storage answers nothing good. `log` has every effect but packets."""
+    """Drives an election. `down` nodes do nothing; `away` makes storage fail. `log` has all effects except packets."""
 
     names: list[str]
     fence: FenceRecord | None = None
@@ -117,7 +117,7 @@ class Script:
         return [effect.reason for _, _, effect in self.log if isinstance(effect, LostLeadership)]
 
     def last_word(self, name: str) -> str | None:
-        """Who leads, as that node was last told."""
+        """Return the leader that was last reported to a node."""
         reported_leaders = [
             effect.name for _, who, effect in self.log if who == name and isinstance(effect, LeaderChanged)
         ]

@@ -28,7 +28,7 @@ VSN = RingConfig().vsn
 
 
 def core(now: float = 0.0, meta: bytes = b"ours", **knobs: Any) -> SwimMembership:
-    """A node called "a" that knows nobody."""
+    """Return the state machine of a node "a" that knows no members."""
     return SwimMembership(RingConfig(**knobs), "a", HERE, meta, random.Random(1), now)
 
 
@@ -50,7 +50,7 @@ def dead(node: str = "b", incarnation: int = 1, by: str = "c") -> DeadMessage:
 def push(
     name: str = "b", incarnation: int = 1, status: MemberStatus = MemberStatus.ALIVE, **more: Any
 ) -> PushPullNodeState:
-    """One line of a full state."""
+    """Return one entry of a full state exchange."""
     return PushPullNodeState(
         name=name, incarnation=incarnation, status=status, **({"address": THERE, "vsn": VSN} | more)
     )
@@ -85,7 +85,7 @@ def member(ring: SwimMembership, name: str = "b") -> Member:
 
 
 def status(ring: SwimMembership, name: str = "b") -> MemberStatus | None:
-    """What the core holds of a member; None if it is unknown."""
+    """Return the status that the state machine has for a member, or None if the member is unknown."""
     entry = ring.get_member(name)
     return entry.status if entry else None
 
@@ -101,13 +101,13 @@ def sent(effects: Iterable[Effect], to: Address | None = None) -> list[Message]:
 
 
 def queued(ring: SwimMembership) -> list[Message]:
-    """What waits to be gossiped of members."""
+    """Return the membership messages that are queued for gossip."""
     items = ring._state.broadcasts.members._items.values()
     return [message for item in items for message in parse_packet_untrusted(item.message)]
 
 
 def run(ring: SwimMembership, start: float, seconds: float, *, answering: bool = False) -> list[tuple[float, Effect]]:
-    """Let time pass, on the point, and collect what it does, with the times. `answering`: every probe succeeds."""
+    """Advance time from deadline to deadline, and collect timed effects. With `answering`, every probe succeeds."""
     happened: list[tuple[float, Effect]] = []
     while ring.next_deadline() <= start + seconds:
         now = max(ring.next_deadline(), start)

@@ -133,7 +133,7 @@ def test_a_minority_reads_and_does_not_write_and_is_back_after_the_partition() -
         assert old.ring.get("certificate/a") == b"1"
         new.ring.put("certificate/a", b"2")
         new.ring.put("certificate/c", b"3")
-        await trio.sleep(120)  # long after everybody has taken everybody for dead
+        await trio.sleep(120)  # long after all nodes have declared each other dead
         world.network.heal()
         for key, value in (("certificate/a", b"2"), ("certificate/c", b"3")):
             await until(the_others_have(world, key, value), 30.0)
@@ -374,7 +374,7 @@ def test_a_value_too_large_for_an_entry_is_whole_on_every_node_or_not_there_at_a
 
 def test_write_burst_replicates_within_seconds_without_evicting_queued_gossip() -> None:
     async def scenario(world: World) -> None:
-        await world.cluster(12)  # more than are told at once
+        await world.cluster(12)  # more than are announced together
         leader = await world.agreed()
         for number in range(3000):
             leader.ring.put(f"certificate/{number}", b"x" * 600)
@@ -688,7 +688,7 @@ def test_a_node_comes_back_under_its_name_with_its_own_facts() -> None:
         await until(the_others_have(world, key, b"red"), 1.0)
         assert (
             world.followers()[0].ring.get_authenticated_node_attribute(old.name, "colour") is None
-        )  # there is no key: anybody could say so
+        )  # there is no key, so anyone could send this
         world.kill(old)
         await trio.sleep(2)
         again = await world.start(int(old.name[1:]))

@@ -130,7 +130,7 @@ def test_member_state_is_derived_from_status_and_metadata(
     [
         (NodeRecord(storage="ours"), True),
         (NodeRecord(storage=""), None),
-        (NodeRecord(storage="theirs"), None),  # until it has heard of ours
+        (NodeRecord(storage="theirs"), None),  # until the node has learned of ours
         (NodeRecord(storage="ours", trouble="an older copy"), False),
         (NodeRecord(), True),  # of an earlier release
         (NodeRecord(trouble="another one"), False),

@@ -10,7 +10,7 @@ from tests.fakes.clock import elapsed
 
 
 class AnnouncementRecorder:
-    """What was announced, and when."""
+    """Records announcements with their times."""
 
     def __init__(self) -> None:
         self.at: list[tuple[float, bool]] = []

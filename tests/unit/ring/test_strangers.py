@@ -105,7 +105,7 @@ def test_two_clusters_that_meet_are_unaffected() -> None:
             with trio.fail_after(SOON):
                 await again.ring.ready.wait()
         await until(lambda: all(len(node.ring.get_statistics()["voters"]) == 3 for node in world.nodes.values()), LONG)
-        await trio.sleep(SOON)  # for the others to hear that it has synced
+        await trio.sleep(SOON)  # for the other nodes to learn that it has synced
         for names in clusters:
             await running(world, names)
 

@@ -66,7 +66,7 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
     for certificate in (old, new):
         certificate.rename(tmp_path / "both" / certificate.name)
     config.write_text(f"frontend web\n  bind *:443 ssl crt {tmp_path}/both\n")
-    # The first that has a name is shown, and the other site goes on having its own.
+    # The first site with a name is shown, and the other site keeps its own.
     assert f"+  bind *:443 ssl crt {new}.2 crt {tmp_path}/both" in applied(
         haproxy.plan_haproxy_certificate_change(["www.example.com"], [f"{new}.2"])
     )

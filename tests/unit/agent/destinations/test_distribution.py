@@ -131,7 +131,7 @@ async def test_requested_redeployment_skips_the_backoff_once(host: Host) -> None
         configure(host, device_one, device_two, device_six)
         runner = host.runner()
         await runner.plan_and_apply()
-        for _ in range(2):  # the server says it again and again
+        for _ in range(2):  # the server keeps repeating the request
             runner.redeliveries.add_redelivery_requests({"two": 1, "somebody else's": 1}, ["one", "two", "six"])
             await runner.plan_and_apply()
         assert (device_one.runs, device_two.runs, device_six.runs) == (["deploy"], ["deploy"], [])

@@ -210,7 +210,7 @@ async def test_response_from_before_the_first_list_read_is_ignored(autojump_cloc
             await trio.sleep_forever()
         sight.record_list_read(
             [*OLD, other], {"le/a.example"}
-        )  # the agent's first run reads the list while this is on its way
+        )  # the agent's first run reads the list while this request is in flight
         return change_event([*OLD, other])
 
     with trio.move_on_after(60):

@@ -73,7 +73,7 @@ def test_certificate_is_redeployed_when_replaced_but_not_when_the_service_is_dow
     assert again == {"web": attrs.evolve(served, served=False, why="old")}
     assert (
         select_due_deployments(again, HOUR)["web"].with_attempt_started(HOUR).next_try == HOUR + 480
-    )  # it does not begin anew
+    )  # the state is not reset
 
 
 def test_command_that_kills_the_agent_is_done_once_the_certificate_is_served() -> None:

@@ -58,7 +58,7 @@ def test_deployments_are_stored_per_host_and_a_new_host_inherits_the_latest() ->
     notes = parse_state_file(json.dumps(document), "b")
     assert notes.deliveries == {"web": failed}
     notes = notes.with_deployments({"web": None}).with_entry("web", attrs.evolve(ENTRY, installed_at=1.0))
-    for number in range(60):  # as containers are called that are made anew at each start
+    for number in range(60):  # like the names of containers that are recreated at each start
         notes = parse_state_file(serialize_state_file(notes), f"new{number}")
         assert notes.deliveries == {}
     assert parse_state_file(serialize_state_file(notes), "new20").deliveries == {}

@@ -387,7 +387,7 @@ def test_node_waiting_for_storage_has_no_deadline() -> None:
 
 
 def asked_for_votes(core: ElectionStateMachine) -> list[Effect]:
-    """What a node does that has read the record of three at time 0, and to which one of them has said yes."""
+    """Return the effects of a node that read a record of three voters at time 0, and got one voter's approval."""
     assert core.tick(0) == [ReadFence()]
     trial = core.on_fence_read(FenceRecord(term=4, holder="node2", voters=tuple(THREE)), 7, 0)
     assert [send.to for send in trial] == ["node2", "node3"]
@@ -438,7 +438,7 @@ def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
     )
 
     def read(fence_record: FenceRecord, version: int) -> float:
-        """Let it read the record when it next does."""
+        """Complete the node's next read of the fence record."""
         now = core.next_deadline()
         while core.tick(now) != [ReadFence()]:
             now = core.next_deadline()

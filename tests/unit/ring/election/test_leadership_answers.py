@@ -35,7 +35,7 @@ VOTERS = FenceRecord(term=4, holder="node2", voters=tuple(THREE))
 
 
 class Chance(random.Random):
-    """One that always draws the same."""
+    """A random generator that always returns the same value."""
 
     def random(self) -> float:
         return 0.5

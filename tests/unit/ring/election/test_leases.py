@@ -37,7 +37,7 @@ def test_all_durations_follow_from_the_lease() -> None:
 
 
 def voter() -> LeaseVoter:
-    """One that has been up for long enough, at time 0."""
+    """Return a voter that, at time 0, has been up long enough to vote."""
     return LeaseVoter(CONFIG, -CONFIG.lease)
 
 

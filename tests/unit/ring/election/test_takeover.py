@@ -37,7 +37,9 @@ def test_node_writing_fence_twice_in_short_time_is_rival_until_it_stops() -> Non
     takeover.record_read_version(4, 2 * LATELY)
     takeover.record_successful_claim(5, 2 * LATELY, 2 * LATELY)
     assert takeover.has_rival_writer(2 * LATELY)
-    takeover.record_successful_claim(6, 2 * LATELY + 1, 2 * LATELY + 1)  # nobody has written it in between
+    takeover.record_successful_claim(
+        6, 2 * LATELY + 1, 2 * LATELY + 1
+    )  # no other node has written the record in between
     assert not takeover.has_rival_writer(2 * LATELY + 1)
 
 
@@ -58,6 +60,6 @@ def test_takeover_waits_twice_the_leader_timeout_and_reports_remaining_time(
     left = began + 2 * SLOWEST + max([*gaps, now - sent + CONFIG.lease]) - now
     assert takeover.seconds_until_takeover(now) == pytest.approx(max(0.0, left), abs=1e-6)
     assert takeover.can_take_over(now) is (takeover.seconds_until_takeover(now) == 0)
-    takeover.record_read_version(99, now)  # somebody else has written it
+    takeover.record_read_version(99, now)  # another node has written the record
     assert not takeover.can_take_over(now + 1e6)
     assert takeover.seconds_until_takeover(now) == pytest.approx(CONFIG.takeover_quiet_period + 2 * SLOWEST)

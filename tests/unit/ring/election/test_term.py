@@ -31,7 +31,7 @@ def led(voters: tuple[str, ...] = THREE) -> LeaderTerm:
 
 
 def members(**changes: Any) -> dict[str, ElectionPeer]:
-    """Three nodes that are well, and others; None: nobody knows that one."""
+    """Return three healthy members, plus others. None stands for an unknown member."""
     facts = {name: changes.get(name, {}) for name in {**dict.fromkeys(THREE), **changes}}
     return {name: ElectionPeer(name=name, **fact) for name, fact in facts.items() if fact is not None}
 
@@ -61,7 +61,7 @@ def test_renewal_is_sent_to_all_and_resent_to_silent_nodes() -> None:
     assert due_renewals(now) == dict.fromkeys(
         ["node2", "node3", "node4"], LeaseRenewalRequest(5, 8, 4, 7, 2000, "node2")
     )
-    assert due_renewals(now + CONFIG.resend_interval).keys() == {"node2", "node3", "node4"}  # nobody has answered since
+    assert due_renewals(now + CONFIG.resend_interval).keys() == {"node2", "node3", "node4"}  # no node has replied since
     term.lease.record_promise("node2", 4)
     assert due_renewals(now + 2 * CONFIG.resend_interval).keys() == {"node4"}
 
@@ -130,7 +130,7 @@ def test_fence_heartbeat_is_written_and_retried_sooner_after_failure() -> None:
     assert term.start_due_fence_write(members(), due - 0.1) is None
     write = term.start_due_fence_write(members(), due)
     assert write == WriteFence(before, 7)
-    assert term.start_due_fence_write(members(), due + 1) is None  # it is on its way
+    assert term.start_due_fence_write(members(), due + 1) is None  # the write is in flight
     assert not term.handle_write_outcome(WriteFence(before, 6), FenceWriteOutcome.OK, due + 1)
     assert not term.handle_write_outcome(write, FenceWriteOutcome.UNKNOWN, due + 1)
     assert term.start_due_fence_write(members(), due + 1) is None
@@ -139,7 +139,7 @@ def test_fence_heartbeat_is_written_and_retried_sooner_after_failure() -> None:
     assert term.start_due_fence_write(members(), due) == write
     assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
     assert (term.version, term.pending_write, term.written_at) == (8, None, due)
-    assert term.fence is fence  # nobody need be told
+    assert term.fence is fence  # no node needs to be notified
     assert not term.handle_write_outcome(write, FenceWriteOutcome.OK, due + 2)
     assert term.version == 8
     assert term.storage_deadline == due + CONFIG.storage_outage_timeout
@@ -157,7 +157,7 @@ def test_voter_change_is_retried_until_stored() -> None:
     assert term.start_due_fence_write(members(), now) is None  # a read alone is no reason to write
     assert term.start_due_fence_write(peers, now) == change
     assert term.handle_fence_read(term.fence, 3, now) == ""
-    assert term.start_due_fence_write(peers, now) is None  # it is on its way, and was not refused yet
+    assert term.start_due_fence_write(peers, now) is None  # the write is in flight, and was not rejected yet
     assert not term.handle_write_outcome(change, FenceWriteOutcome.UNKNOWN, now)
     assert term.handle_fence_read(term.fence, 3, now) == ""
     assert term.start_due_fence_write(peers, now) == change  # storage answers again

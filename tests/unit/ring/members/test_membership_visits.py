@@ -28,7 +28,7 @@ SERF = bytes((1, 5, 2, 2, 5, 5))
 
 
 def visits(ring: SwimMembership, start: float, seconds: float) -> list[tuple[float, StartPushPull]]:
-    """The exchanges that it asks for in a time in which everybody answers every probe."""
+    """Return the state exchanges that a node requests while all its probes succeed."""
     return [
         (when, effect)
         for when, effect in run(ring, start, seconds, answering=True)
@@ -214,7 +214,7 @@ def test_purged_name_returns_only_with_newer_incarnation() -> None:
     assert [node_state.name for node_state in ring.list_push_pull_members()] == ["a"]  # it is buried
     effects = ring.handle_message(alive(), ELSEWHERE, 100.0)
     assert sent(effects, THERE) == [dead(by="b")]
-    assert queued(ring) == [dead(by="b")]  # for those who forgot it and believe the old claim
+    assert queued(ring) == [dead(by="b")]  # for nodes that forgot the member and believe the old claim
     ring.handle_message(alive(incarnation=2), THERE, 101.0)
     assert status(ring) is MemberStatus.ALIVE
 

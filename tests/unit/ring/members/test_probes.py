@@ -26,7 +26,7 @@ from tests.unit.ring.membership_script import (
 
 
 def step(ring: SwimMembership) -> tuple[float, list[Effect]]:
-    """Let time pass until something is sent."""
+    """Advance time until a message is sent."""
     while True:
         now = ring.next_deadline()
         effects = ring.tick(now)
@@ -35,7 +35,7 @@ def step(ring: SwimMembership) -> tuple[float, list[Effect]]:
 
 
 def probed(ring: SwimMembership) -> tuple[float, Ping, list[Effect]]:
-    """Let time pass until somebody is probed."""
+    """Advance time until a member is probed."""
     while True:
         now, effects = step(ring)
         for message in sent(effects):
@@ -44,7 +44,7 @@ def probed(ring: SwimMembership) -> tuple[float, Ping, list[Effect]]:
 
 
 def silent(**knobs: float) -> SwimMembership:
-    """A core that knows "b", "c", "d" and "e", and visits nobody."""
+    """Return a state machine that knows "b", "c", "d" and "e", and starts no state exchanges."""
     return knowing(4, push_pull_interval=0, **knobs)
 
 

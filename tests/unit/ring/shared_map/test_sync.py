@@ -176,7 +176,7 @@ def test_duplicate_stamp_is_detected_and_resolved() -> None:
 
 
 def _after_a_deletion() -> tuple[ReplicatedMap, ReplicatedMap]:
-    """A leader that has forgotten a deletion, and a node that never heard of it."""
+    """Return a leader that has forgotten a deletion, and a node that never received it."""
     leader, away = _twins(30)
     key = next(leader.items())[0]
     write(leader, key, None, term=2)
@@ -261,7 +261,7 @@ def test_tombstone_is_kept_until_covering_horizon_is_adopted() -> None:
     key = next(key for key, _ in away.items() if leader.get(key) is None)
     away.merge_entries(
         [SharedMapEntry(key, Stamp(2, 31), None)], DAY
-    )  # it has heard of the deletion that the leader has forgotten
+    )  # the node has received the deletion that the leader has forgotten
     course = DeltaSyncInitiator()
     reply, _ = answer_sync_request(leader, course.start(away), DAY)
     away.merge_entries(

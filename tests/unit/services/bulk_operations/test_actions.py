@@ -641,7 +641,7 @@ async def test_renewal_windows_are_polled_immediately_and_can_trigger_a_second_r
         assert {certificate.domain for certificate in operating.certificates if certificate.renewal_count == 2} == moved
         state, progress = await operating.get_status()
         assert (state, progress.total, progress.done) == ("done", 10, 10)
-        assert operating.revoked == [4] * 20  # with those that they had replaced
+        assert operating.revoked == [4] * 20  # including the certificates that they had replaced
 
 
 async def test_an_operation_by_windows_is_not_done_before_all_cas_have_answered(autojump_clock: trio.abc.Clock) -> None:

@@ -56,7 +56,7 @@ EXAMPLE = CertificateId("alice", "test", "example.com")
 
 
 class Killed(BaseException):
-    """Stands for kill -9: nothing of ours may handle it."""
+    """Simulates kill -9: no handler in the product may catch it."""
 
 
 def csr_for(*names: str, key: PrivateKey | None = None) -> str:

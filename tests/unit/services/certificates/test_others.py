@@ -30,7 +30,7 @@ class Mixed(SingleNode):
 
 
 async def make(world: World, number: int) -> list[str]:
-    """Return the serial numbers of so many renewals."""
+    """Renew the given number of times, and return the serial numbers."""
     return [(await world.certificates.renew(EXAMPLE, "a test")).certificate.serial for _ in range(number)]
 
 

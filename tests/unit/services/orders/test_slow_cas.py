@@ -189,7 +189,7 @@ class OneByOne(MemorySolver):
 
 
 class Careless(MemoryCa):
-    """Validates each name only if it is told to twice, and some time after that."""
+    """A CA that validates each name only after a second request, and with a delay."""
 
     def __init__(self, takes: float) -> None:
         super().__init__()

@@ -75,7 +75,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                 seen = track_active_alerts(NotificationState(), {alert.key: alert}, now.timestamp(), 900.0)
                 assert list_due_notifications(
                     seen, {alert.key: alert}, now.timestamp(), 900.0
-                )  # whoever waits with others gets it
+                )  # all concurrent waiters get it
                 await trio.sleep(HOUR / 2)
                 assert len(notifications) == 1
 

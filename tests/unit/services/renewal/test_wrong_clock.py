@@ -80,7 +80,7 @@ async def test_future_failure_recorded_by_another_leader_is_cleared(
     async with running() as renewing:
         certificate = current_certificate(renewing)
         renewal_state = renewing.world.state.get_renewal_state(certificate)
-        for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't say when it was
+        for noted_at in (renewing.ca.now() + YEAR, None):  # older nodes don't report the time
             later = renewing.ca.now() + YEAR + timedelta(hours=1)
             failed = type(renewal_state)(
                 leaf=certificate.fingerprint, failures=3, error="x", retry_at=later, noted_at=noted_at

@@ -85,5 +85,5 @@ def test_shorter_wait_is_not_extended_by_other_waiters() -> None:
         queue.hold_back(key, urgency, "a limit", until=50.0 * urgency)
     assert queue.next_due_time() == 50.0
     assert queue.pop(50.0) == (1.0, "first")
-    queue.hold_back("first", 1.0, "a limit", until=300.0)  # after that wait, the limit may say something new
+    queue.hold_back("first", 1.0, "a limit", until=300.0)  # after that wait, the limit may have changed
     assert (queue.next_due_time(), queue.pop(299.0)) == (300.0, None)

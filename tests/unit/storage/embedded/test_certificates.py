@@ -30,7 +30,7 @@ def tls_context(folder: Path, name: str, *, server: bool) -> ssl.SSLContext:
 
 
 def connect(folder: Path, client: str, server: str) -> ssl.SSLObject:
-    """Let two nodes shake hands in memory, and return the client's side. Raises ssl.SSLError."""
+    """Perform a TLS handshake between two nodes in memory, and return the client's side. Raises ssl.SSLError."""
     up = ssl.MemoryBIO()
     down = ssl.MemoryBIO()
     ends = [
