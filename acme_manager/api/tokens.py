@@ -25,7 +25,7 @@ from acme_manager.api.responses import build_struct_from_attributes, json_respon
 from acme_manager.domain import formats
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.request import RenewalParams, TokenParams
-from acme_manager.domain.token import Scope, Token, token_to_json
+from acme_manager.domain.token import Scope, Token, estimate_renewal_period, token_to_json
 from acme_manager.errors import EditConflict
 from acme_manager.services.access.enrollment import is_report_from_host_token
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version, get_token_audit_fields
@@ -45,6 +45,8 @@ class _TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     certificates: list[str] = []
     limits_reading: bool = False
     purpose: str = ""
+    token_name: str = ""
+    renewable_for: str = ""
     renewable_until: str = ""
     created_by: str = ""
     lookalikes: list[str] = []
@@ -56,7 +58,8 @@ class TokenResponse(_TokenResponseFields, frozen=True, kw_only=True):
     - `domains`, `issuers`: patterns that limit which certificates the token can change.
     - `limits_reading`: true if these patterns also limit which certificates the token can see.
     - `certificates`: for a host's token, the only certificates that it can access.
-    - `renewable_until`: until when the token can renew itself.
+    - `token_name`: the name, which is unique among the owner's tokens.
+    - `renewable_for`, `renewable_until`: for how long in total, and until when, the token can renew itself.
     - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.
     - `created_by`: who obtained the secret, by creating, replacing or rotating the token, or by creating a host's
       install command.
@@ -103,18 +106,19 @@ class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
     purpose: str = ""
     certificates: list[str] = []
     renewable_until: str = ""
+    token_name: str = ""
 
 
 def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHandler:
-    """Wrap a handler to check, before forwarding, that the leader won't ignore a token's purpose or renewal."""
+    """Wrap a handler to check, before forwarding, that the leader won't ignore a token's newer fields."""
 
     @functools.wraps(handler)
     async def handle_if_supported() -> Response:
-        if not current_services().tokens.cluster_supports_format(formats.RENEWED_TOKENS):
+        if not current_services().tokens.cluster_supports_format(formats.TOKEN_NAMES):
             require_api_key()
             params = await read_json_body(TokenParams)
             await current_services().tokens.wait_for_field_support(
-                purpose=bool(params.purpose), renewal=bool(params.renewable_for)
+                purpose=bool(params.purpose), renewal=bool(params.renewable_for), name=bool(params.token_name)
             )
         return await handler()
 
@@ -372,12 +376,15 @@ def _token_to_api_json(token: Token) -> dict[str, Any]:
     if token.creator:
         record["created_by"] = token.creator
     renewal = record.pop("renewal", {})
+    renewal_period = estimate_renewal_period(token)
+    if renewal_period:
+        record["renewable_for"] = renewal_period
     return record | ({"renewable_until": renewal["until"]} if renewal.get("until") else {})
 
 
 def token_to_json_without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
     """Return a token's record without its hash. With `public`, also omit the fields that name people."""
-    hidden = {"tokenHash", "purpose", "created_by"} if public else {"tokenHash"}
+    hidden = {"tokenHash", "purpose", "token_name", "created_by"} if public else {"tokenHash"}
     return {name: value for name, value in _token_to_api_json(token).items() if name not in hidden}
 
 

@@ -49,6 +49,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 17 | certificates have the exact expiry that an ACME client has requested; older nodes take it for a foreign field |
 | 17 | approvals cover one issuer, and are records of their own; older leaders would ask for approval again |
 | 17 | teams can have a maximum token lifetime (`max_token_days`); older leaders would ignore and drop it |
+| 18 | tokens can have a unique name (`token_name`); older leaders would drop the name when a token is renewed |
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ VALIDATED_IDENTITIES = 17
 EXACT_EXPIRY = 17
 APPROVALS = 17
 TOKEN_LIFETIMES = 17
-NEWEST = 17
+TOKEN_NAMES = 18
+NEWEST = 18
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -77,6 +77,8 @@ class TokenParams:
 
     - `id`: with PUT, the token to change.
     - `username`: the owner of all certificates that are created with the token.
+    - `token_name`: an optional name that is unique among the owner's tokens: up to 63 of `a-z`, `0-9`, `.`, `_` and
+      `-`. A second token with the name is refused with 409.
     - `scope`: any of `create`, `read`, `update`, `delete` and `report`.
     - `duration`: the lifetime, such as `90d` or `1y2w3d4h5m`. Without it, the token never expires.
     - `renewable_for`: the period during which the token can renew itself, each time for `duration` (POST
@@ -105,6 +107,7 @@ class TokenParams:
     purpose: str = ""
     renewable_for: str = ""  # like `duration`; empty: only an administrator can replace the token
     keep_secret: bool = False  # PUT only
+    token_name: str = ""  # not `name`, which earlier releases ignored, so that scripts may send it with any value
 
 
 @attrs.frozen(kw_only=True)

@@ -10,6 +10,7 @@ import binascii
 import enum
 import hashlib
 import hmac
+import math
 import secrets
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
@@ -71,6 +72,7 @@ class TokenRenewalState:
     hash: str = attrs.field(default="", repr=False)  # of the newest secret; empty: never renewed
     earlier_hash: str = attrs.field(default="", repr=False)  # of the previous secret, valid until its expiry
     earlier_expires: str = ""
+    period: str = ""  # `renewable_for` as it was requested; empty in records of earlier releases
 
 
 @attrs.frozen(kw_only=True)
@@ -108,6 +110,7 @@ class Token:
     renewal: TokenRenewalState | None = None
     certificates: tuple[str, ...] = ()
     created_by: str = ""
+    token_name: str = ""  # unique among the tokens of the owner
 
     @property
     def creator(self) -> str:
@@ -327,7 +330,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     else:
         renewal = None
     values: dict[str, Any] = {
-        name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose")
+        name: str(record.get(name) or "") for name in ("duration", "rate_limit_window", "purpose", "token_name")
     }
     values["created_by"] = str(record.get("created_by") or "")
     values |= {name: int(record.get(name) or 0) for name in ("updated_at", "deleted_at", "rate_limit_max_requests")}
@@ -344,13 +347,18 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
     )
 
 
-def set_token_renewal_period(token: Token, until: datetime | None) -> Token:
-    """Return the token as renewable until this time, or as not renewable (None). Its secrets stay valid."""
+def set_token_renewal_period(token: Token, until: datetime | None, period: str = "") -> Token:
+    """Return the token as renewable until this time, or as not renewable (None). Its secrets stay valid.
+
+    `period` is the duration from which the time was computed.
+    """
     renewal = token.renewal
     if until is None:
-        return attrs.evolve(token, renewal=attrs.evolve(renewal, until="") if renewal and renewal.hash else None)
+        return attrs.evolve(
+            token, renewal=attrs.evolve(renewal, until="", period="") if renewal and renewal.hash else None
+        )
     renewal = renewal or TokenRenewalState(until="", key=generate_token_secret())
-    return attrs.evolve(token, renewal=attrs.evolve(renewal, until=format_go_time(until)))
+    return attrs.evolve(token, renewal=attrs.evolve(renewal, until=format_go_time(until), period=period))
 
 
 def copy_token_validity(token: Token, old_token: Token) -> Token:
@@ -358,8 +366,10 @@ def copy_token_validity(token: Token, old_token: Token) -> Token:
 
     The renewal key is new, so that no secret of the old token stays valid or leads to a valid one.
     """
-    until = old_token.renewal.until if old_token.renewal else ""
-    renewal = TokenRenewalState(until=until, key=generate_token_secret()) if until else None
+    old_renewal = old_token.renewal
+    renewal = None
+    if old_renewal and old_renewal.until:
+        renewal = TokenRenewalState(until=old_renewal.until, key=generate_token_secret(), period=old_renewal.period)
     return attrs.evolve(token, expires=old_token.expires, renewal=renewal)
 
 
@@ -369,6 +379,30 @@ def compute_latest_token_expiry(token: Token) -> datetime:
     if token.renewal is None or not token.renewal.until:
         return expires
     return max(expires, parse_token_expiry(token.renewal.until))
+
+
+def get_requested_renewal_period(token: Token) -> str:
+    """Return the `renewable_for` of a token; empty if it is unknown, or would not be valid for a new token."""
+    period = token.renewal.period if token.renewal else ""
+    with suppress(ValueError):
+        if parse_prometheus_duration(period) > parse_prometheus_duration(token.duration):
+            return period
+    return ""
+
+
+def estimate_renewal_period(token: Token) -> str:
+    """Return the `renewable_for` that describes a token; empty if the token can't be renewed.
+
+    Earlier releases stored only the end of the period. The period then counts from the creation of the newest secret.
+    """
+    requested_period = get_requested_renewal_period(token)
+    if requested_period:
+        return requested_period
+    extension = compute_latest_token_expiry(token) - parse_token_expiry(token.expires)
+    with suppress(ValueError, OverflowError):
+        if extension:
+            return f"{math.ceil((parse_token_lifetime(token) + extension) / timedelta(days=1))}d"
+    return ""
 
 
 def is_token_renewal_due(token: Token, secret: str, now: datetime) -> bool:

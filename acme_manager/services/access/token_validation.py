@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 
+import attrs
 import msgspec
 
+from acme_manager.domain.names import clean_pasted_patterns
 from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern, validate_pattern_complexity
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sizes import validate_field_sizes
@@ -18,6 +21,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.storage import keys
 
 _MAX_PURPOSE_CHARACTERS = 100
+_TOKEN_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 
 
 class TokenValidity(msgspec.Struct, frozen=True):
@@ -25,6 +29,16 @@ class TokenValidity(msgspec.Struct, frozen=True):
 
     lifetime: timedelta | None
     renewable: timedelta | None
+
+
+def normalize_token_params(params: TokenParams) -> TokenParams:
+    """Return a token request with its patterns and purpose in the spelling that is stored."""
+    return attrs.evolve(
+        params,
+        domains=clean_pasted_patterns(params.domains),
+        issuers=tuple(issuer.strip() for issuer in params.issuers),
+        purpose=params.purpose.strip(),
+    )
 
 
 def check_token_params(params: TokenParams) -> TokenValidity:
@@ -35,6 +49,7 @@ def check_token_params(params: TokenParams) -> TokenValidity:
         errors.run_and_collect(keys.build_token_path, "", params.username, "id")
     else:
         errors.add_error("username", "missing/empty 'username' parameter")
+    errors.run_and_collect(_check_token_name, params.token_name)
     if not params.scope:
         errors.add_error("scope", "missing/empty 'scope' parameter")
     for scope in params.scope:
@@ -78,6 +93,15 @@ def parse_renewal_period(text: str, duration: str) -> timedelta | None:
         return timedelta(seconds=parse_prometheus_duration(text))
     except (ValueError, OverflowError) as error:
         raise InvalidRequest(f"invalid 'renewable_for' parameter: {error}", field) from error
+
+
+def _check_token_name(name: str) -> None:
+    if name and not _TOKEN_NAME.fullmatch(name):
+        raise InvalidRequest(
+            "a token's name must have 1 to 63 of the characters a-z, 0-9, '.', '_' and '-', and begin with a letter "
+            "or a digit",
+            "token_name",
+        )
 
 
 def _check_rate_limit_window(window: str) -> None:

@@ -19,7 +19,6 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.names import clean_pasted_patterns
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
@@ -45,8 +44,14 @@ from acme_manager.domain.token import (
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
-from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields
-from acme_manager.services.access.token_validation import check_token_params, parse_renewal_period
+from acme_manager.services.access.token_names import TokenNameGuard
+from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields, keep_member_of_named_token
+from acme_manager.services.access.token_validation import (
+    TokenValidity,
+    check_token_params,
+    normalize_token_params,
+    parse_renewal_period,
+)
 from acme_manager.services.access.token_writer import TokenWriter, find_token_paths
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -84,6 +89,7 @@ class Tokens:
         self._prefix = deps.token_prefix
         can_store_timestamps = partial(self.cluster_supports_format, formats.RENEWED_TOKENS)
         self._writer = TokenWriter(deps.storage, deps.state, self._prefix, can_store_timestamps)
+        self._names = TokenNameGuard(self._writer)
         # Storage has no conditional deletion, so operations on the same token are serialized.
         self._token_locks = KeyedLocks()
 
@@ -94,7 +100,7 @@ class Tokens:
 
         If `certificates` has keys, the token can access exactly these certificates. `by` is recorded as the creator.
 
-        Raises InvalidRequest, Conflict if older nodes can't store a field, and the errors of
+        Raises InvalidRequest, Conflict if the name is in use or older nodes can't store a field, and the errors of
         `TokenWriter.write_with_new_secret`.
         """
         self._state.require_loaded()
@@ -199,7 +205,7 @@ class Tokens:
                     "send PUT /api/v1/token with a new 'duration'. Then give the new secret to the token's user"
                 )
             token = set_token_renewal_period(
-                token, None if renewal_period is None else self._clock.now() + renewal_period
+                token, None if renewal_period is None else self._clock.now() + renewal_period, period
             )
             if renewal_period is not None:
                 self.check_lifetime(token)
@@ -291,19 +297,23 @@ class Tokens:
         """Return True if every node preserves the token fields of this record format (domain/formats.py)."""
         return self._cluster.get_data_format() >= format
 
-    async def wait_for_field_support(self, *, purpose: bool = False, renewal: bool = False) -> None:
-        """Wait until every node can store a token's purpose or renewal. Raises Conflict after a short timeout."""
-        if renewal:
+    async def wait_for_field_support(self, *, purpose: bool = False, renewal: bool = False, name: bool = False) -> None:
+        """Wait until every node can store these fields of a token. Raises Conflict after a short timeout."""
+        if name:
+            format = formats.TOKEN_NAMES
+            change = "given a name"
+        elif renewal:
             format = formats.RENEWED_TOKENS
+            change = "made renewable"
         elif purpose:
             format = formats.PURPOSES
+            change = "given a purpose"
         else:
-            format = formats.FIRST
+            return
         with trio.move_on_after(_FORMAT_UPGRADE_TIMEOUT_SECONDS):
             while not self.cluster_supports_format(format):  # noqa: ASYNC110 a cluster doesn't announce changes
                 await trio.sleep(0.1)
             return
-        change = "made renewable" if renewal else "given a purpose"
         raise Conflict(f"a token can't be {change} while some nodes run an older release: upgrade all nodes first")
 
     def get_actor_purpose(self, actor: str) -> str:
@@ -368,7 +378,7 @@ class Tokens:
             async with self._token_locks.hold(token_id):
                 if token_id in self._writer.unconfirmed_writes:
                     await self._writer.roll_back_write(token_id)
-                    del self._writer.unconfirmed_writes[token_id]
+                    self._writer.unconfirmed_writes.pop(token_id, None)
 
     def authenticate(self, bearer: str) -> Token:
         """Return the token that a bearer value belongs to. Raises NotAuthenticated."""
@@ -415,6 +425,26 @@ class Tokens:
             )
             raise InvalidRequest(f"invalid '{field}' parameter: {reason}", field)
 
+    async def validate_params(self, params: TokenParams, old: Token | None) -> TokenValidity:
+        """Check the normalized request for a new token, or for a change of `old`. Raises InvalidRequest, Conflict."""
+        validity = await run_in_thread_if(len(params.domains) > _MAX_INLINE_PATTERNS, check_token_params, params)
+        if old is None or old.username != params.username:  # earlier releases accepted such owner names
+            keys.reject_reserved_owner(params.username, "username")
+            if params.username == SERVER_OWNER:
+                raise InvalidRequest(
+                    f"invalid 'username' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "username"
+                )
+        self._owners.check_new_owner_name(params.username, "username", excluded_token_id=old.id if old else "")
+        await self.wait_for_field_support(
+            purpose=bool(params.purpose), renewal=validity.renewable is not None, name=bool(params.token_name)
+        )
+        if Scope.REPORT in params.scope and not self.cluster_supports_format(formats.DISCOVERY):
+            raise Conflict(
+                f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
+                "nodes first"
+            )
+        return validity
+
     async def _validate_and_store_token(
         self,
         token_id: str,
@@ -425,26 +455,8 @@ class Tokens:
         sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
         by: str,
     ) -> tuple[Token, str]:
-        params = attrs.evolve(
-            params,
-            domains=clean_pasted_patterns(params.domains),
-            issuers=tuple(issuer.strip() for issuer in params.issuers),
-            purpose=params.purpose.strip(),
-        )
-        validity = await run_in_thread_if(len(params.domains) > _MAX_INLINE_PATTERNS, check_token_params, params)
-        if old is None or old.username != params.username:  # earlier releases accepted such owner names
-            keys.reject_reserved_owner(params.username, "username")
-            if params.username == SERVER_OWNER:
-                raise InvalidRequest(
-                    f"invalid 'username' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "username"
-                )
-        self._owners.check_new_owner_name(params.username, "username", excluded_token_id=token_id)
-        await self.wait_for_field_support(purpose=bool(params.purpose), renewal=validity.renewable is not None)
-        if Scope.REPORT in params.scope and not self.cluster_supports_format(formats.DISCOVERY):
-            raise Conflict(
-                f"a token can't have the scope '{Scope.REPORT}' while some nodes run an older release: upgrade all "
-                "nodes first"
-            )
+        params = normalize_token_params(params)
+        validity = await self.validate_params(params, old)
         if old and (old.username, old.domains, old.issuers) == (params.username, params.domains, params.issuers):
             certificates = old.certificates
         now = self._clock.now()
@@ -464,6 +476,7 @@ class Tokens:
             purpose=params.purpose,
             certificates=certificates,
             created_by=self._get_storable_creator(by),
+            token_name=params.token_name,
         )
         if token.write_access.is_restricted:  # an old agent would take hidden certificates for deleted ones
             limits_reading = old is None or old.limits_reading or not old.write_access.is_restricted
@@ -471,16 +484,23 @@ class Tokens:
         if params.keep_secret and old is not None:
             stored, version = await self._read_for_update(token_id)
             token = attrs.evolve(token, **{name: getattr(stored, name) for name in _SECRET_BOUND_FIELDS})
-            await self._writer.update_keeping_secret(token, version)
+            token = attrs.evolve(token, purpose=keep_member_of_named_token(token.purpose, stored))
+            async with self._names.reserve_name(token, stored):
+                await self._writer.update_keeping_secret(token, version)
             return token, ""
-        token = self._apply_validity(
-            token, old, sent_fields, None if validity.renewable is None else now + validity.renewable
-        )
-        await self._writer.write_with_new_secret(token, old)
+        renewable_until = None if validity.renewable is None else now + validity.renewable
+        token = self._apply_validity(token, old, sent_fields, renewable_until, params.renewable_for)
+        async with self._names.reserve_name(token, old):
+            await self._writer.write_with_new_secret(token, old)
         return token, encode_bearer_token(token_id, secret)
 
     def _apply_validity(
-        self, token: Token, old: Token | None, sent_fields: Collection[str], renewable_until: datetime | None
+        self,
+        token: Token,
+        old: Token | None,
+        sent_fields: Collection[str],
+        renewable_until: datetime | None,
+        renewable_for: str,
     ) -> Token:
         """Return a token with the expiry date and renewal from the request if they were sent, or else from `old`.
 
@@ -492,7 +512,7 @@ class Tokens:
         elif old is not None and token.expires != NEVER_EXPIRES:
             token = attrs.evolve(copy_token_validity(token, old), expires=token.expires)
         if "renewable_for" in sent_fields:
-            token = set_token_renewal_period(token, renewable_until)
+            token = set_token_renewal_period(token, renewable_until, renewable_for)
         if old is None or old.username != token.username or "duration" in sent_fields or "renewable_for" in sent_fields:
             self.check_lifetime(token)
         return token
@@ -528,6 +548,7 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
     """Return a token's editable settings, for the audit log."""
     return {
         "owner": token.username,
+        **({"token name": token.token_name} if token.token_name else {}),  # the ETags of other tokens stay the same
         "purpose": token.purpose,
         "scope": token.scope,
         "names": token.domains,
