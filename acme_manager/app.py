@@ -1,7 +1,8 @@
 """Runs the server from start to stop, opening all components in the order of their dependencies.
 
-The shutdown order is the reverse of the nesting: the API completes the requests in flight and stops, then the jobs
-stop, then the issuers, then storage. The signal handler stops last.
+A node that must stop first hands over its leaderships, while it still serves requests. The shutdown order is then the
+reverse of the nesting: the API completes the requests in flight and stops, then the jobs stop, then the issuers, then
+storage. The signal handler stops last.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import cache, partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import httpx
@@ -23,7 +25,7 @@ import trio
 from acme_manager.acme_server.clients import AcmeClientRegistry
 from acme_manager.acme_server.server import create_acme_server
 from acme_manager.api.app import ApiLimits
-from acme_manager.api.forward import ForwardingTimeouts, open_leader_forwarder
+from acme_manager.api.forward import ForwardingTimeouts, LeaderForwarder, open_leader_forwarder
 from acme_manager.api.server import build_ring_settings
 from acme_manager.api.server import run_http_server as serve_api
 from acme_manager.api.tls import ServerTlsManager
@@ -50,6 +52,7 @@ from acme_manager.ring.transport import UdpTcpTransport
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.health.checks import register_clock_monitor, register_external_storage_monitors
+from acme_manager.services.health.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.services.issuers.issuers import IssuerPool, IssuerRegistry
 from acme_manager.services.issuers.solvers import (
     BuiltinHttpSolver,
@@ -59,7 +62,8 @@ from acme_manager.services.issuers.solvers import (
 )
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.services.runtime.dependencies import NodeContext
+from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
+from acme_manager.services.runtime.readiness import HealthCheck, NodeHealthChecker
 from acme_manager.services.runtime.storage import exchange_hosts_with_free_disk_space, run_embedded_storage
 from acme_manager.services.settings import ConfigSubscriber
 from acme_manager.services.state.state import ClusterState
@@ -74,6 +78,9 @@ from acme_manager.web.site import WebApplication
 from acme_manager.workers.config_watcher import register_config_watcher
 from acme_manager.workers.leader import register_leader_term
 from acme_manager.workers.process import handle_process_signals, register_process_tasks, report_status_to_systemd
+
+if TYPE_CHECKING:
+    from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor
 
 _LOOPBACK_NAMES = ["localhost", "127.0.0.1", "::1"]
 
@@ -204,6 +211,7 @@ def make_issuer_pool(
 
 
 _HEALTH_CHECK_INTERVAL_SECONDS = 10.0
+_HANDOVER_TIMEOUT_SECONDS = 30.0  # leaves time for the rest of the shutdown (workers/process.py)
 _REFUSED_LOGIN_FILE_NAME = "refused-login.json"
 _log = structlog.get_logger(__name__)
 
@@ -307,29 +315,17 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             deps, tls, server_certificates, services.plain, storage.get_server_certificate
         )
         register_process_tasks(deps)
+        _register_rollout_tasks(deps, services.health, storage, embedded)
         register_clock_monitor(deps, storage.estimate_server_time, services.renewals.wakeup.notify)
         services.private_cas.register_background_tasks(storage.get_pki_engine)
         tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", forwarder.check_leader_reachable)
-        if embedded:
-            # Tell the embedded storage about the other nodes, and record its snapshots in the audit log.
-            check_embedded_storage = partial(
-                embedded.check_health,
-                partial(exchange_hosts_with_free_disk_space, ring),
-                partial(_audit_snapshot, services.audit),
-            )
-            tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "embedded storage", check_embedded_storage)
-        elif not flags.dev:  # in dev mode, no separate operator manages the storage
-            register_external_storage_monitors(
-                deps, storage.fetch_secret_id_validity, storage.deletions.check_auto_deletion, storage.check_permissions
-            )
+        _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
-        plugin_descriptions = ConfigSubscriber(context.descriptions.reconfigure)
-        budgets = ConfigSubscriber(services.budgets.reconfigure)
         ring_keys = ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed)))
         components = (
             solvers,
-            plugin_descriptions,
-            budgets,
+            ConfigSubscriber(context.descriptions.reconfigure),
+            ConfigSubscriber(services.budgets.reconfigure),
             issuer_pool,
             ring_keys,
             tls,
@@ -340,8 +336,10 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         register_leader_term(deps, node.leader, ring.replica.mark_reconciled)
 
         terms = [partial(ring.election.run_in_each_leader_term, run_term) for run_term in tasks.term_tasks]
+        closing = trio.Event()  # set when the node stops serving requests
         close_on_stop = [
-            partial(service.close_when, stopping) for service in (services.changes, services.signals, acme.orders)
+            partial(acme.orders.close_when, stopping),
+            *(partial(service.close_when, closing) for service in (services.changes, services.signals)),
         ]
         with tasks.subscribed():
             # Subscribe only now: until here, gossip delivers the whole state, which would trigger all callbacks at
@@ -359,7 +357,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
                     serve_api,
                     app,
                     flags,
-                    stopping=stopping,
+                    stopping=closing,
                     tls=tls,
                     find_challenge_certificate=tls_alpn.get_validation_certificate,
                     additional_listeners=additional_listeners,
@@ -370,3 +368,59 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
                 if context.systemd:
                     task_nursery.start_soon(report_status_to_systemd, context.systemd, services.health, settings)
                 on_started(RunningServer(urls, services, stopping))
+                await stopping.wait()
+                await _hand_over_before_stop(services.health, ring, forwarder, embedded, flags.shutdown_delay)
+                closing.set()
+
+
+async def _hand_over_before_stop(
+    health: NodeHealthChecker,
+    ring: Ring,
+    forwarder: LeaderForwarder,
+    embedded: OpenBaoSupervisor | None,
+    min_seconds: float,
+) -> None:
+    """Hand over the leadership of storage and of the cluster, and return after at least `min_seconds`.
+
+    Storage comes first, because the next leader needs it for its election. A node without a successor keeps leading
+    until its last request has ended.
+    """
+    health.is_stopping = True
+    serve_until = trio.current_time() + min_seconds
+    if ring.has_other_live_voter:
+        if not ring.is_leader():
+            await ring.hand_over_leadership()  # so that this node is not elected meanwhile
+        with trio.move_on_after(_HANDOVER_TIMEOUT_SECONDS):
+            async with forwarder.pause_local_writes():
+                if embedded:
+                    await embedded.hand_over()
+                await ring.hand_over_leadership()
+    await trio.sleep_until(serve_until)
+
+
+def _register_storage_monitors(
+    deps: NodeDeps, ring: Ring, audit: AuditLog, storage: VaultStorage, embedded: OpenBaoSupervisor | None
+) -> None:
+    """Register the checks of embedded storage, or those of an external Vault."""
+    if embedded:
+        # Tell the embedded storage about the other nodes, and record its snapshots in the audit log.
+        check_embedded_storage = partial(
+            embedded.check_health, partial(exchange_hosts_with_free_disk_space, ring), partial(_audit_snapshot, audit)
+        )
+        deps.tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "embedded storage", check_embedded_storage)
+    elif not deps.context.flags.dev:  # in dev mode, no separate operator manages the storage
+        register_external_storage_monitors(
+            deps, storage.fetch_secret_id_validity, storage.deletions.check_auto_deletion, storage.check_permissions
+        )
+
+
+def _register_rollout_tasks(
+    deps: NodeDeps, health: NodeHealthChecker, storage: VaultStorage, embedded: OpenBaoSupervisor | None
+) -> None:
+    """Register the tasks behind `/ready/rollout`."""
+    storage_checks: list[HealthCheck] = [storage.check_health]
+    if embedded and embedded.address:
+        reachability = StorageReachability(deps.ring, embedded.address)
+        deps.tasks.on_every_node.add_loops(reachability.run)
+        storage_checks = [reachability.check_reached_by_all, embedded.check_rejoined, *storage_checks]
+    deps.tasks.on_every_node.add_loops(partial(track_rollout_readiness, health, deps.ring, *storage_checks))

@@ -216,8 +216,10 @@ class ApiApplication(QuartTrio):
             response = await super().handle_request(request)  # type: ignore[assignment]
             assert response is not None
             response.headers["X-Request-ID"] = request.request_id
-            if request.has_scope_extension(OVER_CAPACITY_EXTENSION) or not await _can_reuse_connection(
-                request, response
+            if (
+                request.has_scope_extension(OVER_CAPACITY_EXTENSION)
+                or not await _can_reuse_connection(request, response)
+                or self._services.health.is_stopping
             ):
                 response.headers["Connection"] = "close"
             if response.status_code == 204:  # no content, so no content headers (RFC 9110 section 8.6)

@@ -15,7 +15,7 @@ import math
 import secrets
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -28,6 +28,7 @@ from werkzeug.datastructures import Headers
 from werkzeug.exceptions import NotFound
 
 from acme_manager.api.auth import RouteHandler, decode_utf8_header
+from acme_manager.api.held_requests import HeldRequestLimit, WriteGate
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.problem_kinds import PROBLEM_KINDS
 from acme_manager.api.problems import build_problem_response
@@ -42,12 +43,16 @@ from acme_manager.api.request import (
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.errors import (
+    ClusterNotReady,
     ConfigInvalid,
     InvalidRequest,
+    NoQuorum,
     NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
+    StorageUnavailable,
     Unavailable,
+    WrongStorage,
 )
 from acme_manager.net.errors import find_certificate_verification_error, iter_error_chain
 from acme_manager.ports.cluster import Cluster
@@ -66,6 +71,7 @@ _READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
 _OUTCOME_UNKNOWN_ADVICE = (
     "The request may or may not have been carried out: check the result before you send the request again"
 )
+_ERRORS_WITHOUT_EFFECT = (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable)
 _UNKNOWN_ROUTE_TITLE = PROBLEM_KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
 
@@ -75,6 +81,9 @@ class ForwardingTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     response: float = 270.0  # for the leader's response if the caller sets no limit; only issuing takes this long
     grace: float = 2.0  # added to the leader's deadline, so that the leader can report the timeout itself
     leader_election: float = 5.0  # for a leader to become reachable; nothing has been done until then
+    short_outage: float = 15.0  # requests wait for a leader until the cluster has had none for this long
+    drain: float = 20.0  # for writes in progress, before a leader that is stopping hands over
+    max_hold: float = 35.0  # for all retries of one request; longer than a handover
     retry_delay: float = 0.1  # between attempts to reach the same leader
     replication: float = 2.0  # for this node's copy of the shared map to receive the leader's write
     takeover: float = 3.0  # for a former leader's late response
@@ -90,28 +99,43 @@ class LeaderForwarder:
         self._ssl_context = _SwappableSslContext(ssl.PROTOCOL_TLS_CLIENT)
         self.transport = httpx.AsyncHTTPTransport(verify=self._ssl_context, trust_env=False, limits=_CONNECTION_LIMITS)
         self._unpresented_certificate = b""  # expected from the leader, which presented a CA-signed one instead
+        self._write_gate = WriteGate()
+        self._held_requests = HeldRequestLimit()
 
     async def run_on_leader(self, request: ApiRequest, handler: Callable[[], Awaitable[Response]]) -> Response:
         """Run the handler on the leader, locally or by forwarding the request, and return the response.
 
-        Raises the handler's errors; NoQuorum, NotLeader or RingNotReady if there is no leader; WrongStorage if this
-        node can't show the result; OutcomeUnknown if the leader received the request but did not respond; and
-        trio.TooSlowError if the caller's deadline passes.
+        The request is held through a handover or a short election, and is only repeated if it has had no effect.
+
+        Raises the handler's errors; NoQuorum, NotLeader, ClusterNotReady or StorageUnavailable if there is no leader;
+        WrongStorage if this node can't show the result; NodeBusy if too many requests are held; OutcomeUnknown if the
+        leader received the request but did not respond; and trio.TooSlowError if the caller's deadline passes.
         """
         storage_error = self._cluster.storage.error
         if storage_error is not None:
             raise storage_error
         started_at = trio.current_time()
         caller_timeout = _parse_deadline_header(request)
-        while not self._cluster.is_leader():
+        hold_until = started_at + min(caller_timeout, self._get_timeouts().max_hold)
+        retry_until = math.inf  # set when an attempt fails
+        while True:
+            if self._cluster.is_leader() and not self._write_gate.is_open:
+                with self._held_requests.count_request():
+                    await self._write_gate.wait_until_open()
+                continue
+            if self._cluster.is_leader():
+                return await self._run_locally(handler, started_at + caller_timeout)
             if HOP_HEADER in request.headers:
                 return self._refuse_second_hop(request)
             try:
                 response = await self._forward_to_leader(
                     request, started_at + min(caller_timeout, self._get_timeouts().response)
                 )
-            except NotLeader as error:  # nothing has been done, so the next leader can take the request
-                if trio.current_time() >= started_at + min(caller_timeout, self._get_timeouts().leader_election):
+            except WrongStorage:  # persists until an administrator fixes it
+                raise
+            except _ERRORS_WITHOUT_EFFECT as error:  # the next leader can take the request
+                retry_until = self._extend_retry_deadline(retry_until, error)
+                if trio.current_time() >= min(retry_until, hold_until):
                     _log.warning(
                         "write request refused: it could not be forwarded to the leader, and nothing was changed. The "
                         "client can retry; if this repeats, check the Cluster page",
@@ -119,15 +143,39 @@ class LeaderForwarder:
                         reason=error,
                     )
                     raise
-                with trio.move_on_after(self._get_timeouts().retry_delay):
+                with self._held_requests.count_request(), trio.move_on_after(self._get_timeouts().retry_delay):
                     await self._cluster.wait_for_leader_change()
             else:
                 await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
-        with trio.fail_at(started_at + caller_timeout):
+
+    def _extend_retry_deadline(self, deadline: float, error: Unavailable) -> float:
+        """Return until when to retry a request that has just failed without effect. The first `deadline` is infinite.
+
+        An election that has just begun is worth waiting for, whatever its cause. During a long outage, requests fail
+        quickly.
+        """
+        timeouts = self._get_timeouts()
+        now = trio.current_time()
+        has_no_leader = self._cluster.get_leader_name() is None
+        if has_no_leader and self._cluster.get_leaderless_seconds() < timeouts.short_outage:
+            return now + timeouts.leader_election
+        if isinstance(error, NotLeader):
+            return min(deadline, now + timeouts.leader_election)
+        return now
+
+    async def _run_locally(self, handler: Callable[[], Awaitable[Response]], deadline: float) -> Response:
+        with self._write_gate.track_write(), trio.fail_at(deadline):
             response = await handler()
         response.headers[STAMP_HEADER] = self._cluster.get_latest_stamp()
         return response
+
+    def pause_local_writes(self) -> AbstractAsyncContextManager[None]:
+        """Hold new writes while the block runs. The block starts when the writes in progress have ended or timed out.
+
+        If this node gives up its leadership in the block, the held writes go to the next leader.
+        """
+        return self._write_gate.close(self._get_timeouts().drain)
 
     async def forward_read(self, request: ApiRequest) -> Response | None:
         """Forward a read that this node can't answer yet, retrying until the leader responds.

@@ -34,7 +34,7 @@ _log = structlog.get_logger(__name__)
 
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._:/+=-]{1,128}")
 _KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE"})
-_MONITORING_PATHS = frozenset({"/health", "/ready", "/metrics"})
+_MONITORING_PATHS = frozenset({"/health", "/ready", "/ready/rollout", "/metrics"})
 _CLIENT_DISCONNECTED_STATUS = 499  # as in nginx: the client closed the connection before there was a response
 _MAX_LOGGED_CHARACTERS = 512
 WRONG_API_KEY_ACTION = "api_key.refused"

@@ -27,6 +27,7 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.checks import PluginStatus
 from acme_manager.services.limits.budgets import report_issuer_budgets
+from acme_manager.services.runtime.readiness import HealthResults
 
 routes = Blueprint("system", __name__)
 
@@ -189,8 +190,27 @@ async def ready() -> Response:
 
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
     """
-    required_checks = await current_services().health.check_required_components()
-    optional_checks = await current_services().health.check_optional_components(_READINESS_TIMEOUT_SECONDS)
+    return await _build_readiness_response({})
+
+
+@routes.get("/ready/rollout")
+@describe_route({200: ReadinessResponse, 503: ReadinessResponse}, security=())
+async def ready_for_rollout() -> Response:
+    """Check that the node has fully joined its cluster, so that a rolling restart can stop the next node.
+
+    Like `/ready`, with the additional component `rollout`. That component fails after a start until the node votes in
+    leader elections, and its embedded storage is a healthy member that all other nodes reach. It never fails again
+    afterwards. It also passes while the whole cluster has had no leader for a minute.
+    """
+    return await _build_readiness_response({"rollout": current_services().health.rollout_error})
+
+
+async def _build_readiness_response(additional_checks: HealthResults) -> Response:
+    health_checker = current_services().health
+    required_checks = {**await health_checker.check_required_components(), **additional_checks}
+    if health_checker.is_stopping:
+        required_checks["shutdown"] = "this node is stopping"
+    optional_checks = await health_checker.check_optional_components(_READINESS_TIMEOUT_SECONDS)
     is_ready = not any(required_checks.values())
     parts = {part: error or "ok" for part, error in {**required_checks, **optional_checks}.items()}
     return json_response(ReadinessResponse(ready=is_ready, parts=parts), 200 if is_ready else 503)

@@ -15,7 +15,6 @@ from acme_manager.net.tls import create_unverified_tls_context
 from acme_manager.net.tls_files import load_certificate_and_key
 
 _HEALTH_CHECK_TIMEOUT_SECONDS = 5.0  # for the whole check
-_HEALTH_REQUEST = b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 _MAX_STATUS_LINE_BYTES = 1024
 _OK_STATUS_PREFIX = "HTTP/1.1 200"
 _CLIENT_CERT_REQUIRED_STATUS = "to known clients only"
@@ -38,7 +37,7 @@ def check_server_health(flags: Flags) -> int:
 
 
 def _probe_health_endpoint(flags: Flags) -> str:
-    """Request /health, and return a message that starts with `healthy` or `unhealthy`."""
+    """Request /health or /ready/rollout, and return a message that starts with `healthy` or `unhealthy`."""
     try:
         host, port = parse_listen_address(flags.listen_address)
         if not port:
@@ -46,7 +45,7 @@ def _probe_health_endpoint(flags: Flags) -> str:
         status = ""
         if not flags.tls_cert_file:
             with socket.create_connection((host, port)) as stream:  # without a host, on any loopback address
-                status = _request_health_status_line(stream)
+                status = _request_health_status_line(flags, stream)
         if not status.startswith(_OK_STATUS_PREFIX):  # config.yml may enable TLS, but is too slow to load here
             status = _request_health_over_tls(flags, host, port) or status
     except (ConfigInvalid, OSError, ValueError) as error:
@@ -72,7 +71,7 @@ def _request_health_over_tls(flags: Flags, host: str | None, port: int) -> str:
             return "" if error.reason != _CLIENT_CERT_REQUIRED_ALERT else _CLIENT_CERT_REQUIRED_STATUS
         with tls_socket:
             try:
-                return _request_health_status_line(tls_socket) or (
+                return _request_health_status_line(flags, tls_socket) or (
                     _CLIENT_CERT_REQUIRED_STATUS if flags.tls_client_ca_file else ""
                 )
             except OSError as error:  # the handshake proved that the server has its certificate's key
@@ -82,7 +81,8 @@ def _request_health_over_tls(flags: Flags, host: str | None, port: int) -> str:
                 return _CLIENT_CERT_REQUIRED_STATUS if requires_client_cert else ""
 
 
-def _request_health_status_line(stream: socket.socket) -> str:
-    stream.sendall(_HEALTH_REQUEST)
+def _request_health_status_line(flags: Flags, stream: socket.socket) -> str:
+    path = "/ready/rollout" if flags.health_rollout else "/health"
+    stream.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
     with stream.makefile("rb") as response:
         return response.readline(_MAX_STATUS_LINE_BYTES).decode("latin-1").strip()

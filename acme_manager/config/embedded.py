@@ -21,6 +21,7 @@ SECRET_VARIABLE = "ACME_MANAGER_STORAGE_SECRET"  # noqa: S105 not a secret
 SECRET_CREDENTIAL = "storage-secret"  # noqa: S105 not a secret
 SERVER_ROLE = "manager"
 SOCKET_NAME = "api.sock"
+SERVICE_ACCOUNT_PATH = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 MISSING_SECRET_MESSAGE = (
     f"is missing: set it to the file that contains the storage secret (or set the variable {SECRET_VARIABLE}, or "
     f"systemd's credential {SECRET_CREDENTIAL}, which only the service can read). For new storage, generate one "
@@ -29,6 +30,7 @@ MISSING_SECRET_MESSAGE = (
 _SYSTEMD_CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"  # systemd.exec(5)
 _SECRET_BYTES = 32
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]*[A-Za-z0-9])?")
+_SERVICE_HOST = re.compile(r"[a-z0-9-]+\.[a-z0-9-]+\.svc(\.[a-z0-9-]+)+")
 _HKDF_SALT = b"acme-manager embedded storage v1"
 
 
@@ -62,6 +64,30 @@ class StorageSecret:
 
 
 @attrs.frozen(kw_only=True)
+class KubernetesConfig:
+    """`storage.embedded.kubernetes`: the members are the pods of this pod's StatefulSet."""
+
+    # The full DNS name of the StatefulSet's headless Service.
+    service: Annotated[str, _parse_service_host]
+    # The folder with the files `token` and `ca.crt` for the API server.
+    service_account_path: Path = SERVICE_ACCOUNT_PATH
+
+    @property
+    def service_name(self) -> str:
+        """The name of the Service within its namespace."""
+        return self.service.split(".")[0]
+
+    @property
+    def namespace(self) -> str:
+        """The namespace of the Service and the StatefulSet."""
+        return self.service.split(".")[1]
+
+    def build_pod_host(self, pod_name: str) -> str:
+        """Return the DNS name of a pod of the StatefulSet."""
+        return f"{pod_name}.{self.service}"
+
+
+@attrs.frozen(kw_only=True)
 class EmbeddedConfig:
     """`storage.embedded`."""
 
@@ -70,6 +96,7 @@ class EmbeddedConfig:
     previous_secret_file: Path | None = None  # the old secret, during a rotation
     # Addresses of all nodes; empty: this one, and those of -ring.join-members.
     members: Annotated[tuple[str, ...], _parse_member_hosts] = ()
+    kubernetes: KubernetesConfig | None = None  # replaces `members` in a StatefulSet
     # Where the other nodes' OpenBaos reach this one's; `port` + 1 is for Raft.
     port: Annotated[int, readers.make_integer_reader(1, 65534)] = 8200
     snapshot_path: Annotated[Path | None, _parse_absolute_folder] = (
@@ -94,6 +121,19 @@ def _parse_member_hosts(value: Any) -> tuple[str, ...]:
     return tuple(sorted(_normalize_host(readers.read_string(entry)) for entry in readers.read_list(value)))
 
 
+def _parse_service_host(value: Any) -> str:
+    host = readers.read_string(value).lower()
+    if not _SERVICE_HOST.fullmatch(host):
+        raise ValueError(f"'{host}' must be {REQUIRED_KEY_HINTS['service']}")
+    return host
+
+
+def check_member_sources(values: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield an error if `storage.embedded` defines its members twice."""
+    if values.get("members") and values.get("kubernetes"):
+        yield ("members",), "can't be used together with 'kubernetes': remove one of the two keys"
+
+
 def _normalize_host(text: str) -> str:
     try:
         return str(ipaddress.ip_address(text))
@@ -103,6 +143,9 @@ def _normalize_host(text: str) -> str:
     raise ValueError(f"'{text}' must be an IP address or a host name, without a port") from None
 
 
+REQUIRED_KEY_HINTS = {
+    "service": "the full DNS name of the headless Service, like acme-manager-ring.default.svc.cluster.local"
+}
 FIELDS_NOT_IN_FILE: Mapping[type, set[str]] = {EmbeddedConfig: {"secret", "previous_secret"}}
 
 

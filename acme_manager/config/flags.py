@@ -176,6 +176,15 @@ class Flags:
         "Seconds a client may take to send the request headers. 0: same as -server.http-read-timeout.",
         low=0,
     )
+    shutdown_delay: float = flag(
+        "server.shutdown-delay",
+        0.0,
+        "How long to keep serving requests after a stop signal, while /ready fails, so that load balancers can stop "
+        "sending requests first.",
+        low=0,
+        high=30,
+        common=False,
+    )
 
     config_path: str = flag("config-path", "config.yml", "Path of the configuration file.", own=True)
     env_config_path: str = flag(
@@ -196,6 +205,12 @@ class Flags:
         False,
         "Check whether the server on this host responds, then exit with 0 (healthy) or 1. Pass the same -server.* "
         "flags as the running server.",
+    )
+    health_rollout: bool = flag(
+        "health.rollout",
+        False,
+        "With -health: also require that the node has fully joined its cluster, as /ready/rollout does.",
+        common=False,
     )
     version: bool = flag("version", False, "Print the version, then exit.")
 

@@ -13,7 +13,13 @@ import attrs
 from acme_manager.config import dotenv, plugins, readers
 from acme_manager.config.document import KeyPath, ParseContext, read_yaml_document
 from acme_manager.config.embedded import SECRET_VARIABLE as STORAGE_SECRET
-from acme_manager.config.embedded import SERVER_ROLE, EmbeddedConfig, load_storage_secret, read_previous_secret
+from acme_manager.config.embedded import (
+    SERVER_ROLE,
+    EmbeddedConfig,
+    check_member_sources,
+    load_storage_secret,
+    read_previous_secret,
+)
 from acme_manager.config.environment import (
     read_dns_config,
     validate_lego_ca_certificates,
@@ -159,7 +165,7 @@ def _read_storage_section(
             ("storage", "embedded"),
             "can't be used together with 'storage.vault': keep the section that holds your data, and remove the other",
         )
-    embedded = context.read_section(("storage", "embedded"), storage["embedded"], EmbeddedConfig, lambda _: ())
+    embedded = context.read_section(("storage", "embedded"), storage["embedded"], EmbeddedConfig, check_member_sources)
     if embedded is None:
         return None, None
     key = "secret_file"

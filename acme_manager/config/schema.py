@@ -81,6 +81,7 @@ _REQUIRED_KEY_HINTS = {
     "secret_id": "a secret ID of the AppRole",
     "secret_engine": "the mount path of a KV version 2 engine, like secret",
     "certificate_prefix": "the path in the KV engine under which certificates are stored, like certificates",
+    **embedded.REQUIRED_KEY_HINTS,
     **ui.REQUIRED_KEY_HINTS,
 }
 

@@ -92,6 +92,9 @@ class Cluster(Protocol):
     def get_leader_name(self) -> str | None:
         """Return the leader's name; None if no leader has the support of a majority."""
 
+    def get_leaderless_seconds(self) -> float:
+        """Return for how long this node has known no leader, or 0 if it knows one."""
+
     async def wait_for_leader_change(self) -> None:
         """Return when another node becomes the leader, or the cluster loses its leader."""
 

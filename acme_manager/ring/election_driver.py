@@ -73,7 +73,7 @@ class ElectionDriver:
         self._leader_scopes: set[trio.CancelScope] = set()
         self.leader_change_waiters = trio.lowlevel.ParkingLot()  # also woken when the leader is lost
         self._published_fence: FenceRecord | None = None
-        self._leaderless_since = trio.current_time()
+        self._leaderless_since: float | None = trio.current_time()  # None while a leader is known
         self.write_failure_log = DeduplicatingErrorLogger(
             _log,
             "can't confirm that the leader lock (fence record) was written to storage; check that storage is available",
@@ -106,12 +106,16 @@ class ElectionDriver:
         """The fence record as last seen."""
         return self._state_machine.fence
 
+    def get_leaderless_seconds(self) -> float:
+        """Return for how long this node has known no leader, or 0 if it knows one."""
+        return 0.0 if self._leaderless_since is None else trio.current_time() - self._leaderless_since
+
     def get_unreachable_leader(self) -> str | None:
         """Return the leader according to storage, if no leader has been reachable for EXPECTED_ELECTION_SECONDS."""
         now = trio.current_time()
         return (
             self._state_machine.get_unreachable_leader(now)
-            if now - self._leaderless_since >= EXPECTED_ELECTION_SECONDS
+            if self.get_leaderless_seconds() >= EXPECTED_ELECTION_SECONDS
             else None
         )
 
@@ -121,7 +125,7 @@ class ElectionDriver:
         Return an empty string if there is nothing to report, or a leader was known within `min_leaderless_seconds`.
         """
         now = trio.current_time()
-        if now - self._leaderless_since < min_leaderless_seconds:
+        if self.get_leaderless_seconds() < min_leaderless_seconds:
             return ""
         if self._transport.has_name_conflict():
             return (
@@ -141,7 +145,7 @@ class ElectionDriver:
         if remaining_seconds is None:
             return ""
         return (
-            f"no leader has answered for {now - self._leaderless_since:.0f} s; this node takes over in "
+            f"no leader has answered for {self.get_leaderless_seconds():.0f} s; this node takes over in "
             f"{remaining_seconds:.0f} s unless one answers"
         )
 
@@ -270,6 +274,7 @@ class ElectionDriver:
                         # the new leader has written the record
                         self.read_error = None
                         self.write_failure_log.reason = ""
+                        self._leaderless_since = None
                     else:
                         self._leaderless_since = trio.current_time()
                     self.leader_change_waiters.unpark_all()

@@ -96,6 +96,7 @@ class Ring(Cluster):
         self._on_forget = on_forget
         self.ready = trio.Event()  # set when the cluster state has arrived, this node is alone, or the wait timed out
         self.heartbeats = 0
+        self._has_resigned_as_leader = False
         self._api_url = settings.api_url
         self._outdated_members: set[str] = set()  # members that can't read everything in storage
         self.cluster_identity = ClusterIdentity(lambda _origin: self._announce_metadata())
@@ -207,16 +208,23 @@ class Ring(Cluster):
     async def hand_over_leadership(self) -> None:
         """Resign as leader, and wait until another node leads or the fence record is marked as vacant.
 
-        The caller sets a timeout.
+        The node never leads again. A later call repeats the wait, because the other voters may have left meanwhile.
         """
-        has_successor = any(peer.name in self.voters for peer in self.member_registry.list_live_peers())
-        if not self.election.resign():
+        if self.election.resign():
+            self._has_resigned_as_leader = True
+        if not self._has_resigned_as_leader:
             return
-        with trio.move_on_after(_SUCCESSOR_TIMEOUT_SECONDS if has_successor else 0) as scope:
-            await self.election.wait_for_successor()
-        if scope.cancelled_caught:
-            with suppress(Unavailable, ValueError):
-                await self.election.mark_fence_vacant()
+        with trio.move_on_after(_HANDOVER_TIMEOUT_SECONDS):
+            with trio.move_on_after(_SUCCESSOR_TIMEOUT_SECONDS if self.has_other_live_voter else 0) as scope:
+                await self.election.wait_for_successor()
+            if scope.cancelled_caught:
+                with suppress(Unavailable, ValueError):
+                    await self.election.mark_fence_vacant()
+
+    @property
+    def has_other_live_voter(self) -> bool:
+        """Whether another node is running that could become the leader."""
+        return any(peer.name in self.voters for peer in self.member_registry.list_live_peers())
 
     async def leave(self) -> None:
         """Leave the ring. The caller sets a timeout."""
@@ -274,6 +282,10 @@ class Ring(Cluster):
     @override
     def get_leader_name(self) -> str | None:
         return self.election.get_leader_name()
+
+    @override
+    def get_leaderless_seconds(self) -> float:
+        return self.election.get_leaderless_seconds()
 
     @override
     async def wait_for_leader_change(self) -> None:
@@ -642,8 +654,7 @@ async def open_ring(
             is_cancelled = trio.current_effective_deadline() == -math.inf
             leave_timeout = min(_MAX_LEAVE_SECONDS, settings.config.leave_timeout)
             with trio.move_on_after(0 if is_cancelled else _HANDOVER_TIMEOUT_SECONDS + leave_timeout, shield=True):
-                with trio.move_on_after(_HANDOVER_TIMEOUT_SECONDS):
-                    await ring.hand_over_leadership()
+                await ring.hand_over_leadership()
                 await ring.leave()
 
 

@@ -44,6 +44,9 @@ class NodeHealthChecker:
 
         For pages, which must not wait for unavailable storage.
         """
+        self.rollout_error: str | None = "this node has just started"
+        """Why a rollout must not stop the next node yet, or None (services/health/rollout.py)."""
+        self.is_stopping = False
 
     async def refresh(self) -> bool:
         """Check all parts, keep the result, and return whether it has changed."""

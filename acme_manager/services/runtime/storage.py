@@ -39,7 +39,7 @@ async def run_embedded_storage_for_command(
     config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool
 ) -> AsyncIterator[None]:
     """Run embedded storage like `run_embedded_storage`, and enter the block only once storage is usable."""
-    async with run_embedded_storage(config, flags, registry, may_create=may_create) as supervisor:
+    async with run_embedded_storage(config, flags, registry, may_create=may_create, for_command=True) as supervisor:
         if supervisor is not None:
             await supervisor.wait_until_usable_for_command()
         yield
@@ -55,12 +55,13 @@ async def _is_embedded_storage_running(config: Config) -> bool:
 
 @asynccontextmanager
 async def run_embedded_storage(
-    config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool = False
+    config: Config, flags: Flags, registry: CollectorRegistry, *, may_create: bool = False, for_command: bool = False
 ) -> AsyncIterator[OpenBaoSupervisor | None]:
     """Run this node's OpenBao until the block ends, if embedded storage is configured.
 
     With `may_create`, missing storage is created without the other nodes, because `ring_members` may have been copied
-    from another cluster. Raises ConfigInvalid if manual intervention is needed, and EmbeddedStorageFailed.
+    from another cluster. With `for_command`, this host needs no member's name. Raises ConfigInvalid if manual
+    intervention is needed, and EmbeddedStorageFailed.
     """
     metrics = EmbeddedMetrics(registry)
     if config.embedded is None:
@@ -72,7 +73,9 @@ async def run_embedded_storage(
     flags = apply_ring_members_to_flags(
         flags, () if may_create and not flags.ring_force_new_cluster else config.common.ring_members
     )
-    async with run_storage_node(config.embedded, flags, metrics, may_create=may_create) as supervisor:
+    async with run_storage_node(
+        config.embedded, flags, metrics, may_create=may_create, for_command=for_command
+    ) as supervisor:
         yield supervisor
 
 

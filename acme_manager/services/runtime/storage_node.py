@@ -2,33 +2,38 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-
-import attrs
-import trio
+from functools import partial
 
 from acme_manager.config.embedded import EmbeddedConfig
 from acme_manager.config.model import Flags
-from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, ValidationError
+from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, ValidationError, make_flag_error
 from acme_manager.ring.seeds import Seed, SeedLookup, SeedResolver, parse_seeds_from_flags
-from acme_manager.ring.settings import resolve_ring_address
+from acme_manager.ring.settings import RingAddress, get_node_name, list_local_addresses, resolve_ring_address
 from acme_manager.storage.embedded.administration import force_single_node_cluster
 from acme_manager.storage.embedded.folder import StorageFolder, open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import StorageNode, StorageNodeAddress
+from acme_manager.storage.embedded.node import StorageNode, StorageNodeAddress, resolve_host_addresses
 from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor, open_embedded_storage
+
+_LOOPBACK = "127.0.0.1"
+_POD_NAME = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9]+")
 
 
 @asynccontextmanager
 async def run_storage_node(
-    embedded: EmbeddedConfig, flags: Flags, metrics: EmbeddedMetrics, *, may_create: bool
+    embedded: EmbeddedConfig, flags: Flags, metrics: EmbeddedMetrics, *, may_create: bool, for_command: bool = False
 ) -> AsyncIterator[OpenBaoSupervisor]:
     """Run this node's OpenBao until the block ends; see `run_embedded_storage` in storage.py."""
     try:
         async with open_storage_folder(embedded.path) as folder:
-            node = await build_storage_node(embedded, flags, folder)
+            if for_command and await _must_run_detached(embedded, flags):
+                node = await _build_detached_node(embedded, flags, folder)
+            else:
+                node = await build_storage_node(embedded, flags, folder)
             if flags.ring_force_new_cluster:
                 await force_single_node_cluster(node)
             if may_create and node.address:
@@ -41,26 +46,100 @@ async def run_storage_node(
 
 async def build_storage_node(embedded: EmbeddedConfig, flags: Flags, folder: StorageFolder) -> StorageNode:
     """Return this node of embedded storage. Raises ConfigInvalid."""
-    return attrs.evolve(
-        StorageNode.from_config(embedded, folder), address=await resolve_storage_node_address(embedded, flags)
-    )
+    node = StorageNode.from_config(embedded, folder)
+    node.address = await resolve_storage_node_address(embedded, flags)
+    if embedded.kubernetes is not None:
+        await node.follow_stateful_set(embedded.kubernetes)
+    return node
+
+
+def build_storage_client_node(embedded: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
+    """Return a node on the loopback address that is no member of the configured cluster. Raises ConfigInvalid."""
+    node = StorageNode.from_config(embedded, folder)
+    node.address = StorageNodeAddress(host=_LOOPBACK, port=embedded.port, members=[_LOOPBACK], is_detached=True)
+    return node
+
+
+async def _must_run_detached(embedded: EmbeddedConfig, flags: Flags) -> bool:
+    """Return True if a command can't run storage under a member's name, as in a Kubernetes Job."""
+    if embedded.kubernetes is not None:
+        return True
+    return bool(embedded.members) and await _find_own_member(embedded.members, resolve_ring_address(flags).host) is None
+
+
+async def _build_detached_node(embedded: EmbeddedConfig, flags: Flags, folder: StorageFolder) -> StorageNode:
+    """Return a node that runs its data alone. Raises EmbeddedStorageUnusable if that could split the cluster."""
+    node = build_storage_client_node(embedded, folder)
+    hosts = [embedded.kubernetes.service] if embedded.kubernetes else embedded.members
+    if running_member := await node.make_peer_client().find_member_with_data(hosts):
+        raise EmbeddedStorageUnusable(
+            f"the storage cluster is running on {running_member}, so this command can't run storage alone. For a "
+            f"backup, add -backup.from={hosts[0]}. Otherwise, stop all nodes first"
+        )
+    marker = folder.data_marker
+    if marker is not None and not marker.alone and not flags.ring_force_new_cluster:
+        raise EmbeddedStorageUnusable(
+            f"{folder.path} has the data of a cluster member, which can't run without the other members. Use an empty "
+            "volume, or add -ring.force-new-cluster to continue from this data alone; all other nodes then need empty "
+            "volumes"
+        )
+    return node
 
 
 async def resolve_storage_node_address(embedded: EmbeddedConfig, flags: Flags) -> StorageNodeAddress:
     """Return the address at which other nodes reach this node's OpenBao: its ring address or member name.
 
-    Raises ConfigInvalid.
+    In a StatefulSet, the members are not known yet. Raises ConfigInvalid.
     """
     ring = resolve_ring_address(flags)
-    host = ring.host
-    port = ring.bind[1]
+    make_address = partial(StorageNodeAddress, port=embedded.port, ring_port=ring.bind[1])
+    if embedded.kubernetes is not None:
+        host = embedded.kubernetes.build_pod_host(_get_pod_name(flags))
+        return make_address(host=host, listen_address=ring.bind[0], members=[host])
     if not embedded.members:
-        members = {host, *await _resolve_seed_addresses(host, parse_seeds_from_flags(flags))}
-        return StorageNodeAddress(host=host, port=embedded.port, ring_port=port, members=sorted(members))
-    for member in embedded.members:
+        members = {ring.host, *await _resolve_seed_addresses(ring.host, parse_seeds_from_flags(flags))}
+        return make_address(host=ring.host, members=sorted(members))
+    member = await _find_own_member(embedded.members, ring.host)
+    if member is None:
+        raise _invalid_members_error(
+            f"must include this node's host name, {socket.gethostname()}, or its address, {ring.host} "
+            "(-ring.instance-addr)"
+        )
+    return make_address(
+        host=member, listen_address=await _choose_listen_address(member, ring), members=embedded.members
+    )
+
+
+def _get_pod_name(flags: Flags) -> str:
+    name = get_node_name(flags).partition(".")[0].lower()
+    if not _POD_NAME.fullmatch(name):
+        raise make_flag_error(
+            "-ring.instance-id",
+            f"must be the name of a StatefulSet's pod, like acme-manager-0, not '{name}', because "
+            "storage.embedded.kubernetes is set",
+        )
+    return name
+
+
+async def _find_own_member(members: Sequence[str], host: str) -> str | None:
+    for member in members:
         if member == host or await _is_local_member(member, host):
-            return StorageNodeAddress(host=member, port=embedded.port, ring_port=port, members=embedded.members)
-    raise _invalid_members_error(f"must include this node's address, {host} (-ring.instance-addr)")
+            return member
+    return None
+
+
+async def _choose_listen_address(member: str, ring: RingAddress) -> str:
+    """Return the address to listen on for a member name; empty if the member is an address.
+
+    That is the ring's address, unless the name resolves to another address of this host, as on a storage network.
+    """
+    if member == ring.host:
+        return ""
+    resolved = await resolve_host_addresses([member])
+    if ring.host in resolved:
+        return ring.host
+    local_addresses = {str(address) for address in list_local_addresses() if not address.is_loopback}
+    return next((address for address in resolved if address in local_addresses), ring.bind[0])
 
 
 async def _resolve_seed_addresses(host: str, seeds: Collection[Seed]) -> Sequence[str]:
@@ -85,10 +164,7 @@ async def _is_local_member(name: str, host: str) -> bool:
     """Return whether a member is this node: by its host name, or its address."""
     if name.partition(".")[0] == socket.gethostname().partition(".")[0].lower():
         return True
-    try:
-        return any(address[0] == host for *_, address in await trio.socket.getaddrinfo(name, None))
-    except OSError:
-        return False
+    return host in await resolve_host_addresses([name])
 
 
 def _invalid_members_error(message: str) -> ConfigInvalid:

@@ -17,6 +17,7 @@ from acme_manager.storage.embedded.decisions import (
     RaftServer,
     describe_down_voters,
     describe_missing_leader,
+    describe_remedy_for_down_servers,
     find_reason_to_delay_creation,
     format_name_list,
 )
@@ -69,16 +70,22 @@ async def fetch_cluster_status(node: StorageNode, admin_client: BaoAdminClient) 
         marker = node.folder.data_marker
         if marker is None:
             reason = find_reason_to_delay_creation(place.host, place.members, peers, node.folder.skipped_members)
-            return StorageClusterStatus(healthy=False, summary=reason or "the storage is being created")
+            return StorageClusterStatus(
+                healthy=False, summary=node.stateful_set_error or reason or "the storage is being created"
+            )
         return StorageClusterStatus(
             healthy=False, summary=describe_missing_leader(place.host, marker.cluster, marker.forced, peers)
         )
     tolerance = state.failure_tolerance
     spare = f"{tolerance} of these nodes can fail before writes stop" if tolerance else ""
     risk_summary = describe_down_voters(state.servers.values(), tolerance)
+    summary = risk_summary or spare or "No fault tolerance: writes stop if any node fails"
+    remedy = describe_remedy_for_down_servers(
+        state.servers.values(), follows_stateful_set=node.stateful_set is not None
+    )
     return StorageClusterStatus(
-        healthy=state.healthy,
-        summary=risk_summary or spare or "No fault tolerance: writes stop if any node fails",
+        healthy=state.healthy and not node.stateful_set_error,
+        summary=". ".join(filter(None, (summary, remedy, node.stateful_set_error))),
         failure_tolerance=tolerance,
         servers=sorted(state.servers.values(), key=lambda server: server.address),
     )

@@ -177,6 +177,37 @@ def plan_voter_changes(servers: Iterable[RaftServer]) -> Sequence[tuple[str, str
     return []
 
 
+STEP_DOWN = "step-down"
+
+
+def plan_membership_changes(
+    servers: Collection[RaftServer], departing_hosts: Collection[str]
+) -> Sequence[tuple[str, str]]:
+    """Return the leader's next changes: those of `plan_voter_changes`, `remove-peer` and STEP_DOWN, with server IDs.
+
+    Departing servers first lose their votes, and are removed once they have stopped, because they need storage for
+    their last requests. No change leaves the healthy voters without a majority. A departing leader steps down last, so
+    that its successor is a server that stays.
+    """
+    staying = [server for server in servers if server.host not in departing_hosts]
+    departing = [server for server in servers if server.host in departing_hosts]
+    removals = [("remove-peer", server.id) for server in departing if not server.is_voter and not server.healthy]
+    departing_voters = [server for server in departing if server.is_voter]
+    if not departing_voters:
+        return [*removals, *plan_voter_changes(staying)]
+    promotions = [("promote", server.id) for server in staying if server.healthy and not server.is_voter]
+    if promotions:
+        return [*removals, *promotions]
+    changes = removals
+    voters = [server for server in servers if server.is_voter]
+    for server in sorted(departing_voters, key=lambda server: (server.status == "leader", server.healthy, server.id)):
+        voters.remove(server)
+        if 2 * sum(voter.healthy for voter in voters) <= len(voters):
+            break
+        changes.append((STEP_DOWN if server.status == "leader" else "demote", server.id))
+    return changes
+
+
 def has_voter_with_free_disk(servers: Iterable[RaftServer], hosts_with_free_disk: Collection[str]) -> bool:
     """Return True if another healthy voter has enough free disk space to become the leader."""
     return any(server.is_voter and server.healthy and server.host in hosts_with_free_disk for server in servers)
@@ -252,6 +283,19 @@ def describe_down_voters(servers: Collection[RaftServer], tolerance: int) -> str
         return ""
     left = f"{tolerance} more failures are" if tolerance > 1 else "1 more failure is"
     return f"{_format_down_hosts(dead)}: " + (f"{left} tolerated" if tolerance else "1 more failure stops writes")
+
+
+def describe_remedy_for_down_servers(servers: Collection[RaftServer], *, follows_stateful_set: bool) -> str:
+    """Return what to do about servers that are down, or an empty string if all are healthy."""
+    hosts = sorted({server.host for server in servers if not server.healthy})
+    if not hosts:
+        return ""
+    if follows_stateful_set:
+        return f"Check the pods of {format_name_list(hosts)}. Pods that were scaled away are removed automatically"
+    return (
+        f"Start the server on {format_name_list(hosts)}. To remove a node that is permanently gone, run: "
+        f"acme-manager-server storage forget {hosts[0]}"
+    )
 
 
 def is_message_about_down_hosts(message: str, hosts: Collection[str]) -> bool:

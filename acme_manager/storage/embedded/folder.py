@@ -89,6 +89,11 @@ class StorageFolder(msgspec.Struct, frozen=True):
         f"{DATA_FOLDER}/open-copies"
     )  # exists if copies of the data may have been made while its keys were beside it
 
+    @property
+    def is_locked_by_this_process(self) -> bool:
+        """False for a command that runs beside the server."""
+        return self.lock >= 0
+
     def check_free_space(self) -> tuple[int, bool]:
         """Return the free bytes on the disk, and whether space is low. A full disk stops OpenBao."""
         disk = shutil.disk_usage(self.path)
@@ -152,6 +157,16 @@ class StorageFolder(msgspec.Struct, frozen=True):
     def set_skipped_members(self, members: Sequence[str]) -> None:
         """Record the members that are not waited for before new storage is created."""
         write_text_atomically(self.path / "without", " ".join(members))
+
+    @property
+    def last_known_members(self) -> Sequence[str]:
+        """The members of the StatefulSet when it was last read, for a start without the API server."""
+        file = self.path / "members"
+        return file.read_text().split() if file.exists() else ()
+
+    def set_last_known_members(self, members: Sequence[str]) -> None:
+        """Record the members of the StatefulSet."""
+        write_text_atomically(self.path / "members", " ".join(members))
 
     def write_single_member_peers_file(self, node_id: str, address: str) -> None:
         """Let the next start of OpenBao make this node the only member of its cluster; OpenBao removes the file."""

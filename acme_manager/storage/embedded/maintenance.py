@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 import structlog
@@ -18,6 +18,7 @@ from acme_manager.storage.embedded.certificates import (
 )
 from acme_manager.storage.embedded.decisions import (
     CLUSTER_COMPONENT,
+    STEP_DOWN,
     PeerDataState,
     RaftMembership,
     RaftServer,
@@ -27,7 +28,7 @@ from acme_manager.storage.embedded.decisions import (
     determine_membership,
     format_name_list,
     has_voter_with_free_disk,
-    plan_voter_changes,
+    plan_membership_changes,
 )
 from acme_manager.storage.embedded.folder import DataMarker, format_error_with_filename
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
@@ -47,6 +48,7 @@ _log = structlog.get_logger(__name__)
 _CHECK_INTERVAL_SECONDS = 2.0
 _FOREIGN_MEMBER_CHECK_INTERVAL_SECONDS = 30.0
 _KEY_CHECK_INTERVAL_SECONDS = 10.0
+_MEMBER_REFRESH_INTERVAL_SECONDS = 10.0  # on followers; the leader reads the members before each change
 _DISK_HANDOVER_COOLDOWN_SECONDS = 600.0  # a node with a full disk that is elected again stays the leader this long
 _PROBLEM_GRACE_SECONDS = 10.0  # a shorter problem, such as an election or a restart, is not reported
 
@@ -55,9 +57,9 @@ async def maintain_raft_cluster(
     node: StorageNode, bao: RunningBao, marker: DataMarker, metrics: EmbeddedMetrics
 ) -> RaftMembership:
     """Maintain the cluster's membership. Return when this node can't continue with its current data."""
-    if node.address is None:
+    if node.address is None or node.address.is_detached:
         await trio.sleep_forever()
-    return await _RaftMaintenance(node, node.address, bao, marker, metrics).run()
+    return await _RaftMaintenance(node, bao, marker, metrics).run()
 
 
 class _RaftMaintenance:
@@ -66,17 +68,15 @@ class _RaftMaintenance:
     def __init__(
         self,
         node: StorageNode,
-        place: StorageNodeAddress,
         bao: RunningBao,
         marker: DataMarker,
         metrics: EmbeddedMetrics,
     ) -> None:
         self.node = node
-        self._place = place
         self.bao = bao
         self.marker = marker
         self.metrics = metrics
-        self._hosts: Collection[str] = place.members  # of all members: there may be more than this node lists
+        self._hosts: Collection[str] = self._place.members  # of all members: there may be more than this node lists
         self._leaderless_since = ""  # empty while there is a leader
         self._problem = ""
         self._problem_since = 0.0
@@ -84,11 +84,19 @@ class _RaftMaintenance:
         self._next_foreign_member_check = 0.0
         self._old_secret = node.keys.previous  # while it is to be retired
         self._next_key_check = self._next_disk_handover = 0.0
+        self._next_member_refresh = 0.0
+
+    @property
+    def _place(self) -> StorageNodeAddress:
+        assert self.node.address is not None
+        return self.node.address
 
     async def run(self) -> RaftMembership:
         """Run until this node is no longer a member at its address, and return its new status."""
         while True:
             await trio.sleep(_CHECK_INTERVAL_SECONDS)
+            if trio.current_time() > self._next_member_refresh:
+                await self._refresh_members()
             try:
                 state = await fetch_raft_state(self.bao.admin_client)
             except (
@@ -125,15 +133,21 @@ class _RaftMaintenance:
         self._leaderless_since = ""
         self._set_failure_tolerance_metric(state.failure_tolerance)
         self._report_problem(
-            describe_down_voters(servers, state.failure_tolerance) or await self._check_for_foreign_members(servers)
+            describe_down_voters(servers, state.failure_tolerance)
+            or await self._check_for_foreign_members(servers)
+            or self.node.stateful_set_error
         )
         for server in servers:
             if server.host in self.node.hosts_to_remove:
                 await self._change_raft_membership("remove-peer", server.id)
         self.node.hosts_to_remove.clear()
         if state.leader == self.marker.node_id:
-            for change, id in plan_voter_changes(servers):
-                await self._change_raft_membership(change, id)
+            for change, server_id in await self._plan_membership_changes(servers):
+                if change == STEP_DOWN:
+                    _log.info("this node was scaled away; handing storage leadership to another node")
+                    await self.bao.admin_client.send_request("POST", "sys/step-down")
+                    return membership
+                await self._change_raft_membership(change, server_id)
             if trio.current_time() > self._next_key_check:
                 self._next_key_check = trio.current_time() + _KEY_CHECK_INTERVAL_SECONDS
                 await replace_raft_certificate(self.bao.admin_client, self.node.keys.raft)
@@ -147,6 +161,18 @@ class _RaftMaintenance:
                     await self._finish_secret_rotation(self._old_secret, [server.host for server in servers])
             await self._hand_over_if_disk_low(servers)
         return membership
+
+    async def _refresh_members(self) -> bool:
+        self._next_member_refresh = trio.current_time() + _MEMBER_REFRESH_INTERVAL_SECONDS
+        return await self.node.refresh_members()
+
+    async def _plan_membership_changes(self, servers: Collection[RaftServer]) -> Sequence[tuple[str, str]]:
+        """Return the changes that are due. A server departs only on a current response of the API server."""
+        are_members_current = await self._refresh_members()
+        departing_hosts = {server.host for server in servers if self.node.is_host_scaled_away(server.host)}
+        if departing_hosts and not are_members_current:
+            return ()
+        return plan_membership_changes(servers, departing_hosts)
 
     async def _hand_over_if_disk_low(self, servers: Collection[RaftServer]) -> None:
         """Hand leadership to another node before this node's disk is full.

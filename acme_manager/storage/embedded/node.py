@@ -5,6 +5,7 @@ Peers are queried over mutual TLS. Every node that has the cluster's secret is a
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import ssl
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
@@ -18,9 +19,16 @@ import attrs
 import httpx
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from acme_manager.config.address import join_host_port
-from acme_manager.config.embedded import MISSING_SECRET_MESSAGE, SOCKET_NAME, EmbeddedConfig, StorageSecret
+from acme_manager.config.embedded import (
+    MISSING_SECRET_MESSAGE,
+    SOCKET_NAME,
+    EmbeddedConfig,
+    KubernetesConfig,
+    StorageSecret,
+)
 from acme_manager.config.model import VaultConfig
 from acme_manager.errors import ConfigInvalid, EmbeddedStorageFailed, EmbeddedStorageUnusable, ValidationError
 from acme_manager.net.errors import VALIDITY_PERIOD_VERIFY_CODES, iter_error_chain
@@ -35,6 +43,7 @@ from acme_manager.storage.embedded.certificates import (
 from acme_manager.storage.embedded.decisions import UNREACHABLE, PeerDataState, StoragePeer
 from acme_manager.storage.embedded.folder import DATA_FOLDER, DataMarker, SnapshotSchedule, StorageFolder
 from acme_manager.storage.embedded.program import WRONG_KEY, BaoLog, OpenBaoProcess, run_openbao_process
+from acme_manager.storage.embedded.stateful_set import StatefulSet, StatefulSetUnavailable
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.clock import SystemClock
@@ -98,17 +107,31 @@ class StorageKeys:
 
 
 class StorageNodeAddress(msgspec.Struct, frozen=True, kw_only=True):
-    """The address of this node's OpenBao, and the cluster's members. `port` is for requests, `port` + 1 for Raft."""
+    """The address of this node's OpenBao, and the cluster's members. `port` is for requests, `port` + 1 for Raft.
+
+    `host` is advertised to the other nodes. If it is a name, OpenBao listens on `listen_address`: after a restart with
+    a new IP address, DNS returns the old address for a while. A detached node runs for a command only, outside its
+    cluster.
+    """
 
     host: str
+    listen_address: str = ""
+    is_detached: bool = False
     port: int
     ring_port: int = 0  # where a member that runs can be reached, whatever its storage does
-    members: Sequence[str]  # the hosts of all nodes, sorted, this one among them
+    members: Sequence[str]  # the hosts of all nodes, sorted; this node is missing only if it was scaled away
 
     @property
     def other_members(self) -> Sequence[str]:
         """The hosts of the other nodes."""
         return [member for member in self.members if member != self.host]
+
+    @property
+    def expected_address(self) -> str:
+        """The IP address to which `host` must resolve; empty if `host` is an address, or any local address will do."""
+        if not self.listen_address or ipaddress.ip_address(self.listen_address).is_unspecified:
+            return ""
+        return self.listen_address
 
     def member_api_url(self, member: str) -> str:
         """Return the URL of a member's OpenBao."""
@@ -197,9 +220,10 @@ def _build_cluster_config(
             for member in address.other_members
         ]
     raft_address = join_host_port(address.host, address.port + 1)
+    listen_address = address.listen_address or address.host
     tcp = {
-        "address": "127.0.0.1:0" if private else join_host_port(address.host, address.port),
-        "cluster_address": raft_address,
+        "address": "127.0.0.1:0" if private else join_host_port(listen_address, address.port),
+        "cluster_address": join_host_port(listen_address, address.port + 1),
         "tls_min_version": "tls13",
         "tls_cert_file": certificate_file,
         "tls_key_file": certificate_file,
@@ -315,13 +339,18 @@ class RunningBao:
     admin_client: BaoAdminClient
 
 
-@attrs.frozen(kw_only=True, eq=False, repr=False)
+@attrs.define(kw_only=True, eq=False, repr=False)
 class StorageNode:
-    """The settings and shared state of this node's embedded storage. Without an `address`, there is no cluster."""
+    """The settings and shared state of this node's embedded storage. Without an `address`, there is no cluster.
+
+    With a `stateful_set`, the members in `address` change while the node runs.
+    """
 
     folder: StorageFolder
     keys: StorageKeys
     address: StorageNodeAddress | None
+    stateful_set: StatefulSet | None = None
+    stateful_set_error: str = ""  # why the last `refresh_members` failed
     dev_options: DevModeOptions = attrs.field(factory=DevModeOptions)
     snapshots: SnapshotSchedule | None = None
     hosts_to_remove: set[str] = attrs.field(
@@ -346,13 +375,63 @@ class StorageNode:
             )
         return cls(folder=folder, keys=keys, address=None, snapshots=plan)
 
+    async def follow_stateful_set(self, config: KubernetesConfig) -> None:
+        """Take the members from this pod's StatefulSet, or the last known members while that can't be read."""
+        assert self.address is not None
+        self.stateful_set = StatefulSet(config, pod_name=self.address.host.partition(".")[0])
+        self.address = replace(self.address, members=self.folder.last_known_members or self.address.members)
+        await self.refresh_members()
+
+    async def refresh_members(self) -> bool:
+        """Read the members from the StatefulSet, if there is one, and return True if they are now current.
+
+        A StatefulSet without replicas is a stopped cluster, which keeps its members.
+        """
+        if self.stateful_set is None or self.address is None:
+            return False
+        try:
+            members = await self.stateful_set.fetch_member_hosts()
+        except StatefulSetUnavailable as error:
+            self.stateful_set_error = str(error)
+            return False
+        self.stateful_set_error = ""
+        if not members:
+            return False
+        self.address = replace(self.address, members=members)
+        with suppress(OSError):  # a full disk must not keep the members from changing
+            if self.folder.is_locked_by_this_process and self.folder.last_known_members != members:
+                self.folder.set_last_known_members(members)
+        return True
+
+    @property
+    def may_have_peers(self) -> bool:
+        """Whether the cluster has other members, or can get some while this node runs."""
+        return self.stateful_set is not None or (self.address is not None and bool(self.address.other_members))
+
+    def is_host_scaled_away(self, host: str) -> bool:
+        """Return True if a host was a pod of the StatefulSet, but is no longer among the members."""
+        if self.stateful_set is None or self.address is None:
+            return False
+        return self.stateful_set.is_pod_host(host) and host not in self.address.members
+
+    @property
+    def is_scaled_away(self) -> bool:
+        """Whether this pod is no longer among the members of its StatefulSet."""
+        return self.address is not None and self.is_host_scaled_away(self.address.host)
+
     def generate_raft_node_id(self) -> str:
         """Return a new name for Raft: a node that lost its data must not keep its vote."""
         return f"{self.address.host if self.address else 'alone'}-{token_hex(3)}"
 
     def mark_data_complete(self, node_id: str, health: BaoHealth, forced: int) -> DataMarker:
-        """Mark the data as complete."""
-        marker = DataMarker(node_id=node_id, version=health.version, cluster=health.cluster_id, forced=forced)
+        """Mark the data as complete. After a detached run, the next start gives Raft this node's real address."""
+        marker = DataMarker(
+            node_id=node_id,
+            version=health.version,
+            cluster=health.cluster_id,
+            forced=forced,
+            alone=self.address is not None and self.address.is_detached,
+        )
         if marker != self.folder.data_marker:
             self.folder.write_data_marker(marker)
         return marker
@@ -456,6 +535,18 @@ _PEER_TIMEOUT_SECONDS = 2.0
 _PORT_PROBE_TIMEOUT_SECONDS = 0.5
 
 
+async def resolve_host_addresses(hosts: Iterable[str]) -> Sequence[str]:
+    """Return the sorted IP addresses of these hosts, omitting names that don't resolve in time."""
+    addresses = set[str]()
+
+    async def resolve(host: str) -> None:
+        with trio.move_on_after(CRITICAL_PEER_TIMEOUT_SECONDS), suppress(OSError, UnicodeError):
+            addresses.update(str(address[0]) for *_, address in await trio.socket.getaddrinfo(host, None))
+
+    await map_concurrently(resolve, list(hosts))
+    return sorted(addresses)
+
+
 class StoragePeerClient:
     """Queries the OpenBao of the other members, and authenticates with this node's certificate."""
 
@@ -480,6 +571,12 @@ class StoragePeerClient:
             with trio.move_on_after(timeout + 4 * _PORT_PROBE_TIMEOUT_SECONDS):
                 await map_concurrently(query_member, peers)
         return peers
+
+    async def find_member_with_data(self, hosts: Iterable[str]) -> str:
+        """Return an address of any of these hosts at which storage with data runs, or an empty string."""
+        addresses = await resolve_host_addresses(hosts)
+        peers = await self.query_peers(addresses) if addresses else {}
+        return next((address for address, peer in peers.items() if peer.data_state is PeerDataState.DATA), "")
 
     def make_admin_client(self, member: str) -> BaoAdminClient:
         """Return an administrative client for the OpenBao of another member."""

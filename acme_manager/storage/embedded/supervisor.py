@@ -14,20 +14,19 @@ from msgspec.structs import replace
 
 from acme_manager.build import locate_manual_page
 from acme_manager.errors import EmbeddedStorageFailed, EmbeddedStorageUnusable
-from acme_manager.storage.embedded.certificates import replace_raft_certificate
 from acme_manager.storage.embedded.decisions import (
     CLUSTER_COMPONENT,
     RaftMembership,
-    find_member_with_newer_forced_cluster,
-    find_reason_to_delay_creation,
 )
 from acme_manager.storage.embedded.folder import DataMarker, describe_resource_shortage, format_error_with_filename
+from acme_manager.storage.embedded.handover import find_reason_not_rejoined, hand_over_storage
+from acme_manager.storage.embedded.joining import join_or_create_storage, keep_data_unless_superseded
 from acme_manager.storage.embedded.maintenance import maintain_raft_cluster
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
 from acme_manager.storage.embedded.node import (
-    CRITICAL_PEER_TIMEOUT_SECONDS,
     RunningBao,
     StorageNode,
+    StorageNodeAddress,
     upgrade_role_policies,
     wait_until_usable,
 )
@@ -66,6 +65,22 @@ class OpenBaoSupervisor:
     @property
     def _path(self) -> str:
         return str(self._node.folder.path)
+
+    @property
+    def address(self) -> StorageNodeAddress | None:
+        """This node's address in the storage cluster, or None if there is no cluster."""
+        return self._node.address
+
+    async def check_rejoined(self) -> str | None:
+        """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""
+        if not self.usable.is_set():
+            return self._node.problems.get(CLUSTER_COMPONENT) or "this node's embedded storage is still starting"
+        return await find_reason_not_rejoined(self._node) or None
+
+    async def hand_over(self) -> None:
+        """Prepare the storage cluster for the stop of this node. Storage stays usable."""
+        if self.usable.is_set():
+            await hand_over_storage(self._node)
 
     def schedule_node_removal(self, host: str) -> None:
         """Remove a permanently lost node from the storage cluster at the next maintenance run."""
@@ -156,10 +171,9 @@ class OpenBaoSupervisor:
                 self._metrics.up.labels(self._path).set(0)
 
     def _is_permanent_failure(self, error: EmbeddedStorageFailed | OSError) -> bool:
-        place = self._node.address
-        if isinstance(error, EmbeddedStorageUnusable) or place is None:
+        if isinstance(error, EmbeddedStorageUnusable) or self._node.address is None:
             return True
-        return isinstance(error, EmbeddedStorageFailed) and not place.other_members and self._node.folder.is_new
+        return isinstance(error, EmbeddedStorageFailed) and not self._node.may_have_peers and self._node.folder.is_new
 
     async def _run_openbao_until_removed(self) -> None:
         """Run OpenBao until this node is no longer a member. Raises EmbeddedStorageFailed if it ends before."""
@@ -172,7 +186,7 @@ class OpenBaoSupervisor:
             require_compatible_openbao_version(stored_marker.version)
             if not await keep_data_unless_superseded(node, stored_marker):
                 stored_marker = None
-        if stored_marker is None and node.address is not None and node.address.other_members:
+        if stored_marker is None and node.may_have_peers:
             await join_or_create_storage(node)
             stored_marker = folder.data_marker
         if stored_marker is None:
@@ -261,9 +275,10 @@ class OpenBaoSupervisor:
         process hangs too.
         """
         is_leader = False
-        while self._node.address is not None and self._node.address.other_members:
+        while self._node.may_have_peers:
             with suppress(VaultNoResponseError):  # then `_monitor_openbao` ends it
-                is_leader = not (await bao.admin_client.fetch_health()).standby
+                is_active = not (await bao.admin_client.fetch_health()).standby
+                is_leader = is_active and bool(self.address and self.address.other_members)
             with trio.move_on_after(DISK_PROBE_TIMEOUT_SECONDS) as waiting, suppress(OSError):
                 if is_leader:
                     await trio.to_thread.run_sync(self._node.folder.write_disk_probe, abandon_on_cancel=True)
@@ -323,114 +338,3 @@ async def open_embedded_storage(node: StorageNode, metrics: EmbeddedMetrics) -> 
                 "background. If this persists, run 'acme-manager-server storage status'"
             )
         yield supervisor
-
-
-_RETRY_DELAY_SECONDS = 1.0
-_FIRST_WARNING_DELAY_SECONDS = 10.0
-_WARNING_INTERVAL_SECONDS = 60.0
-_CREATION_TIMEOUT_SECONDS = 600.0  # 3 seconds are normal, but creation waits for the disk hundreds of times
-
-
-async def join_or_create_storage(node: StorageNode) -> None:
-    """Return once the node's data is complete. OpenBao runs neither before nor after.
-
-    Raises EmbeddedStorageUnusable if waiting can't help.
-    """
-    while True:
-        try:
-            await _join_or_create_once(node)
-        except EmbeddedStorageUnusable:
-            raise
-        except EmbeddedStorageFailed as error:  # its OpenBao has ended
-            _log.error(
-                "can't join or create the storage cluster; retrying. If this persists, fix the cause shown in the "
-                "error field",
-                error=str(error),
-                alerted_as="storage",
-            )
-            await trio.sleep(_RETRY_DELAY_SECONDS)
-        else:
-            node.problems[CLUSTER_COMPONENT] = None
-            node.folder.set_skipped_members(())
-            return
-
-
-async def keep_data_unless_superseded(node: StorageNode, marker: DataMarker) -> bool:
-    """Return True if OpenBao may start on this node's data. Otherwise move the data aside, and return False.
-
-    OpenBao must not start if other nodes continued without this node after a permanent loss of quorum: two such nodes
-    are a majority of the old cluster, and would revive it.
-    """
-    if node.address is None or not node.address.other_members:
-        return True
-    ahead = find_member_with_newer_forced_cluster(
-        marker.cluster, marker.forced, await node.make_peer_client().query_peers(timeout=CRITICAL_PEER_TIMEOUT_SECONDS)
-    )
-    if ahead:
-        old_data = str(node.folder.move_data_aside(marker))
-        _log.warning(
-            "the storage cluster was recovered without this node; moved this node's old data aside, and joining "
-            "again. No action is needed",
-            seen_at=ahead,
-            old_data=old_data,
-        )
-    return not ahead
-
-
-async def _join_or_create_once(node: StorageNode) -> None:
-    node_id = node.generate_raft_node_id()
-    node.folder.reset_data()
-    async with node.run_openbao(node_id) as bao:
-        if await _wait_to_join(node, bao):
-            health = await wait_until_usable(node, bao)
-            peers = (await node.make_peer_client().query_peers()).values()
-            forced = max((peer.forced for peer in peers if peer.cluster == health.cluster_id), default=0)
-            node.mark_data_complete(node_id, health, forced)
-            _log.info("joined the storage cluster", node=node_id)
-            return
-    node.folder.reset_data()
-    async with node.run_openbao(node_id, create=True, private=True) as bao:
-        with trio.move_on_after(_CREATION_TIMEOUT_SECONDS):
-            health = await wait_until_usable(node, bao)
-            with suppress(VaultNoResponseError, VaultResponseError):  # the cluster maintenance retries later
-                await replace_raft_certificate(bao.admin_client, node.keys.raft, alone=True)
-            node.mark_data_complete(node_id, health, forced=0)
-            _log.info("created the storage cluster", node=node_id)
-            return
-        raise EmbeddedStorageFailed(
-            f"the newly created storage was not ready within {_CREATION_TIMEOUT_SECONDS:g} s. Check the OpenBao log "
-            f"for the cause, then start the server again. {bao.log.format_last_lines()}"
-        )
-
-
-async def _wait_to_join(node: StorageNode, bao: RunningBao) -> bool:
-    """Wait until this node belongs to the cluster: then a login works. Return False if it is to create the storage."""
-    assert node.address is not None
-    peers = node.make_peer_client()
-    since = trio.current_time()
-    logged_reason = ""
-    while True:
-        try:
-            await bao.admin_client.log_in()
-        except (VaultNoResponseError, VaultResponseError):
-            pass
-        else:
-            return True
-        reason = find_reason_to_delay_creation(
-            node.address.host, node.address.members, await peers.query_peers(), node.folder.skipped_members
-        )
-        if not reason:
-            return False
-        now = trio.current_time()
-        if reason != node.problems.get(CLUSTER_COMPONENT):
-            node.problems[CLUSTER_COMPONENT] = reason
-            since = now
-        if now > since + (_WARNING_INTERVAL_SECONDS if logged_reason == reason else _FIRST_WARNING_DELAY_SECONDS):
-            _log.warning(
-                "this node is still waiting to join or create the storage cluster. See the reason field for what to do",
-                reason=reason,
-                alerted_as="storage",
-            )
-            since = now
-            logged_reason = reason
-        await trio.sleep(_RETRY_DELAY_SECONDS)

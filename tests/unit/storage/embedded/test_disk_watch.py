@@ -44,7 +44,8 @@ async def test_leader_with_hanging_disk_sends_no_heartbeat(autojump_clock: MockC
         return SimpleNamespace(standby=next(standby))
 
     folder = SimpleNamespace(path="storage", write_disk_probe=disk_goes_on.wait)
-    node: Any = SimpleNamespace(address=SimpleNamespace(other_members=["10.0.0.2"]), folder=folder, problems={})
+    address = SimpleNamespace(other_members=["10.0.0.2"])
+    node: Any = SimpleNamespace(address=address, may_have_peers=True, folder=folder, problems={})
     program = SimpleNamespace(send_watchdog_heartbeat=lambda *, is_leader: heartbeats.append(is_leader))
     bao: Any = SimpleNamespace(admin_client=SimpleNamespace(fetch_health=health), program=program)
     with trio.move_on_after(60):

@@ -1,0 +1,75 @@
+"""Holds write requests while the leader changes, so that clients see a delay instead of an error."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+import trio
+
+from acme_manager.errors import NodeBusy
+
+MAX_HELD_REQUESTS = 256
+
+
+class HeldRequestLimit:
+    """Limits the requests that wait for a leader, because each keeps a connection and its body in memory."""
+
+    def __init__(self) -> None:
+        self._count = 0
+
+    @contextmanager
+    def count_request(self) -> Iterator[None]:
+        """Count a request as held while the block runs. Raises NodeBusy at the limit."""
+        if self._count >= MAX_HELD_REQUESTS:
+            raise NodeBusy(
+                f"the cluster's leader is changing, and {MAX_HELD_REQUESTS} requests are already waiting on this node. "
+                "Nothing was changed: retry in a few seconds"
+            )
+        self._count += 1
+        try:
+            yield
+        finally:
+            self._count -= 1
+
+
+class WriteGate:
+    """Lets a leader finish the writes in progress, and start no new write, before it hands over."""
+
+    def __init__(self) -> None:
+        self._opened = trio.Event()
+        self._opened.set()
+        self._writes_in_progress = 0
+        self._drain_waiters = trio.lowlevel.ParkingLot()
+
+    @property
+    def is_open(self) -> bool:
+        """Whether new writes may start."""
+        return self._opened.is_set()
+
+    async def wait_until_open(self) -> None:
+        """Wait until the block of `close` has ended."""
+        await self._opened.wait()
+
+    @contextmanager
+    def track_write(self) -> Iterator[None]:
+        """Count a write as in progress while the block runs."""
+        self._writes_in_progress += 1
+        try:
+            yield
+        finally:
+            self._writes_in_progress -= 1
+            if not self._writes_in_progress:
+                self._drain_waiters.unpark_all()
+
+    @asynccontextmanager
+    async def close(self, drain_timeout: float) -> AsyncIterator[None]:
+        """Close the gate until the block ends. Wait up to `drain_timeout` seconds for the writes in progress first."""
+        self._opened = trio.Event()
+        try:
+            with trio.move_on_after(drain_timeout):
+                while self._writes_in_progress:
+                    await self._drain_waiters.park()
+            yield
+        finally:
+            self._opened.set()

@@ -1,0 +1,107 @@
+"""The storage side of a rolling restart: hand over before a node stops, and verify its membership after it starts."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import structlog
+import trio
+
+from acme_manager.storage.embedded.admin_client import BaoAdminClient
+from acme_manager.storage.embedded.administration import fetch_raft_state
+from acme_manager.storage.embedded.decisions import plan_voter_changes
+from acme_manager.storage.embedded.node import StorageNode
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+
+_log = structlog.get_logger(__name__)
+
+_POLL_SECONDS = 0.1
+_STEP_DOWN_TIMEOUT_SECONDS = 8.0
+_DEPARTURE_TIMEOUT_SECONDS = 20.0
+_REPLICATION_TIMEOUT_SECONDS = 2.0
+
+
+async def hand_over_storage(node: StorageNode) -> None:
+    """Prepare the storage cluster for the stop of this node, within a limited time. OpenBao keeps running.
+
+    A node that was scaled away waits until it has lost its vote. Any other node keeps its vote, and only gives up the
+    leadership.
+    """
+    marker = node.folder.data_marker
+    if node.address is None or marker is None:
+        return
+    async with node.make_admin_client(node.keys) as admin_client:
+        if await node.refresh_members() and node.is_scaled_away:
+            await _wait_until_demoted(admin_client, marker.node_id)
+        else:
+            with trio.move_on_after(_STEP_DOWN_TIMEOUT_SECONDS), suppress(VaultNoResponseError, VaultResponseError):
+                await _step_down_if_leader(admin_client)
+
+
+async def _wait_until_demoted(admin_client: BaoAdminClient, node_id: str) -> None:
+    """Wait until the maintenance of the storage leader, which may be this node, has withdrawn this node's vote."""
+    with trio.move_on_after(_DEPARTURE_TIMEOUT_SECONDS):
+        while True:
+            with suppress(VaultNoResponseError, VaultResponseError):
+                server = (await fetch_raft_state(admin_client)).servers.get(node_id)
+                if server is None or not server.is_voter:
+                    _log.info("this node was scaled away, and has left the storage quorum")
+                    return
+            await trio.sleep(_POLL_SECONDS)
+    _log.warning(
+        "this node was scaled away, but could not leave the storage quorum. Run 'acme-manager-server storage status' "
+        "on a remaining node. If storage has no leader, scale up again, and scale down when all nodes are healthy"
+    )
+
+
+async def _step_down_if_leader(admin_client: BaoAdminClient) -> None:
+    """Step down, and wait for the next leader, unless storage stops with this node anyway."""
+    if (await admin_client.fetch_health()).standby or not (await fetch_raft_state(admin_client)).failure_tolerance:
+        return
+    await admin_client.send_request("POST", "sys/step-down")
+    while True:
+        await trio.sleep(_POLL_SECONDS)
+        with suppress(VaultNoResponseError, VaultResponseError):
+            if (await admin_client.fetch_health()).standby:
+                await admin_client.log_in()
+                _log.info("handed storage leadership to another node")
+                return
+
+
+async def find_reason_not_rejoined(node: StorageNode) -> str:
+    """Return why this node's storage can't take the place of another node yet, or an empty string if it can."""
+    marker = node.folder.data_marker
+    if marker is None:
+        return "this node has not joined the storage cluster yet"
+    try:
+        async with node.make_admin_client(node.keys) as admin_client:
+            servers = (await fetch_raft_state(admin_client)).servers
+            server = servers.get(marker.node_id)
+            if server is None or not server.healthy:
+                return "the storage leader does not report this node as healthy yet"
+            if ("promote", server.id) in plan_voter_changes(servers.values()):
+                return "this node's storage is not a voter yet"
+            if not await _receives_writes(admin_client):
+                return "this node's storage does not receive writes from the storage leader yet"
+    except (VaultNoResponseError, VaultResponseError):
+        return "this node's storage has no contact with a storage leader yet"
+    return ""
+
+
+async def _receives_writes(admin_client: BaoAdminClient) -> bool:
+    """Make a write, and return True if it is replicated to this node.
+
+    The leader's health report does not prove that: it rests on heartbeats that the followers send, and they succeed
+    even while the leader still connects to a follower's previous address.
+    """
+    applied_before = await _fetch_applied_index(admin_client)
+    await admin_client.log_in()
+    with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):
+        while await _fetch_applied_index(admin_client) <= applied_before:  # noqa: ASYNC110 OpenBao can only be polled
+            await trio.sleep(_POLL_SECONDS)
+        return True
+    return False
+
+
+async def _fetch_applied_index(admin_client: BaoAdminClient) -> int:
+    return int((await admin_client.send_request("GET", "sys/leader")).get("raft_applied_index", 0))

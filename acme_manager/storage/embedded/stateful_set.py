@@ -1,0 +1,125 @@
+"""Reads the members of the storage cluster from the Kubernetes StatefulSet to which this pod belongs.
+
+Only the StatefulSet tells a pod that was scaled away from a pod that is restarting, evicted or unreachable.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from collections.abc import Sequence
+
+import httpx
+import msgspec
+import trio
+
+from acme_manager.config.address import join_host_port
+from acme_manager.config.embedded import KubernetesConfig
+from acme_manager.net.errors import describe_connection_error
+from acme_manager.net.tls import create_client_tls_context
+from acme_manager.net.tls_files import UnusableTlsFile
+from acme_manager.util.files import describe_read_error
+
+_REQUEST_TIMEOUT_SECONDS = 3.0
+_HOST_VARIABLE = "KUBERNETES_SERVICE_HOST"
+_PORT_VARIABLE = "KUBERNETES_SERVICE_PORT"
+
+
+class StatefulSetUnavailable(Exception):
+    """The StatefulSet can't be read. The message has the reason and the remedy."""
+
+
+class _Ordinals(msgspec.Struct, frozen=True):
+    start: int = 0
+
+
+class _StatefulSetSpec(msgspec.Struct, frozen=True, rename="camel"):
+    replicas: int
+    service_name: str = ""
+    ordinals: _Ordinals = _Ordinals()
+
+
+class _StatefulSetDocument(msgspec.Struct, frozen=True):
+    spec: _StatefulSetSpec
+
+
+class StatefulSet:
+    """The StatefulSet of the pod named `pod_name`, which ends with an ordinal."""
+
+    def __init__(self, config: KubernetesConfig, pod_name: str) -> None:
+        self.config = config
+        self.name = pod_name.rpartition("-")[0]
+        self._host_pattern = re.compile(rf"{re.escape(self.name)}-\d+\.{re.escape(config.service)}")
+
+    def is_pod_host(self, host: str) -> bool:
+        """Return True if a host name has the form of this StatefulSet's pods, whatever the ordinal."""
+        return self._host_pattern.fullmatch(host) is not None
+
+    async def fetch_member_hosts(self) -> Sequence[str]:
+        """Return the sorted host names of the pods that should exist. Raises StatefulSetUnavailable."""
+        spec = await self._fetch_spec()
+        if spec.service_name != self.config.service_name:
+            raise self._build_error(
+                f"its serviceName is '{spec.service_name}', but storage.embedded.kubernetes.service names the Service "
+                f"'{self.config.service_name}'. Set both to the headless Service"
+            )
+        ordinals = range(spec.ordinals.start, spec.ordinals.start + spec.replicas)
+        return sorted(self.config.build_pod_host(f"{self.name}-{ordinal}") for ordinal in ordinals)
+
+    async def _fetch_spec(self) -> _StatefulSetSpec:
+        response = await self._send_request()
+        if response.status_code in {401, 403}:
+            raise self._build_error(
+                f"the API server denies access (status {response.status_code}). Give the pod's service account a Role "
+                "with the verb 'get' for this resource of 'statefulsets' in the API group 'apps'"
+            )
+        if response.status_code == 404:
+            raise self._build_error(
+                "it does not exist. Check that -ring.instance-id is the pod's name, and that "
+                "storage.embedded.kubernetes.service has the pod's namespace"
+            )
+        try:
+            return msgspec.json.decode(response.raise_for_status().content, type=_StatefulSetDocument).spec
+        except (httpx.HTTPStatusError, msgspec.DecodeError):
+            raise self._build_error(
+                f"the API server's response (status {response.status_code}) is not a StatefulSet. Check the API server"
+            ) from None
+
+    async def _send_request(self) -> httpx.Response:
+        host = os.environ.get(_HOST_VARIABLE)
+        port = os.environ.get(_PORT_VARIABLE, "443")
+        if not host or not port.isdecimal():
+            raise self._build_error(
+                f"{_HOST_VARIABLE} and {_PORT_VARIABLE} do not name an API server. Outside Kubernetes, replace "
+                "storage.embedded.kubernetes with storage.embedded.members"
+            )
+        server = join_host_port(host, int(port))
+        url = f"https://{server}/apis/apps/v1/namespaces/{self.config.namespace}/statefulsets/{self.name}"
+        token, tls = await trio.to_thread.run_sync(self._read_service_account)
+        reason = f"no response within {_REQUEST_TIMEOUT_SECONDS:g} s"
+        try:
+            with trio.move_on_after(_REQUEST_TIMEOUT_SECONDS):
+                async with httpx.AsyncClient(verify=tls, trust_env=False) as client:
+                    return await client.get(url, headers={b"Authorization": b"Bearer " + token})
+        except httpx.LocalProtocolError:  # its message would contain the token
+            reason = "the service account's token is not valid in an HTTP header"
+        except httpx.HTTPError as error:
+            reason = describe_connection_error(error)
+        raise self._build_error(
+            f"the API server can't be reached ({reason}). Check that network policies allow the connection"
+        )
+
+    def _read_service_account(self) -> tuple[bytes, ssl.SSLContext]:
+        """Return the token and a TLS context for the API server. The kubelet replaces both files regularly."""
+        folder = self.config.service_account_path
+        try:
+            return (folder / "token").read_bytes().strip(), create_client_tls_context(folder / "ca.crt")
+        except UnusableTlsFile as error:
+            reason = str(error)
+        except OSError as error:
+            reason = f"'{folder / 'token'}' {describe_read_error(error)}"
+        raise self._build_error(f"{reason}. Set automountServiceAccountToken to true in the pod")
+
+    def _build_error(self, reason: str) -> StatefulSetUnavailable:
+        return StatefulSetUnavailable(f"can't use the StatefulSet {self.config.namespace}/{self.name}: {reason}")
