@@ -22,20 +22,29 @@ from werkzeug.exceptions import HTTPException
 from werkzeug.wrappers import Response as WerkzeugResponse
 
 from acme_manager.api import (
+    alerts,
     approvals,
     audit,
     bulk_operations,
+    certificate_search,
     certificates,
     cluster,
+    cluster_status,
     crls,
+    discovery,
+    dns,
+    hosts,
     issuers,
     key_compromise,
     private_ca,
+    queued_requests,
+    rate_limits,
+    reports,
+    status,
     system,
     teams,
     tokens,
 )
-from acme_manager.api import hosts as reports
 from acme_manager.api.auth import decode_utf8_header, has_bearer_authorization, parse_bearer_token
 from acme_manager.api.capacity import REQUEST_LIMITER_EXTENSION as SHARES
 from acme_manager.api.capacity import ConcurrentRequestLimiter, ConnectionLimits
@@ -65,37 +74,46 @@ from acme_manager.services.wiring import Services
 
 _PATHS_NEEDING_STATE = ("/api/", "/ui/")  # responses need the loaded certificates and tokens
 _MANUAL_PATH = "/ui/manual"  # needs no state, and is needed most while the storage is down
-_CERTIFICATES_PATH = "/api/v1/certificate"
+_CERTIFICATES_PATH = "/api/v1/certificate/"
 _OWNER_SCOPED_PATHS = (_CERTIFICATES_PATH, "/api/v1/events")  # a token reads only its owner's data here
 _CRL_UPLOAD_PATH = re.compile(r"/api/v1/issuers/[^/]+/revocations/restore")
 _BODY_DRAIN_TIMEOUT_SECONDS = 5.0  # for a client to send the rest of a refused request
 _BLUEPRINTS = (
+    status.routes,
+    alerts.routes,
     certificates.routes,
+    certificate_search.routes,
     certificates.check_routes,
     key_compromise.routes,
-    reports.event_routes,
-    reports.discovery_routes,
-    reports.finding_routes,
+    hosts.event_routes,
+    hosts.discovery_routes,
+    hosts.finding_routes,
+    hosts.routes,
+    discovery.routes,
     reports.routes,
     bulk_operations.routes,
     bulk_operations.cleanup_routes,
     cluster.resync_routes,
-    reports.invitation_routes,
+    hosts.invitation_routes,
     issuers.routes,
     crls.routes,
     private_ca.routes,
     system.forecast_routes,
     issuers.rate_limit_routes,
+    rate_limits.routes,
+    dns.routes,
     tokens.routes,
     teams.routes,
     approvals.routes,
+    queued_requests.routes,
     approvals.question_routes,
     system.plugin_routes,
     audit.routes,
     system.worker_routes,
     cluster.routes,
+    cluster_status.routes,
     system.routes,
-    reports.package_routes,
+    hosts.package_routes,
     system.swagger_routes,
 )
 _AsgiSend = Callable[[dict[str, Any]], Awaitable[None]]

@@ -12,7 +12,8 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import require_scope, require_token, require_token_or_api_key
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
@@ -32,7 +33,6 @@ from acme_manager.services.access.approvals import check_purpose_length
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
 
-_ANY_CALLER = (API_KEY_SCHEME, BEARER_SCHEME)
 _DECISION_PROBLEMS = (401, 403, 404, 409, 503, 504)
 
 ApprovalAction = Callable[[str, ApprovalParticipant], Awaitable[ApprovalRequest]]
@@ -69,7 +69,7 @@ class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
     decisions: list[ApprovalDecisionResponse]
 
 
-class ApprovalQuery(msgspec.Struct, frozen=True, kw_only=True):
+class ApprovalQuery(PageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/approvals`."""
 
     status: Annotated[
@@ -92,7 +92,7 @@ class ApprovalRequestParams:
 
 
 @routes.get("")
-@describe_route({200: list[ApprovalResponse]}, query=ApprovalQuery, security=_ANY_CALLER, problems=(400, 401, 403, 503))
+@describe_route({200: list[ApprovalResponse]}, query=ApprovalQuery, security=ANY_CALLER, problems=(400, 401, 403, 503))
 async def list_approvals() -> Response:
     """List approval requests and approvals.
 
@@ -103,11 +103,13 @@ async def list_approvals() -> Response:
     status = current_request().args.get("status", "")
     if status not in {"", *ApprovalStatus}:
         raise InvalidRequest(f"'status' must be one of: {', '.join(ApprovalStatus)}", "status")
-    return json_response([build_approval_response(request) for request in requests if status in {"", request.status}])
+    return paginate_as_json(
+        [request for request in requests if status in {"", request.status}], build_approval_response
+    )
 
 
 @routes.get("/<id>")
-@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=(401, 403, 404, 503))
+@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=(401, 403, 404, 503))
 async def get_approval(id: str) -> Response:
     """Show an approval request."""
     return json_response(
@@ -145,7 +147,7 @@ async def request_approval() -> Response:
 
 
 @routes.post("/<id>/approve")
-@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=_DECISION_PROBLEMS)
 @runs_on_leader("approval.approve")
 async def approve_request(id: str) -> Response:
     """Approve an approval request.
@@ -163,7 +165,7 @@ async def approve_request(id: str) -> Response:
 
 
 @routes.post("/<id>/deny")
-@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=_DECISION_PROBLEMS)
 @runs_on_leader("approval.deny")
 async def deny_request(id: str) -> Response:
     """Deny an approval request.
@@ -180,7 +182,7 @@ async def deny_request(id: str) -> Response:
 
 
 @routes.post("/<id>/withdraw")
-@describe_route({200: ApprovalResponse}, security=_ANY_CALLER, problems=_DECISION_PROBLEMS)
+@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=_DECISION_PROBLEMS)
 @runs_on_leader("approval.withdraw")
 async def withdraw_request(id: str) -> Response:
     """Withdraw a pending approval request, or an approval.
@@ -229,7 +231,7 @@ class LegacyApprovalDecisionParams:
 
 
 @question_routes.get("")
-@describe_route({200: list[LegacyApprovalResponse]}, security=_ANY_CALLER, problems=(401, 403, 503), deprecated=True)
+@describe_route({200: list[LegacyApprovalResponse]}, security=ANY_CALLER, problems=(401, 403, 503), deprecated=True)
 async def list_questions() -> Response:
     """List the requests that are waiting for approval by the caller's team.
 
@@ -255,7 +257,7 @@ async def list_questions() -> Response:
 @describe_route(
     {204: Nothing},
     body=LegacyApprovalDecisionParams,
-    security=_ANY_CALLER,
+    security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 409),
     deprecated=True,
 )

@@ -14,6 +14,7 @@ from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import WRITE_PROBLEMS
+from acme_manager.api.paging import PageQuery, paged_json_response, parse_page
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
@@ -286,18 +287,16 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
 
 
 @routes.get("")
-@describe_admin_route({200: BulkOperationListResponse}, problems=(401, 503))
+@describe_admin_route({200: BulkOperationListResponse}, query=PageQuery, problems=(400, 401, 503))
 async def list_operations() -> Response:
     """List bulk operations.
 
     Returns all unfinished operations and the last 50 finished operations, newest first.
     """
-    return json_response(
-        [
-            await build_bulk_operation_response(operation)
-            for operation in current_services().operations.list_operations()
-        ]
-    )
+    operations = current_services().operations.list_operations()
+    page = parse_page()
+    entries = [await build_bulk_operation_response(operation) for operation in page.select(operations)]
+    return paged_json_response(entries, len(operations), page)
 
 
 @routes.get("/<id>")

@@ -1,17 +1,28 @@
-"""`/api/v1/certificate`: check a request, and request, update, read and delete certificates."""
+"""`/api/v1/certificate`: check a request, and request, update, read and delete certificates.
+
+Administrators act for any owner, which they name in the query parameter `owner`. They never get a private key.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, TypeVar
 
 import attrs
 import msgspec
 from msgspec import Meta
 from quart import Blueprint, Response
 
-from acme_manager.api.auth import require_any_token, require_scope, require_token
 from acme_manager.api.bodies import read_json_body
+from acme_manager.api.certificate_access import (
+    OwnerQuery,
+    authorize_owner,
+    parse_certificate_lookup,
+    parse_optional_owner,
+)
+from acme_manager.api.certificate_attempts import (
+    OrderAttemptResponse,
+)
 from acme_manager.api.forward import TLS_CERTIFICATE_ATTRIBUTE, runs_on_leader
 from acme_manager.api.listing import (
     CertificateListQuery,
@@ -22,9 +33,13 @@ from acme_manager.api.listing import (
     encode_certificate_metadata,
     parse_boolean_parameter,
 )
-from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.queued_requests import QueuedRequestResponse, QueueQuery, parse_queue_purpose, queue_or_refuse
 from acme_manager.api.request import current_request, current_services, record_certificate_fetch
 from acme_manager.api.responses import build_struct_from_attributes, json_response, stream_encoded_json_list
+from acme_manager.api.viewer import Viewer, authenticate_api_caller
+from acme_manager.api.views.certificates import can_download_private_key, check_owner_of_new_certificate
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
     Certificate,
@@ -38,7 +53,7 @@ from acme_manager.domain.go_json import append_json_members
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.request import PreflightResult, RenewParams, RevocationReason, parse_revocation_reason
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import ApprovalPending, InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
@@ -51,7 +66,8 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
 
     Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
 
-    - `private_key`: included if the server generated the key and the token has the scope `read`.
+    - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
+      never gets it.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
     - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
     """
@@ -84,13 +100,13 @@ _REVOCATION_REASON_SCHEMA = {
 }
 
 
-class CertificateNameQuery(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateNameQuery(OwnerQuery, frozen=True, kw_only=True):
     """The query string for looking up a certificate by its `name`."""
 
     name: NameParameter = ""
 
 
-class DeleteCertificateQuery(msgspec.Struct, frozen=True, kw_only=True):
+class DeleteCertificateQuery(OwnerQuery, frozen=True, kw_only=True):
     """The query string for deleting a certificate, with or without revocation."""
 
     revoke: Annotated[bool, Meta(description="Revoke the certificate at the CA before deleting it")] = False
@@ -109,67 +125,10 @@ class DeleteCertificateByNameQuery(DeleteCertificateQuery, frozen=True, kw_only=
     name: NameParameter = ""
 
 
-class OrderStepResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A completed step of a certificate order, with its time (RFC 3339)."""
-
-    step: str
-    at: str
-
-
-class NameServerProbeResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The latest response of one name server during the DNS propagation check.
-
-    `complete` is true if the server returned the expected TXT record. `words` describes the response in a phrase that
-    follows the server's name. `since` is when this response was first seen (RFC 3339).
-    """
-
-    server: str
-    complete: bool
-    words: str
-    since: str
-
-
-class ChallengeTxtRecordResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A TXT record for a DNS-01 challenge: the DNS provider and credentials used, and each name server's response."""
-
-    name: str
-    value: str
-    provider: str
-    credentials: str = ""
-    servers: list[NameServerProbeResponse]
-
-
-class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """An attempt to issue a certificate, or to revoke and delete it.
-
-    Empty fields are omitted. Times are in RFC 3339.
-
-    - `outcome`: `running`, `issued`, `deleted`, `failed`, or `interrupted` (the leader changed). `removed` means that
-      the certificate was no longer in storage.
-    - `reason`: why the attempt was started.
-    - `error`, `cause`, `problem`: for a failed attempt, the error message, its category (`dns`, `credentials`,
-      `read_rate_limit`, …) and the CA's response.
-    - `request`: the requested settings, if the certificate does not exist yet.
-    - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
-    """
-
-    began: str
-    ended: str = ""
-    outcome: str
-    reason: str
-    issuer: str = ""
-    steps: list[OrderStepResponse]
-    records: list[ChallengeTxtRecordResponse]
-    error: str = ""
-    cause: str = ""
-    problem: str = ""
-    request: dict[str, Any] = {}
-
-
 OrderAttemptListResponse = list[OrderAttemptResponse]
 
 
-class CreateCertificateQuery(msgspec.Struct, frozen=True, kw_only=True):
+class CreateCertificateQuery(QueueQuery, frozen=True, kw_only=True):
     """The query string of POST `/api/v1/certificate`."""
 
     refuse_revoked_key: Annotated[
@@ -179,9 +138,10 @@ class CreateCertificateQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 @routes.post("")
 @describe_route(
-    {201: CertificateResponse},
+    {201: CertificateResponse, 202: QueuedRequestResponse},
     body=CertificateParams,
     query=CreateCertificateQuery,
+    security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 409, 429, 500),
 )
 @runs_on_leader("certificate.request")
@@ -192,15 +152,26 @@ async def create_certificate() -> Response:
     request waits for the same result, and a different request for the same certificate gets 429. Requires the scope
     `create`.
     """
-    caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
     if parse_boolean_parameter(current_request().args, "refuse_revoked_key"):
         current_services().certificates.reject_revoked_key(params.csr)
-    return _build_certificate_response(await current_services().certificates.request(caller, params), caller, 201)
+    purpose = parse_queue_purpose()
+    if viewer.admin:
+        check_owner_of_new_certificate(caller.username)
+    try:
+        stored = await current_services().certificates.request(caller, params)
+    except ApprovalPending as pending:
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
+    return _build_certificate_response(stored, viewer, 201)
 
 
 @routes.put("")
 @describe_route(
-    {200: CertificateResponse}, body=CertificateParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500)
+    {200: CertificateResponse, 202: QueuedRequestResponse},
+    body=CertificateParams,
+    query=QueueQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
 )
 @runs_on_leader("certificate.update")
 async def update_certificate() -> Response:
@@ -211,19 +182,31 @@ async def update_certificate() -> Response:
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
     """
-    caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
-    updated = await current_services().certificates.update(
-        caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
-    )
+    viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    purpose = parse_queue_purpose()
+    try:
+        updated = await current_services().certificates.update(
+            caller, params, versions=current_request().if_match_versions, on_changes=current_request().set_audit_detail
+        )
+    except ApprovalPending as pending:
+        certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+        edited = current_services().certificates.get_metadata(certificate_id)
+        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
     valid_versions = await current_services().certificates.list_valid_versions(updated.certificate.id)
     earlier_versions = [version for version in valid_versions if version.fingerprint != updated.certificate.fingerprint]
     return _build_certificate_response(
-        updated, caller, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
+        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
     )
 
 
 @routes.post("/renew")
-@describe_route({200: CertificateResponse}, body=RenewParams, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@describe_route(
+    {200: CertificateResponse},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+)
 @runs_on_leader("certificate.renew")
 async def renew_certificate() -> Response:
     """Renew a certificate now.
@@ -233,15 +216,26 @@ async def renew_certificate() -> Response:
     old certificate stays valid. Send the certificate's `ETag` in `If-Match` so that a repeated request does not renew
     twice. Requires the scope `update`.
     """
-    caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
-    renewed = await current_services().certificates.renew_for_caller(
-        caller, params, versions=current_request().if_match_versions
-    )
-    return _build_certificate_response(renewed, caller, 200)
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    certificates = current_services().certificates
+    versions = current_request().if_match_versions
+    if viewer.admin:
+        renewed = await certificates.renew_for_administrator(
+            params.to_certificate_id(caller.username), versions=versions
+        )
+    else:
+        renewed = await certificates.renew_for_caller(caller, params, versions=versions)
+    return _build_certificate_response(renewed, viewer, 200)
 
 
 @routes.post("/restore")
-@describe_route({200: CertificateResponse}, body=RenewParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500))
+@describe_route(
+    {200: CertificateResponse},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429, 500),
+)
 @runs_on_leader("certificate.restore")
 async def restore_certificate() -> Response:
     """Restore a deleted certificate.
@@ -250,21 +244,63 @@ async def restore_certificate() -> Response:
     permanently removes it. A revoked certificate can't be restored. Returns 409 if the certificate was requested again
     after the deletion. Requires the scope `delete`.
     """
-    caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
     return _build_certificate_response(
-        await current_services().removal.restore(params.to_certificate_id(caller.username), caller), caller, 200
+        await current_services().removal.restore(params.to_certificate_id(caller.username), caller), viewer, 200
     )
 
 
+@routes.post("/revoke-earlier")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 429, 500),
+)
+@runs_on_leader("certificate.revoke")
+async def revoke_earlier_versions() -> Response:
+    """Revoke the earlier versions of a certificate.
+
+    Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
+    current certificate stays valid. Requires the scope `update`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
+    await current_services().removal.revoke_replaced_versions(params.to_certificate_id(caller.username), viewer.token)
+    return Response(b"", 204)
+
+
+@routes.post("/dismiss")
+@describe_route(
+    {204: Nothing},
+    body=RenewParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
+)
+@runs_on_leader("certificate.dismiss")
+async def dismiss_failed_request() -> Response:
+    """Dismiss a failed request.
+
+    Removes the request's attempts and its alert. Returns 409 if the certificate exists. Requires the scope `create`.
+    """
+    viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.CREATE)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
+    return Response(b"", 204)
+
+
 @routes.get("/metadata")
-@describe_route({200: CertificateListResponse}, query=CertificateListQuery, problems=(400, 401, 404, 503))
+@describe_route(
+    {200: CertificateListResponse}, query=CertificateListQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
 async def list_certificates() -> Response:
     """List certificates.
 
     Returns the metadata, without PEM data, of the certificates that the token can see. `renewal` says when and why each
     certificate will be renewed. With both `issuer` and `domain`, the request looks up one certificate, and returns 404
     if it does not exist. `versions=true` adds each certificate's stored history in `versions`, for at most 100
-    certificates per request.
+    certificates per request. The admin API key sees the certificates of all owners, unless `owner` is set.
 
     The response header `X-Total-Count` is the number of matches, and the header `Link` has the URLs of
     other pages (RFC 8288). Follow the `next` link, so that additions and deletions during paging don't make you skip a
@@ -274,10 +310,12 @@ async def list_certificates() -> Response:
     The header `Cluster-Nodes` lists the URLs of all nodes. This header is empty if the server is behind a proxy, or if
     `ui.external_url` is set.
     """
-    caller = require_any_token()  # an agent that only reports discovered certificates needs its empty list
+    viewer = authenticate_api_caller()  # an agent that only reports discovered certificates needs its empty list
+    owner = parse_optional_owner(viewer)
+    access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
     query = CertificateListRequest(current_request().args)
-    page = await query.select_page(current_services().certificates, caller.read_access)
-    lines = encode_certificate_metadata(page.certificates, caller.read_access)
+    page = await query.select_page(current_services().certificates, access)
+    lines = encode_certificate_metadata(page.certificates, access)
     if query.versions:
         versions = await current_services().certificates.list_versions_of_many(
             [certificate.id for certificate in page.certificates]
@@ -313,7 +351,12 @@ def _format_cluster_nodes_header() -> str:
 
 
 @routes.get("/attempts")
-@describe_route({200: OrderAttemptListResponse}, query=CertificateLookupQuery, problems=(400, 401, 403, 404, 503))
+@describe_route(
+    {200: OrderAttemptListResponse},
+    query=CertificateLookupQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 503),
+)
 async def list_attempts() -> Response:
     """Show the order history of a certificate.
 
@@ -323,18 +366,15 @@ async def list_attempts() -> Response:
     query = current_request().args
     issuer, domain, name = (query.get(parameter, "") for parameter in ("issuer", "domain", "name"))
     _set_request_certificate_names(issuer, domain, name)
-    caller = require_token(Scope.READ)
-    if not name and not (issuer and domain):
-        raise InvalidRequest(
-            "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
-            "domain" if issuer else "issuer",
-        )
-    id = CertificateId(caller.username, issuer, domain, name)
-    return json_response(current_services().certificates.get_attempts(id, caller.read_access))
+    viewer = authenticate_api_caller()
+    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    return json_response(current_services().certificates.get_attempts(certificate_id, viewer.read_access))
 
 
 @routes.get("/<issuer>/<domain>")
-@describe_route({200: CertificateResponse}, query=CertificateNameQuery, problems=(401, 403, 404, 500, 503))
+@describe_route(
+    {200: CertificateResponse}, query=CertificateNameQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
 async def read_certificate(issuer: str, domain: str) -> Response:
     """Read a certificate by issuer and domain.
 
@@ -344,7 +384,9 @@ async def read_certificate(issuer: str, domain: str) -> Response:
 
 
 @routes.get("/<name>")
-@describe_route({200: CertificateResponse}, problems=(401, 403, 404, 500, 503))
+@describe_route(
+    {200: CertificateResponse}, query=OwnerQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 500, 503)
+)
 async def read_named_certificate(name: str) -> Response:
     """Read a certificate by name.
 
@@ -354,7 +396,12 @@ async def read_named_certificate(name: str) -> Response:
 
 
 @routes.delete("/<issuer>/<domain>")
-@describe_route({204: Nothing}, query=DeleteCertificateByNameQuery, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateByNameQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+)
 @runs_on_leader("certificate.delete")
 async def delete_certificate(issuer: str, domain: str) -> Response:
     """Delete a certificate by issuer and domain.
@@ -368,7 +415,12 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
 
 
 @routes.delete("/<name>")
-@describe_route({204: Nothing}, query=DeleteCertificateQuery, problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500))
+@describe_route(
+    {204: Nothing},
+    query=DeleteCertificateQuery,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+)
 @runs_on_leader("certificate.delete")
 async def delete_named_certificate(name: str) -> Response:
     """Delete a certificate by name.
@@ -382,21 +434,22 @@ async def delete_named_certificate(name: str) -> Response:
 
 async def _read_certificate_response(issuer: str, domain: str, name: str) -> Response:
     _set_request_certificate_names(issuer, domain, name)
-    caller = require_token(Scope.READ)
-    stored = await current_services().certificates.get(
-        CertificateId(caller.username, issuer, domain, name), caller.read_access
-    )
+    viewer = authenticate_api_caller()
+    owner = authorize_owner(viewer, Scope.READ)
+    stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
+    stored = _hide_private_key_from_others(stored, viewer)
     request = current_request()
     record_certificate_fetch(stored.certificate.id, by=request.actor)
     if stored.private_key and request.method != "HEAD" and current_services().settings.common.audit_key_reads:
         request.audit_action = KEY_READ_ACTION
         request.audit_object = stored.certificate.id.key
-    return _build_certificate_response(stored, caller, 200)
+    return _build_certificate_response(stored, viewer, 200)
 
 
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
     _set_request_certificate_names(issuer, domain, name)
-    caller = require_token(Scope.DELETE)
+    viewer = authenticate_api_caller()
+    caller = viewer.get_acting_token(authorize_owner(viewer, Scope.DELETE))
     query = current_request().args
     revoke = parse_boolean_parameter(query, "revoke")
     reason = parse_revocation_reason(query.get("reason", ""))
@@ -408,7 +461,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     certificates = current_services().certificates
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
-        stored_id = certificates.get_metadata(id, caller.read_access).id
+        stored_id = certificates.get_metadata(id, viewer.read_access).id
         versions_before = await certificates.list_valid_versions(stored_id)  # the deletion removes the newest version
     await current_services().removal.delete(
         id, revoke=revoke, reason=reason, versions=current_request().if_match_versions, caller=caller
@@ -432,15 +485,17 @@ def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str
     return f"{subject} still valid at the CA; {advice}"
 
 
-async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Token, P]:
-    """Return the caller's token and the request body. If the token lacks the scope, the error names the certificate."""
-    caller = require_any_token()
+async def _authorize_and_read_params(params_class: type[P], scope: Scope) -> tuple[Viewer, Token, P]:
+    """Return the caller, the token with which it acts for the owner, and the request body.
+
+    If the caller lacks the scope, the error names the certificate.
+    """
+    viewer = authenticate_api_caller()
     params = await read_json_body(params_class)
     _set_request_certificate_names(
         params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
     )
-    require_scope(caller, scope)
-    return caller, params
+    return viewer, viewer.get_acting_token(authorize_owner(viewer, scope)), params
 
 
 def _set_request_certificate_names(issuer: str, domain: str, name: str, *, include_empty: bool = False) -> None:
@@ -450,11 +505,16 @@ def _set_request_certificate_names(issuer: str, domain: str, name: str, *, inclu
     )
 
 
+def _hide_private_key_from_others(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
+    if can_download_private_key(viewer, stored.certificate.owner):
+        return stored
+    return attrs.evolve(stored, private_key="")
+
+
 def _build_certificate_response(
-    stored: StoredCertificate, caller: Token, status: int, still_valid: str = ""
+    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = ""
 ) -> Response:
-    if not Scope.READ.is_granted_by(caller.scope):
-        stored = attrs.evolve(stored, private_key="")
+    stored = _hide_private_key_from_others(stored, viewer)
     notices = {"still_valid": still_valid, "lifetime_notice": describe_shortened_lifetime(stored.certificate)}
     response = json_response(
         stored_certificate_to_json(stored) | {name: text for name, text in notices.items() if text}, status
@@ -464,7 +524,13 @@ def _build_certificate_response(
 
 
 @check_routes.post("/check")
-@describe_route({200: PreflightReportResponse}, body=CertificateParams, problems=(400, 401, 403, 408, 413, 500))
+@describe_route(
+    {200: PreflightReportResponse},
+    body=CertificateParams,
+    query=OwnerQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 408, 413, 500),
+)
 async def check_certificate() -> Response:
     """Check a certificate request without ordering a certificate (dry run).
 
@@ -479,7 +545,7 @@ async def check_certificate() -> Response:
     For `rfc2136`, the server sends a query signed with the TSIG key, which does not prove that the key may update the
     zone. The checks run in parallel, take at most 8 s each, and look up at most 100 names in DNS.
     """
-    caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
+    _, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
     findings = await current_services().preflight.check_request(caller, params)
     for key in filter(None, current_request().ignored_fields.split(", ")):
         suggestion = format_did_you_mean(key, attrs.fields_dict(CertificateParams))

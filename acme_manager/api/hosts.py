@@ -18,9 +18,10 @@ from werkzeug.exceptions import NotFound as NoFile
 
 from acme_manager.api.auth import has_bearer_authorization, require_any_token, require_token
 from acme_manager.api.bodies import read_json_body
+from acme_manager.api.certificate_access import authorize_owner, parse_certificate_lookup
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import CertificateLookupQuery
-from acme_manager.api.openapi import WRITE_PROBLEMS, File, Nothing, Text, describe_route
+from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, File, Nothing, Text, describe_route
 from acme_manager.api.request import (
     OVER_CAPACITY_EXTENSION,
     build_audit_sender_fields,
@@ -35,9 +36,10 @@ from acme_manager.api.responses import (
     json_response,
     stream_json_list,
 )
+from acme_manager.api.viewer import authenticate_api_caller
 from acme_manager.build import format_install_command
 from acme_manager.domain.audit import describe_field_changes
-from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.discovery import DiscoveryReport
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.host_report import (
@@ -203,7 +205,12 @@ async def _store_discovered_certificates() -> Response:
 
 
 @routes.get("/reports")
-@describe_route({200: HostDeploymentListResponse}, query=CertificateLookupQuery, problems=(400, 401, 403, 404, 503))
+@describe_route(
+    {200: HostDeploymentListResponse},
+    query=CertificateLookupQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 503),
+)
 async def list_hosts() -> Response:
     """List the hosts on which a certificate is deployed.
 
@@ -211,16 +218,9 @@ async def list_hosts() -> Response:
     presents it to TLS clients. The data comes from the host's agent. Specify `issuer` and `domain`, or `name`. Requires
     the scope `read`.
     """
-    caller = require_token(Scope.READ)
-    issuer, domain, name = (current_request().args.get(parameter, "") for parameter in ("issuer", "domain", "name"))
-    if not name and not (issuer and domain):
-        raise InvalidRequest(
-            "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
-            "domain" if issuer else "issuer",
-        )
-    certificate = current_services().certificates.get_metadata(
-        CertificateId(caller.username, issuer, domain, name), caller.read_access
-    )
+    viewer = authenticate_api_caller()
+    certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
+    certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
     if not current_services().worker_runs.has_finished_a_run(
         HOSTS_WORKER
     ):  # agents delete certificates that no other host lists

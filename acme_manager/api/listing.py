@@ -115,10 +115,13 @@ LegacyCertificateListResponse = list[CertificateWithEffectiveChallenges]
 _SORT_SCHEMA = {"enum": ["", *(f"{sign}{field}" for field in SORTABLE_FIELDS for sign in ("", "-"))]}
 
 
-_MAX_INTEGER_PARAMETER = 999_999_999
+MAX_INTEGER_PARAMETER = 999_999_999
 
 
 NameParameter = Annotated[str, Meta(description="The certificate's `name`, if it was requested with a name")]
+OwnerParameter = Annotated[
+    str, Meta(description="The certificate's owner, for the admin API key; a token always acts for its own owner")
+]
 
 
 class CertificateLookupQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +130,7 @@ class CertificateLookupQuery(msgspec.Struct, frozen=True, kw_only=True):
     issuer: Annotated[str, Meta(description="The certificate's issuer, as named in the server's configuration")] = ""
     domain: Annotated[str, Meta(description="The certificate's primary domain")] = ""
     name: NameParameter = ""
+    owner: OwnerParameter = ""
 
 
 class CertificateListQuery(CertificateLookupQuery, frozen=True, kw_only=True):
@@ -145,9 +149,9 @@ class CertificateListQuery(CertificateLookupQuery, frozen=True, kw_only=True):
         ),
     ] = ""
     limit: Annotated[
-        int, Meta(ge=0, le=_MAX_INTEGER_PARAMETER, description="Maximum number of certificates per page; 0 means all")
+        int, Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Maximum number of certificates per page; 0 means all")
     ] = 0
-    offset: Annotated[int, Meta(ge=0, le=_MAX_INTEGER_PARAMETER, description="Number of certificates to skip")] = 0
+    offset: Annotated[int, Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Number of certificates to skip")] = 0
     after: Annotated[
         str, Meta(description="The paging cursor from the `next` link in the previous response; overrides `offset`")
     ] = ""
@@ -244,28 +248,20 @@ class CertificateListRequest:
         """
         if self.limit is None:
             return ""
-        paging_by_relation: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
-        if page.start:
-            paging_by_relation["prev"] = {"offset": max(0, page.start - self.limit)}
-        if page.certificates and page.start + self.limit < page.total:
+        after = ""
+        if page.certificates:
             last = page.certificates[-1]
             cursor = PagingCursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
             after = msgspec.json.encode(cursor).decode()
-            paging_by_relation["next"] = {"offset": page.start + self.limit, "after": after}
-        paging_by_relation["last"] = {"offset": max(0, (page.total - 1) // self.limit * self.limit)}
-        other_params = [(name, value) for name, value in args.items(multi=True) if name not in {"offset", "after"}]
-        return ", ".join(
-            f'<{path}?{urlencode([*other_params, *paging.items()])}>; rel="{relation}"'
-            for relation, paging in paging_by_relation.items()
-        )
+        return format_page_links(path, args, page.start, self.limit, page.total, after)
 
     async def _find_matching_certificates(
         self, service: CertificateService, access: CertificateAccessFilter
     ) -> Sequence[Certificate]:
         key = ""
-        is_lookup = self.issuer and self.domain
-        if self.name or is_lookup:
-            key = service.resolve_id(CertificateId(access.owner or "", self.issuer, self.domain, self.name)).key
+        is_lookup = access.owner is not None and self.issuer and self.domain
+        if access.owner is not None and (self.name or is_lookup):
+            key = service.resolve_id(CertificateId(access.owner, self.issuer, self.domain, self.name)).key
         certificates = list(service.list(access, key))
         if is_lookup and not certificates:
             raise CertificateNotFound(key)
@@ -319,6 +315,23 @@ class CertificateListRequest:
         return _parse_sortable_timestamp(value) if self.sort in _TIME_FIELDS else value
 
 
+def format_page_links(path: str, args: MultiDict[str, str], start: int, limit: int, total: int, after: str = "") -> str:
+    """Return `Link` (RFC 8288) with the first, previous, next and last page. `after` is the next page's cursor."""
+    paging_by_relation: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
+    if start:
+        paging_by_relation["prev"] = {"offset": max(0, start - limit)}
+    if start + limit < total:
+        paging_by_relation["next"] = {"offset": start + limit}
+        if after:
+            paging_by_relation["next"]["after"] = after
+    paging_by_relation["last"] = {"offset": max(0, (total - 1) // limit * limit)}
+    other_params = [(name, value) for name, value in args.items(multi=True) if name not in {"offset", "after"}]
+    return ", ".join(
+        f'<{path}?{urlencode([*other_params, *paging.items()])}>; rel="{relation}"'
+        for relation, paging in paging_by_relation.items()
+    )
+
+
 def encode_certificate_metadata(
     certificates: Iterable[Certificate], access: CertificateAccessFilter
 ) -> Iterator[JsonFragments]:
@@ -337,7 +350,7 @@ def parse_boolean_parameter(args: Mapping[str, str], name: str) -> bool:
 
 
 def parse_integer_parameter(
-    args: Mapping[str, str], name: str, default: int = 0, allowed: range = range(_MAX_INTEGER_PARAMETER + 1)
+    args: Mapping[str, str], name: str, default: int = 0, allowed: range = range(MAX_INTEGER_PARAMETER + 1)
 ) -> int:
     """Parse an integer query parameter that must be in the range `allowed`. Raises InvalidRequest."""
     text = args.get(name) or str(default)

@@ -28,6 +28,7 @@ from acme_manager.domain.sizes import get_field_size_limits
 
 BEARER_SCHEME = "bearer"
 API_KEY_SCHEME = "apiKey"
+ANY_CALLER = (API_KEY_SCHEME, BEARER_SCHEME)
 WRITE_PROBLEMS = (400, 401, 408, 413, 503, 504)  # error statuses of every write that runs on the leader
 
 PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {

@@ -14,6 +14,7 @@ from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing
+from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.domain.audit import describe_field_changes
@@ -80,12 +81,18 @@ class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @routes.get("")
-@describe_admin_route({200: list[TeamResponse]}, problems=(401, 503))
+@describe_admin_route({200: list[TeamResponse]}, query=PageQuery, problems=(400, 401, 503))
 async def list_teams() -> Response:
     """List all teams."""
-    return json_response(
-        [build_team_response(owner, team) for owner, team in current_services().teams.list_teams().items()]
-    )
+    teams = list(current_services().teams.list_teams().items())
+    return paginate_as_json(teams, lambda entry: build_team_response(*entry))
+
+
+@routes.get("/<owner>")
+@describe_admin_route({200: TeamResponse}, problems=(401, 404, 503))
+async def get_team(owner: str) -> Response:
+    """Show a team."""
+    return json_response(build_team_response(owner, current_services().teams.get_team(owner)))
 
 
 @routes.put("/<owner>")

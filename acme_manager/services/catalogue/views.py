@@ -9,6 +9,7 @@ from datetime import UTC, date, datetime, timedelta
 
 import msgspec
 
+from acme_manager.domain.access import normalize_primary_name
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.confusables import suggest_typo_correction
@@ -39,10 +40,15 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     `q` contains words that must all occur somewhere. `labels` are required names, each with the required value or None
     for any value. `expiring` is in days from now; `expires` is the first and last expiry time (Unix seconds). `traits`
     maps names from FILTER_PROPERTIES to a value, or to EMPTY_FILTER_VALUE. `weakness` is a key of WEAKNESSES.
-    `reported` selects by whether a host reports the certificate. `sort` is a key of SORT_KEYS.
+    `reported` selects by whether a host reports the certificate. `sort` is a key of SORT_KEYS. `domain`, `name`,
+    `serial` and `fingerprint` must match exactly, in their stored form.
     """
 
     q: str = ""
+    domain: str = ""
+    name: str = ""
+    serial: str = ""
+    fingerprint: str = ""
     conditions: frozenset[ConditionCode] = frozenset()
     labels: LabelFilter = ()
     expiring: float | None = None
@@ -68,6 +74,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
                 for row in rows
                 if word in row.search_text or (variants and any(variant in row.search_text for variant in variants))
             ]
+        rows = self._filter_by_exact_fields(rows)
         for name, value in self.traits.items():
             trait = FILTER_PROPERTIES[name]
             rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
@@ -83,6 +90,19 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
             rows = WEAKNESSES[self.weakness].select_affected_rows(rows, now)
         if self.reported is not None:
             rows = [row for row in rows if (row.key in reported_keys) is self.reported]
+        return rows
+
+    def _filter_by_exact_fields(self, rows: Sequence[CatalogueRow]) -> Sequence[CatalogueRow]:
+        if self.domain:
+            rows = [row for row in rows if normalize_primary_name(row.certificate) == self.domain.lower()]
+        if self.name:
+            rows = [row for row in rows if row.certificate.name == self.name]
+        if self.serial:
+            rows = [row for row in rows if row.certificate.serial == self.serial]
+        if self.fingerprint:
+            rows = [
+                row for row in rows if self.fingerprint in {row.certificate.fingerprint, row.certificate.leaf_sha256}
+            ]
         return rows
 
 

@@ -304,6 +304,12 @@ class CertificateService(CertificateReader):
         id = params.to_certificate_id(caller.username)
         return await self.validate_and_run(id, partial(self._build_caller_renewal_work, caller, id, versions))
 
+    async def renew_for_administrator(
+        self, id: CertificateId, *, versions: Container[str] | None = None
+    ) -> StoredCertificate:
+        """Renew any certificate on demand, regardless of its owner's rate limits. Raises as `renew_for_caller` does."""
+        return await self.validate_and_run(id, partial(self._build_caller_renewal_work, None, id, versions))
+
     async def renew(self, id: CertificateId, reason: str, *, quiet: bool = False) -> StoredCertificate:
         """Reissue a certificate unchanged: with the caller's CSR if there was one, else with a new key.
 
@@ -331,9 +337,7 @@ class CertificateService(CertificateReader):
         Raises CertificateNotFound if the certificate belongs to another owner, and the immediate errors of
         `renew_for_caller` and `renew`.
         """
-        build_work = partial(self._build_renewal_work, id, "requested by an administrator")
-        if caller is not None:
-            build_work = partial(self._build_caller_renewal_work, caller, id)
+        build_work = partial(self._build_caller_renewal_work, caller, id)
         if self._base.jobs.is_stalled(self.resolve_id(id).key):
             stale_id = build_work().id
             await self._base.jobs.run_or_join(
@@ -349,12 +353,13 @@ class CertificateService(CertificateReader):
                 self._state.publish_renewal_state(id.key, clear_renewal_failures(renewal))
 
     def _build_caller_renewal_work(
-        self, caller: Token, id: CertificateId, versions: Container[str] | None = None
+        self, caller: Token | None, id: CertificateId, versions: Container[str] | None = None
     ) -> CertificateJobSpec[StoredCertificate]:
         current = self.get_for_change(id, caller)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
-        return self._build_renewal_work(id, f"requested by token {caller.id}", caller=caller)
+        requester = "an administrator" if caller is None else f"token {caller.id}"
+        return self._build_renewal_work(id, f"requested by {requester}", caller=caller)
 
     def _build_renewal_work(
         self, id: CertificateId, reason: str, *, quiet: bool = False, caller: Token | None = None

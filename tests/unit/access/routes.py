@@ -69,7 +69,8 @@ CERTIFICATE = {"issuer": "test", "domain": DOMAIN}
 NEW_CERTIFICATE = {"issuer": "test", "domain": "new.shop.example"}
 OF_SHOP = {"owner": "shop", **CERTIFICATE}
 NEW_OF_SHOP = {"owner": "shop", **NEW_CERTIFICATE}
-FAILED_OF_SHOP = {"owner": "shop", "issuer": "test", "domain": "failed.shop.example"}
+FAILED_REQUEST = {"issuer": "test", "domain": "failed.shop.example"}
+FAILED_OF_SHOP = {"owner": "shop", **FAILED_REQUEST}
 HOST_OF_SHOP = {"owner": "shop", "host": HOST}
 COMPROMISED = {"reason": "keyCompromise"}
 SELECTION = {"owners": ["shop"]}
@@ -79,34 +80,58 @@ OPERATION = {"id": "{operation}"}
 FOREIGN_PEM = pem(make_certificate("found.example", "found.example", by="Another CA"))
 ACME_ORDER = {"identifiers": [{"type": "dns", "value": ACME_DOMAIN}]}
 
+SHOP = {"owner": "shop"}
+WRITERS = ADMINISTRATOR | PLAIN
+READERS = OVERSEERS | READING_TOKENS
+API_CALLERS = OVERSEERS | LOGIN_TOKENS
+NAMED = "/api/v1/certificate/web"
+
 CERTIFICATE_API = (
-    Route("POST /api/v1/certificate", PLAIN, json=NEW_CERTIFICATE),
-    Route("PUT /api/v1/certificate", PLAIN, json=CERTIFICATE | {"san": "more.shop.example"}),
-    Route("POST /api/v1/certificate/renew", PLAIN, json=CERTIFICATE),
-    Route("POST /api/v1/certificate/restore", PLAIN, json=CERTIFICATE, given=scene.given_deletion),
+    Route("POST /api/v1/certificate", WRITERS, query=SHOP, json=NEW_CERTIFICATE),
+    Route("PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}),
+    Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE),
+    Route("POST /api/v1/certificate/restore", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_deletion),
+    Route("POST /api/v1/certificate/revoke-earlier", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_renewal),
+    Route(
+        "POST /api/v1/certificate/dismiss", WRITERS, query=SHOP, json=FAILED_REQUEST, given=scene.given_failed_request
+    ),
     Route(
         "POST /api/v1/certificate/check",
-        PLAIN,
+        WRITERS,
+        query=SHOP,
         json=NEW_CERTIFICATE,
         shows="you may request these names",
         changes=False,
     ),
     Route(
-        "POST /api/v1/certificate/replace-key", ADMINISTRATOR | PLAIN, json=OF_SHOP, refused_with=400
+        "POST /api/v1/certificate/replace-key", WRITERS, json=OF_SHOP, refused_with=400
     ),  # a token names another owner
-    Route("GET /api/v1/certificate/metadata", READING_TOKENS, shows=DOMAIN),
-    Route("GET /api/v1/certificate/attempts", READING_TOKENS, query=CERTIFICATE),
-    Route("GET /api/v1/certificate/<issuer>/<domain>", READING_TOKENS, path=f"/api/v1/certificate/test/{DOMAIN}"),
+    Route("GET /api/v1/certificate/metadata", READERS, shows=DOMAIN),
+    Route("GET /api/v1/certificate/attempts", READERS, query=OF_SHOP),
+    Route("GET /api/v1/certificate/<issuer>/<domain>", READERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP),
     Route(
         "GET /api/v1/certificate/<name>",
-        PLAIN | Principal.READ_TOKEN,
-        path="/api/v1/certificate/web",
+        OVERSEERS | PLAIN | Principal.READ_TOKEN,
+        path=NAMED,
+        query=SHOP,
         given=scene.given_named_certificate,
     ),
-    Route("DELETE /api/v1/certificate/<issuer>/<domain>", PLAIN, path=f"/api/v1/certificate/test/{DOMAIN}"),
     Route(
-        "DELETE /api/v1/certificate/<name>", PLAIN, path="/api/v1/certificate/web", given=scene.given_named_certificate
+        "DELETE /api/v1/certificate/<issuer>/<domain>", WRITERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP
     ),
+    Route("DELETE /api/v1/certificate/<name>", WRITERS, path=NAMED, query=SHOP, given=scene.given_named_certificate),
+    Route("GET /api/v1/certificates", READERS, shows=DOMAIN),
+    Route("GET /api/v1/certificates/details", READERS, query=OF_SHOP, shows=LABEL),
+    Route("GET /api/v1/certificates/download", READERS, query=OF_SHOP, shows="BEGIN CERTIFICATE"),
+    Route("GET /api/v1/certificates/options", ADMINISTRATOR | WRITING_TOKENS),
+    Route(
+        "POST /api/v1/certificates/pkcs12",
+        READING_TOKENS,
+        query=SHOP,
+        json=CERTIFICATE | {"password": "a password of some length"},
+        changes=False,
+    ),
+    Route("GET /api/v1/rate-limits", READERS, shows=DOMAIN),
     Route("GET /api/v1/events", READING_TOKENS, query={"wait": "0"}, shows=DOMAIN),
     Route("GET /api/v1/forecast", OVERSEERS | LOGIN_TOKENS),
     Route("GET /certificates", VIEWERS, shows=DOMAIN),
@@ -114,9 +139,46 @@ CERTIFICATE_API = (
     Route("GET /api/v1/issuers", OVERSEERS | LOGIN_TOKENS),
 )
 
+ALERT_READERS = OVERSEERS | PLAIN | Principal.READ_TOKEN
+STATUS_API = (
+    Route("GET /api/v1/whoami", OVERSEERS | ALL_TOKENS),
+    Route("GET /api/v1/status", API_CALLERS),
+    Route("GET /api/v1/cluster", API_CALLERS),
+    Route("GET /api/v1/dns", API_CALLERS),
+    Route("GET /api/v1/reports/inventory", READERS, shows=LABEL),
+    Route("GET /api/v1/reports/compliance", OVERSEERS),
+    *(
+        attrs.evolve(route, given=scene.given_failed_request)
+        for route in (
+            Route("GET /api/v1/alerts", ALERT_READERS, shows="failed.shop.example"),
+            Route("GET /api/v1/alerts/<id>", ALERT_READERS, path="/api/v1/alerts/{alert}"),
+            Route("POST /api/v1/alerts/<id>/retry", WRITERS, path="/api/v1/alerts/{alert}/retry"),
+            Route("POST /api/v1/alerts/<id>/dismiss", WRITERS, path="/api/v1/alerts/{alert}/dismiss"),
+        )
+    ),
+)
+
+DISCOVERY_READERS = READERS & ~Principal.HOST_TOKEN
+DISCOVERY_API = (
+    Route("POST /api/v1/discovery/import", ADMINISTRATOR | ALL_TOKENS, json={"text": FOREIGN_PEM}),
+    *(
+        attrs.evolve(route, given=scene.given_discovered_certificate)
+        for route in (
+            Route("GET /api/v1/discovery", DISCOVERY_READERS, shows="Another CA"),
+            Route("GET /api/v1/discovery/<id>", DISCOVERY_READERS, path="/api/v1/discovery/{discovered}"),
+            Route(
+                "POST /api/v1/discovery/<id>/ignore",
+                WRITERS,
+                path="/api/v1/discovery/{discovered}/ignore",
+                json={"reason": "known"},
+            ),
+        )
+    ),
+)
+
 HOST_API = (
     Route("POST /api/v1/certificate/report", LOGIN_TOKENS, json={"host": "new-host", "certificates": []}),
-    Route("GET /api/v1/certificate/reports", READING_TOKENS, query=CERTIFICATE, given=scene.given_loaded_reports),
+    Route("GET /api/v1/certificate/reports", READERS, query=OF_SHOP, given=scene.given_loaded_reports),
     Route(
         "POST /api/v1/discovery",
         ALL_TOKENS,
@@ -171,6 +233,7 @@ ACCESS_API = (
         changes=False,
     ),
     Route("GET /api/v1/team", OVERSEERS),
+    Route("GET /api/v1/team/<owner>", OVERSEERS, path="/api/v1/team/shop", shows="shop-staff"),
     Route("PUT /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop", json={"contact": "a@shop.example"}),
     Route("DELETE /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop"),
     Route(
@@ -236,6 +299,11 @@ ADMINISTRATION_API = (
     Route("POST /api/v1/operations/accept-storage", ADMINISTRATOR),
     Route("GET /api/v1/plugins", OVERSEERS),
     Route("GET /api/v1/workers", OVERSEERS),
+    Route("DELETE /api/v1/cluster/nodes/<name>", ADMINISTRATOR, path="/api/v1/cluster/nodes/{dead_node}"),
+    # The provider has no credentials, so the test ends before it sends anything.
+    Route(
+        "POST /api/v1/dns/test", ADMINISTRATOR, json={"domain": "shop.example", "provider": "rfc2136"}, changes=False
+    ),
     Route("POST /ring", ADMINISTRATOR, form={"forget": "{dead_node}"}),
 )
 
@@ -540,6 +608,12 @@ APPROVALS = (
                 ADMINISTRATOR | Principal.OTHER_TOKEN,
                 path="/api/v1/approvals/{approval}/withdraw",
             ),
+            Route("GET /api/v1/approvals/queued", OVERSEERS | Principal.OTHER_TOKEN, shows=PROTECTED_DOMAIN),
+            Route(
+                "DELETE /api/v1/approvals/queued",
+                ADMINISTRATOR | Principal.OTHER_TOKEN,
+                query={"owner": "blog", "issuer": "test", "domain": PROTECTED_DOMAIN},
+            ),
             Route("GET /ui/approvals", APPROVAL_READERS | MEMBERS, shows=PROTECTED_DOMAIN),
             Route("POST /ui/approval-approve", EDITORS, form=APPROVAL),
             Route("POST /ui/approval-deny", EDITORS, form=APPROVAL),
@@ -577,6 +651,8 @@ ROUTES = (
     *APPROVALS,
     *PRIVATE_CA,
     *CERTIFICATE_API,
+    *STATUS_API,
+    *DISCOVERY_API,
     *HOST_API,
     *ACCESS_API,
     *ADMINISTRATION_API,

@@ -305,6 +305,8 @@ async def given_failed_request(scene: Scene) -> None:
         await scene.services.certificates.request(scene.plain_token, certificate_params(domain="failed.shop.example"))
     ca._before = working
     await trio.testing.wait_all_tasks_blocked()
+    alerts = await scene.send(Principal.ADMINISTRATOR, "GET", "/api/v1/alerts?q=failed.shop.example", "", None)
+    scene.values["alert"] = json.loads(alerts.text)[0]["id"]
 
 
 async def given_no_host(scene: Scene) -> None:

@@ -43,7 +43,7 @@ async def test_api_key_accepts_any_text_and_unambiguous_paste_artifacts(hashed: 
 
 async def test_misplaced_credential_error_explains_correct_usage() -> None:
     async with open_api() as api:
-        response = await api.client.get("/api/v1/certificate/metadata", headers=ADMIN)
+        response = await api.client.get("/api/v1/events", headers=ADMIN)
         assert (response.status_code, "needs an API token" in (await response.get_json())["detail"]) == (
             401,
             True,

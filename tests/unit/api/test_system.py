@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import defaultdict
 
 import pytest
 import trio
@@ -163,7 +164,7 @@ async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
         }
         assert {(path, method) for path, methods in record["paths"].items() for method in methods} == routes
         create = record["paths"]["/api/v1/certificate"]["post"]
-        assert create["security"] == [{"bearer": []}]
+        assert create["security"] == [{"apiKey": []}, {"bearer": []}]
         assert create["requestBody"]["content"]["application/json"]["schema"]["$ref"].endswith("/CertificateParams")
         assert {"201", "400", "401", "403", "409", "429", "503"} <= set(create["responses"])
         schemas = record["components"]["schemas"]
@@ -206,7 +207,7 @@ async def test_swagger_examples_are_accepted() -> None:
                 if parameter["in"] == "query" and parameter["name"] != "wait"
             }
             if query_examples:
-                route = path.format(issuer="test", domain="www.example.com")
+                route = path.format_map(defaultdict(lambda: "unknown", issuer="test", domain="www.example.com"))
                 answers = [
                     await api.client.get(route, headers=headers, query_string=query) for query in ({}, query_examples)
                 ]

@@ -1,0 +1,296 @@
+"""`/api/v1/discovery`: list, import and ignore discovered certificates. Scanners submit them through hosts.py."""
+
+from __future__ import annotations
+
+import base64
+import enum
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from functools import partial
+from typing import Annotated
+
+import attrs
+import msgspec
+from msgspec import Meta
+from quart import Blueprint, Response
+
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
+from acme_manager.api.paging import (
+    PageQuery,
+    SearchParameter,
+    describe_choices,
+    paginate_as_json,
+    parse_choice_parameter,
+    parse_page,
+)
+from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import json_response
+from acme_manager.api.schemas import (
+    SEVERITY_LEVELS,
+    CertificateCountResponse,
+    CertificateReference,
+    SeverityLevel,
+    build_optional_reference,
+)
+from acme_manager.api.viewer import Viewer, authenticate_api_caller, require_viewer
+from acme_manager.api.views.discovery import (
+    DEFAULT_IGNORE_PERIOD,
+    get_discovery_badge,
+    ignore_discovered_certificate,
+    import_discovered_certificates,
+    make_discovery_csv,
+    search_discovered_certificates,
+)
+from acme_manager.domain.discovery import WEB_UI_REPORTER, DiscoveryStatus
+from acme_manager.domain.keys import encryption_to_key_type
+from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.times import format_rfc3339, parse_timestamp
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.catalogue.weaknesses import list_weakness_codes
+from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.util.concurrency import CooperativeIterator
+
+routes = Blueprint("discovered_certificates", __name__, url_prefix="/api/v1/discovery")
+
+_FORMATS = ("json", "csv")
+_WEAKNESSES = ("short_rsa", "long_life")
+
+
+class DiscoveredStatus(enum.StrEnum):
+    """The relation of a discovered certificate to the managed certificates.
+
+    `replaced`: this server manages a newer certificate for the same names. `outdated`: the certificate was renewed, but
+    clients still get this older one.
+    """
+
+    UNMANAGED = "unmanaged"
+    IGNORED = "ignored"
+    MANAGED = "managed"
+    REPLACED = "replaced"
+    OUTDATED = "outdated"
+
+
+_STATUSES_BY_VERDICT: Mapping[DiscoveryStatus, DiscoveredStatus] = {
+    DiscoveryStatus.UNMANAGED: DiscoveredStatus.UNMANAGED,
+    DiscoveryStatus.IGNORED: DiscoveredStatus.IGNORED,
+    DiscoveryStatus.MANAGED: DiscoveredStatus.MANAGED,
+    DiscoveryStatus.REPLACED: DiscoveredStatus.OUTDATED,
+}
+
+
+class DiscoveredLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a certificate was found: at an `endpoint` or in a `file`. The `source` belongs to `owner`."""
+
+    endpoint: str
+    file: str
+    program: str
+    source: str
+    owner: str
+    first_seen_at: str
+    last_seen_at: str
+
+
+class IgnoreRuleResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """Why, by whom and until when a discovered certificate is ignored."""
+
+    reason: str
+    by: str
+    until: str
+
+
+class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A discovered certificate. `issuer` is the name of the CA in the certificate. Times are in RFC 3339."""
+
+    id: str
+    names: list[str]
+    status: DiscoveredStatus
+    severity: SeverityLevel
+    issuer: str
+    serial: str
+    key_type: str
+    weaknesses: list[str]
+    not_before: str
+    not_after: str
+    managed_certificate: CertificateReference | None
+    ignored: IgnoreRuleResponse | None
+    locations: list[DiscoveredLocation]
+
+
+class DiscoveryQuery(PageQuery, frozen=True, kw_only=True):
+    """The query string of GET `/api/v1/discovery`."""
+
+    q: SearchParameter = ""
+    status: Annotated[str, describe_choices("Only certificates with this status", DiscoveredStatus)] = ""
+    weakness: Annotated[str, describe_choices("Only certificates with this weakness", _WEAKNESSES)] = ""
+    key_type: Annotated[str, Meta(description="Only this key type, such as `ec256` or `rsa2048`")] = ""
+    format: Annotated[str, describe_choices("The format of the response; JSON by default", _FORMATS)] = ""
+
+
+@attrs.frozen(kw_only=True)
+class IgnoreCertificateParams:
+    """The body of POST `/api/v1/discovery/{id}/ignore`.
+
+    `reason` is required. `until` is a date or an RFC 3339 time; the default is one year from now.
+    """
+
+    reason: str = ""
+    until: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class ImportCertificatesParams:
+    """The body of POST `/api/v1/discovery/import`: the content of one file.
+
+    Send a text file (PEM, or the XML output of nmap) in `text`, or a binary file (DER, PKCS#7) in `base64`.
+    """
+
+    text: str = ""
+    base64: str = ""
+
+
+@routes.get("")
+@describe_route(
+    {200: (list[DiscoveredCertificateResponse], Csv)},
+    query=DiscoveryQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 503),
+)
+async def list_discovered_certificates() -> Response:
+    """List discovered certificates.
+
+    The most urgent certificates come first. A token sees the certificates that have its owner's names, or that its
+    owner's agents and scanners have found.
+    """
+    viewer = await require_viewer()
+    args = current_request().args
+    status = parse_choice_parameter("status", tuple(DiscoveredStatus))
+    key_type = args.get("key_type", "").lower()
+    response_format = parse_choice_parameter("format", _FORMATS)
+    weakness = parse_choice_parameter("weakness", _WEAKNESSES)
+    matches = [
+        entry
+        async for entry in CooperativeIterator(
+            await search_discovered_certificates(viewer, args.get("q", ""), weakness)
+        )
+        if status in {"", _get_status(entry)} and key_type in {"", encryption_to_key_type(entry.about.encryption)}
+    ]
+    if response_format == "csv":
+        return await make_discovery_csv(viewer, parse_page().select(matches))
+    reclassify = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
+    return paginate_as_json(matches, lambda entry: _convert_entry(reclassify(entry)))
+
+
+@routes.get("/<id>")
+@describe_route({200: DiscoveredCertificateResponse}, security=ANY_CALLER, problems=(401, 403, 404, 503))
+async def get_discovered_certificate(id: str) -> Response:
+    """Show a discovered certificate, and where it was found."""
+    return await _build_certificate_response(await require_viewer(), id)
+
+
+@routes.post("/<id>/ignore")
+@describe_route(
+    {200: DiscoveredCertificateResponse},
+    body=IgnoreCertificateParams,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 404),
+)
+@runs_on_leader("finding.leave")
+async def ignore_certificate(id: str) -> Response:
+    """Ignore a discovered certificate.
+
+    The certificate and its renewals cause no alerts until the given date. A token needs the scope `update`, and all
+    names in the certificate must belong to its owner.
+    """
+    viewer = await require_viewer()
+    params = await read_json_body(IgnoreCertificateParams, strict=True)
+    validate_field_sizes(params)
+    now = current_services().clock.now()
+    until = params.until or format_rfc3339(now + DEFAULT_IGNORE_PERIOD)
+    if not params.reason.strip():
+        raise InvalidRequest("missing 'reason': say why the certificate needs no attention", "reason")
+    if parse_timestamp(until) is None:
+        raise InvalidRequest(f"'until' must be a date such as 2030-01-31, not '{until[:40]}'", "until")
+    await ignore_discovered_certificate(viewer, id, params.reason.strip(), until)
+    return await _build_certificate_response(viewer, id)
+
+
+@routes.post("/import")
+@describe_route(
+    {200: CertificateCountResponse},
+    body=ImportCertificatesParams,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, 403, 409),
+)
+@runs_on_leader("finding.add")
+async def import_certificates() -> Response:
+    """Import the certificates in a file as discovered certificates.
+
+    CA certificates and expired certificates are skipped. Any scope is sufficient, including `report`.
+    """
+    viewer = authenticate_api_caller()
+    content = _decode_file_content(await read_json_body(ImportCertificatesParams, strict=True))
+    reporter = viewer.token.id if viewer.token else WEB_UI_REPORTER
+    count = await import_discovered_certificates(viewer, content, reporter=reporter)
+    return json_response(CertificateCountResponse(certificates=count))
+
+
+def _decode_file_content(params: ImportCertificatesParams) -> bytes:
+    if bool(params.text) == bool(params.base64):
+        raise InvalidRequest("send the file's content in either 'text' or 'base64'", "text")
+    if params.text:
+        return params.text.encode(errors="replace")
+    try:
+        return base64.b64decode("".join(params.base64.split()), validate=True)
+    except ValueError:
+        raise InvalidRequest("'base64' is not valid base64: encode the file with 'base64 FILE'", "base64") from None
+
+
+async def _build_certificate_response(viewer: Viewer, certificate_id: str) -> Response:
+    entry = await current_services().discovery.get_discovered_certificate(viewer.read_access, certificate_id)
+    return json_response(_convert_entry(entry))
+
+
+def _get_status(entry: DiscoveryEntry) -> DiscoveredStatus:
+    return DiscoveredStatus.REPLACED if entry.replaced else _STATUSES_BY_VERDICT[entry.verdict]
+
+
+def _format_unix_seconds(seconds: int) -> str:
+    return format_rfc3339(datetime.fromtimestamp(seconds, UTC))
+
+
+def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
+    details = entry.about
+    ignored = None
+    if entry.left is not None and entry.verdict is DiscoveryStatus.IGNORED:
+        until = _format_unix_seconds(entry.left.until)
+        ignored = IgnoreRuleResponse(reason=entry.left.why, by=entry.left.by, until=until)
+    locations = [
+        DiscoveredLocation(
+            endpoint=observation.place,
+            file=observation.file,
+            program=observation.program,
+            source=observation.by,
+            owner=observation.owner,
+            first_seen_at=_format_unix_seconds(observation.since),
+            last_seen_at=_format_unix_seconds(observation.seen),
+        )
+        for observation in entry.seen
+    ]
+    severity, _label = get_discovery_badge(entry)
+    return DiscoveredCertificateResponse(
+        id=details.certificate,
+        names=list(entry.names),
+        status=_get_status(entry),
+        severity=SEVERITY_LEVELS[severity],
+        issuer=details.issuer,
+        serial=details.serial,
+        key_type=encryption_to_key_type(details.encryption) or details.encryption.lower(),
+        weaknesses=list_weakness_codes(entry),
+        not_before=_format_unix_seconds(details.begins),
+        not_after=_format_unix_seconds(details.ends),
+        managed_certificate=build_optional_reference(entry.ours),
+        ignored=ignored,
+        locations=locations,
+    )
