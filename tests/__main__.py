@@ -32,7 +32,7 @@ def _without(*folders: str) -> tuple[str, ...]:
 # Five runs mostly wait, and four only compute. Three of those four need only Python, so CI starts them while it
 # installs the programs for the others. They run at low priority, so that all runs finish at about the same time.
 _CLUSTERS = ("tests/integration/cluster",)
-_HOSTS = tuple(f"tests/integration/{folder}" for folder in ("agent", "client"))
+_HOSTS = ("tests/integration/agent",)
 _SERVERS = tuple(f"tests/integration/{folder}" for folder in ("api", "dev", "dns", "issuance", "storage"))
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))

@@ -60,7 +60,7 @@ class Took:
 
 @attrs.frozen(kw_only=True)
 class Figures:
-    """Timings for certificates renewed sequentially (`alone`), and concurrently after the leader's death (`together`)."""
+    """Timings for renewals run sequentially (`alone`), and concurrently after the leader's death (`together`)."""
 
     alone: Sequence[Took]
     together: Sequence[Took]

@@ -36,7 +36,7 @@ from tests.bench.memory import for_each_certificate
 from tests.bench.ring_start import memory_of
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
-from tests.unit.services.world import make_partial_deps
+from tests.unit.services.world import MovableClock, make_partial_deps
 
 _NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
 _LIFE = timedelta(days=90)
@@ -57,14 +57,6 @@ _SEEN: dict[str, Any] = {
 _ISSUERS = [IssuerConfig(name=name, ca_dir_url="https://ca.test/dir", http_challenge="kvring") for name in ("a", "b")]
 
 
-class _Clock:
-    """A clock that stands still."""
-
-    def now(self) -> datetime:
-        """Always the same instant."""
-        return _NOW
-
-
 Rows = list[tuple[str, str, str]]
 
 
@@ -73,7 +65,7 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     say(f"catalogue: {certificates} certificates of {_OWNERS} owners, of which one in fifty can't be renewed")
     for label, value in machine.description().items():
         say(f"  {label}: {value}")
-    clock = _Clock()
+    clock = MovableClock(at=_NOW)
     shared = SingleNode()
     state = ClusterState(shared)
     vault = VaultConfig(url="http://127.0.0.1", role_id="", secret_id="", secret_engine="s", certificate_prefix="c")

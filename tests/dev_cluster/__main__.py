@@ -16,7 +16,7 @@ import trio
 
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench.figures import say
-from tests.dev_cluster.looks import describe, fetch_all_statuses
+from tests.dev_cluster.status import describe, fetch_all_statuses
 from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import API_KEY, Node
 from tests.parts.program import PartFailed

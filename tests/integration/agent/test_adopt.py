@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from acme_manager.agent.adopt import scan_for_certificates
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run import INVALID
-from tests.integration.client.test_install_command import ADDRESS, WebHost, served_certificate, web_host
+from tests.integration.agent.test_install_command import ADDRESS, WebHost, served_certificate, web_host
 from tests.integration.site import eventually
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind

@@ -41,13 +41,15 @@ def certificate(*names: str) -> Mapping[str, Any]:
     return {"version": 1, "name": f"ca/{names[0]}", "domain": names[0], "names": list(names), **document}
 
 
-async def ask(folder: Path, program: str | Path, action: str, said: Mapping[str, Any], **env: str) -> Mapping[str, Any]:
+async def ask(
+    folder: Path, program: str | Path, action: str, request: Mapping[str, Any], **env: str
+) -> Mapping[str, Any]:
     """Run a program, or a substitute for it, as the agent does, and return its response."""
     done = await trio.run_process(
         [program if isinstance(program, Path) else locate_shipped_plugin(f"destinations/{program}"), action],
         env={"PATH": f"{Path(sys.executable).parent}:{PATH}", "LANG": "C.UTF-8", **env},
         cwd=new_folder(folder, Path(program).name),
-        stdin=json.dumps(said).encode(),
+        stdin=json.dumps(request).encode(),
         capture_stdout=True,
         capture_stderr=True,
         check=False,

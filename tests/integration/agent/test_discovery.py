@@ -20,7 +20,7 @@ from acme_manager.agent.verification import services
 from acme_manager.agent.verification.listeners import find_tcp_listeners
 from acme_manager.domain.keys import key_to_pem
 from tests.integration.agent.test_adopt import SERVER, certbot, serve
-from tests.integration.client.test_install_command import ADDRESS, TLS, Administrator, served_certificate, web_host
+from tests.integration.agent.test_install_command import ADDRESS, TLS, Administrator, served_certificate, web_host
 from tests.integration.site import eventually, leaf
 from tests.parts.agent import agent_of
 from tests.parts.bind import bind

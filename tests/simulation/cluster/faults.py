@@ -189,7 +189,7 @@ class Faults:
         self._later(world.rng.uniform(1, 10), self._set_storage)
 
     def _storage_answers_late(self) -> None:
-        """Delay a storage response beyond the writer's deadline, while there is no leader, so that another node writes."""
+        """Delay a storage response past the writer's deadline while no node leads, so that another node writes."""
         world = self.cluster.world
         self.cluster.storage.slow_answers = 0.5
         world.note("storage", "answers late")

@@ -270,7 +270,7 @@ class Cluster:
             raise Broken(f"8: there was nobody but {names} for {TAKEN_OVER_WITHIN:g} s, and none of them leads")
 
     def _check_strangers_go(self) -> None:
-        """Check the second half of invariant 9: a node with another storage is excluded immediately; the leader stays."""
+        """Check invariant 9, second half: a node with another storage is excluded immediately; the leader stays."""
         strangers, leader = [node for node in self.nodes if is_stranger(node.name)], self.leader()
         fence = self.storage.data[FENCE][1]
         if leader is None or not isinstance(fence, FenceRecord) or any(map(is_stranger, fence.voters)):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.dev_cluster.looks import NodeStatus, describe, find_leader
+from tests.dev_cluster.status import NodeStatus, describe, find_leader
 
 
 def node_status(
