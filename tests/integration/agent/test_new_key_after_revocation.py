@@ -54,7 +54,7 @@ async def start_worker(site, tmp_path):
     return worker
 
 
-async def test_revoking_replacing_the_key_and_locking_out_do_what_they_say(tmp_path):
+async def test_revocation_key_replacement_and_lockout_take_effect(tmp_path):
     path = f"/api/v1/certificate/{CLIENT_ISSUER}/worker"
     async with mutual_tls(tmp_path) as site:
         worker = await start_worker(site, tmp_path)

@@ -296,7 +296,7 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
 
 
 @pytest.mark.long
-async def test_clients_with_large_installations_do_what_the_manual_says(tmp_path: Path) -> None:
+async def test_clients_with_large_installations_work_as_documented(tmp_path: Path) -> None:
     async with (
         open_acme_cluster(tmp_path) as acme_cluster,
         acme_cluster.cluster.nodes[0].client(acme_cluster.token) as api,

@@ -61,7 +61,7 @@ async def test_certificate_records_its_acme_client(
             assert f"action={action} actor='ACME account {account} with Caddy/2.6.2'" in output
 
 
-async def test_a_client_that_registers_anew_at_each_start_has_one_certificate() -> None:
+async def test_a_client_that_registers_again_at_each_start_has_one_certificate() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
         services = server.world.services

@@ -514,7 +514,7 @@ def from_server(cert: str, issued_at: int) -> StoredCertificate:
         (0, SINCE - 1, attrs.evolve(RECORDED, issued_at=0), True),
     ],
 )
-def test_the_server_has_an_older_version_if_its_clock_and_the_dates_of_the_ca_say_so(
+def test_older_server_version_is_detected_from_server_clock_and_ca_dates(
     begins: int, issued_at: int, entry: CertificateStateEntry | None, older: bool
 ) -> None:
     assert is_older_than_installed(from_server(dated(begins, 90), issued_at), OURS, entry, ISSUED) is older

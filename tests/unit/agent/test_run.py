@@ -326,7 +326,7 @@ async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run
     assert host.server.calls == ["create", "update"]
 
 
-async def test_without_roll_back_the_new_version_stays_and_the_run_says_so(host: Host) -> None:
+async def test_without_rollback_the_new_version_stays_and_is_reported(host: Host) -> None:
     host.configure({**WWW, "post_cmd_run": "false"}, cmd_enabled=True)
     outcome = await host.run()
     assert (outcome.exit_code, outcome.problems) == (COMMAND_FAILED, ["'false' exited with code 1"])

@@ -181,7 +181,7 @@ async def test_crl_is_kept_until_the_server_has_revoked_again_and_other_crls_are
     assert host.text(CRL) == original_crl + updated
 
 
-async def test_with_an_old_server_the_crl_number_tells_a_restore_from_a_clean_up(host, ca, monkeypatch):
+async def test_with_an_old_server_the_crl_number_distinguishes_restore_from_cleanup(host, ca, monkeypatch):
     installed = publish(host, ca, [1, 2], number=20)
     await host.run()
     mock_restore(monkeypatch, droppable=ServerRejectedRequest("not found", 404))

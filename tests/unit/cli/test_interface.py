@@ -41,7 +41,7 @@ def listed(file: str, program: str) -> list[str]:
         ("acme-manager-client setup", SetupFlags),
     ],
 )
-def test_flags_are_those_in_the_list(program: str, flags: type[Any]) -> None:
+def test_flags_match_the_recorded_list(program: str, flags: type[Any]) -> None:
     declared = [
         f"-{flag.name} {flag.kind.value} {format_flag_value(flag.kind, flag.default)}"
         for flag in list_declared_flags(flags)
@@ -51,7 +51,7 @@ def test_flags_are_those_in_the_list(program: str, flags: type[Any]) -> None:
     ]
 
 
-def test_metrics_of_the_agent_are_those_in_the_list() -> None:
+def test_agent_metrics_match_the_recorded_list() -> None:
     registry = CollectorRegistry()
     AgentMetrics(registry, lambda: datetime(2026, 1, 1, tzinfo=UTC))
     families = [

@@ -139,7 +139,7 @@ def test_version_prints_the_block_and_reads_nothing(capsys: pytest.CaptureFixtur
     ]  # fmt: skip
 
 
-def test_config_check_says_that_a_file_is_valid(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_check_reports_a_valid_file(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main(["-config-check", f"-config-path={config}"]) == 0
     assert capsys.readouterr().out == "config file is valid\n"
 
@@ -238,9 +238,7 @@ def test_config_check_warns_where_no_administrator_can_log_in(config: Path, caps
         assert ("nobody can log in as an administrator" in capsys.readouterr().err) is warned
 
 
-def test_config_check_tries_the_files_for_tls_and_says_where_it_is_missing(
-    config: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_config_check_loads_tls_files_and_reports_missing_tls(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert server.main(["-config-check"]) == 0
     assert "warning: tls: is missing: anyone on the network path can read tokens" in capsys.readouterr().err
     config.write_text(f"{CONFIG}\ntls: {{cert_file: {config}, key_file: {config}}}\n")

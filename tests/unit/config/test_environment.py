@@ -62,7 +62,7 @@ def test_the_guide_s_variables_are_read() -> None:
         ("[2001:db8::1]:5353", ("2001:db8::1", 5353)),
     ],
 )
-def test_a_resolver_has_port_53_unless_it_says_otherwise(text: str, server: tuple[str, int]) -> None:
+def test_resolver_port_defaults_to_53(text: str, server: tuple[str, int]) -> None:
     assert dns({"ACME_MANAGER_DNS_RESOLVERS": text}).resolvers == (server,)
 
 

@@ -393,7 +393,7 @@ def test_invalid_limit_error_says_what_is_expected(file: File, key: str, value: 
         ("https://letsencrypt.org.example/directory", "none"),
     ],
 )
-def test_limits_that_are_not_configured_are_those_of_the_ca(file: File, url: str, preset: str) -> None:
+def test_unconfigured_limits_default_to_the_ca_preset(file: File, url: str, preset: str) -> None:
     file.issuer["ca_dir_url"] = url
     assert file.load().issuers["le"].limits == RATE_LIMIT_PRESETS[preset]
 

@@ -44,7 +44,7 @@ def test_clean_config_has_no_warnings(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("new", ["url: http://127.0.0.1", "allow_plain_http: true\n    url: http://vault.example.com"])
-def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_the_file_says_so(tmp_path: Path, new: str) -> None:
+def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_configured(tmp_path: Path, new: str) -> None:
     assert read(tmp_path, "url: https://vault.example.com", new).warnings == ()
 
 

@@ -84,7 +84,7 @@ def test_progress_without_steps_leaves_no_empty_line() -> None:
     assert not out.getvalue()
 
 
-def test_the_banner_says_what_becomes_of_the_data() -> None:
+def test_banner_states_whether_data_persists() -> None:
     assert "deleted at the end" in render_banner(persistent=False)
     assert "kept for the next run" in render_banner(persistent=True)
 

@@ -20,7 +20,7 @@ def validation_errors(environ: dict[str, str], name: str = "rfc2136") -> dict[st
     return {error.where: error.message for error in caught.value.validation_errors}
 
 
-def test_defaults_are_those_of_the_go_original() -> None:
+def test_defaults_match_the_go_original() -> None:
     settings = read_rfc2136_settings(NAMESERVER)
     assert (settings.host, settings.port, settings.ttl, settings.timeout) == ("192.0.2.1", 53, 120, 10.0)
     assert settings.timing == PropagationTiming(timeout=60.0, interval=2.0)

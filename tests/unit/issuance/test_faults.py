@@ -152,7 +152,7 @@ async def test_a_configured_status_is_retried_too(tmp_path: Path, autojump_clock
             await issuer.check_account()
 
 
-async def test_each_retry_is_signed_anew(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_each_retry_is_signed_again(tmp_path: Path, autojump_clock: MockClock) -> None:
     bodies: list[bytes] = []
 
     def busy(request: httpx.Request) -> httpx.Response | None:

@@ -42,7 +42,7 @@ def test_header_has_kid_instead_of_jwk() -> None:
     assert header == {"alg": "ES256", "kid": "https://ca.test/a", "nonce": "bm9uY2Uy", "url": "https://ca.test/x"}
 
 
-def test_ed25519_signs_as_rfc_8037_says() -> None:
+def test_ed25519_signature_matches_rfc_8037() -> None:
     # RFC 8037 appendix A.
     seed = bytes.fromhex("9d61b19deffd5a60ba844af492ec2cc44449c5697b326919703bac031cae7f60")
     key = AccountKey.from_private_key(ed25519.Ed25519PrivateKey.from_private_bytes(seed))

@@ -112,7 +112,7 @@ async def test_a_proxy_that_can_not_be_used_concerns_only_the_requests_that_need
             await client.get("http://acme.test")
 
 
-async def test_a_server_without_tls_is_told_apart_from_a_broken_handshake() -> None:
+async def test_server_without_tls_is_distinguished_from_a_broken_handshake() -> None:
     async with recording_server() as server, connections({}) as client:
         with pytest.raises(httpx.ConnectError, match="it does not speak TLS"):
             await client.get(server.url.replace("http:", "https:"))
@@ -156,7 +156,7 @@ async def test_response_is_read_in_any_pieces_and_truncation_is_detected(
             assert (await client.get(url)).content == body
 
 
-async def test_a_chunk_that_is_longer_than_it_says_is_refused() -> None:
+async def test_chunk_longer_than_its_declared_size_is_refused() -> None:
     response = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabcdef\r\n0\r\n\r\n"
     async with one_shot_server(response) as url, connections({}) as client:
         with pytest.raises(httpx.RemoteProtocolError, match="longer than its declared size"):

@@ -156,7 +156,7 @@ async def test_one_group_may_be_a_text(bench: Bench) -> None:
     assert (await bench.log_in()).groups == ("web-team",)
 
 
-async def test_a_text_may_be_several_groups_only_where_the_configuration_says_so() -> None:
+async def test_text_is_split_into_groups_only_if_configured() -> None:
     fake = FakeProvider(claims={"groups": "Web Team, staff,"})
     assert (await Bench(fake, CONFIG).log_in()).groups == ("Web Team, staff,",)
     assert (await Bench(fake, attrs.evolve(CONFIG, groups_separator=",")).log_in()).groups == ("Web Team", "staff")
@@ -243,7 +243,7 @@ async def test_a_new_key_is_noticed_where_keys_have_no_names(bench: Bench) -> No
     assert (await bench.log_in()).username == "alice"
 
 
-async def test_a_key_that_is_not_published_is_looked_for_once(bench: Bench) -> None:
+async def test_unpublished_key_is_looked_up_once(bench: Bench) -> None:
     bench.fake.published = [ECKey.generate_key("P-256", {"kid": "other"})]
     with pytest.raises(LoginFailed, match="signed with a key that the identity provider does not publish"):
         await bench.log_in()
@@ -483,7 +483,7 @@ async def test_signed_userinfo_is_reported_as_unsupported() -> None:
         await bench.log_in()
 
 
-def test_the_roots_to_trust_are_the_system_s_and_those_of_ca_file(tmp_path: Path) -> None:
+def test_system_roots_and_ca_file_are_both_trusted(tmp_path: Path) -> None:
     path = tmp_path / "ca.pem"
     trustme.CA(organization_name="Login").cert_pem.write_to_path(str(path))
     with_file = create_provider_tls_context(attrs.evolve(CONFIG, ca_file=path)).get_ca_certs()
@@ -491,7 +491,7 @@ def test_the_roots_to_trust_are_the_system_s_and_those_of_ca_file(tmp_path: Path
     assert len(with_file) == len(without) + 1
 
 
-async def test_a_file_of_roots_that_has_gone_is_named(tmp_path: Path) -> None:
+async def test_missing_ca_file_is_named_in_the_error(tmp_path: Path) -> None:
     provider = OidcClient(attrs.evolve(CONFIG, ca_file=tmp_path / "gone.pem"), {}, FixedClock())
     with pytest.raises(IdentityProviderUnavailable, match="No such file"):
         await provider.build_logout_url("x")

@@ -31,7 +31,7 @@ def test_bash_completes_flags_and_commands(typed: str, offered: list[str]) -> No
     assert run.stdout.split()[: len(offered)] == offered
 
 
-def test_a_manual_page_says_what_the_help_says() -> None:
+def test_man_page_matches_the_help_text() -> None:
     page = manuals.render_all_files()["man/man1/acme-manager-server.1"]
     assert "\\fB\\-ring.instance\\-port\\fR \\fIint\\fR\nTCP and UDP port" in page
     assert "Default: 7946" in page

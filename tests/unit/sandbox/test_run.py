@@ -240,7 +240,7 @@ async def test_interpreter_can_be_set_for_a_script_without_a_shebang(tmp_path: P
     assert (await run_sandboxed_program(program, ["hello"], env={})).stdout == b"hello\n"
 
 
-async def test_a_host_without_prlimit_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_prlimit_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = script(tmp_path / "p", "true")
     monkeypatch.setattr(shutil, "which", lambda _name: None)
     assert "util-linux" in running.describe_missing_sandbox_requirement()

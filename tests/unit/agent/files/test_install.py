@@ -161,7 +161,7 @@ def test_only_links_created_by_the_agent_are_removed(tmp_path: Path) -> None:
     assert not at.versions.exists()
 
 
-def test_a_version_that_can_not_be_written_changes_nothing_and_says_why(tmp_path: Path) -> None:
+def test_unwritable_version_changes_nothing_and_reports_the_reason(tmp_path: Path) -> None:
     at = paths(tmp_path)
     put(at, "one")
     with pytest.raises(InstallRefused, match="no-such-user"):

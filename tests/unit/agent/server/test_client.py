@@ -235,7 +235,7 @@ async def test_token_echoed_by_the_server_is_masked_in_errors() -> None:
         ([{}], False),  # it was there before the first one came from the server
     ],
 )
-async def test_a_version_is_revoked_if_the_server_says_so_or_has_destroyed_it(versions: Any, revoked: Any) -> None:
+async def test_version_counts_as_revoked_if_revoked_or_destroyed_on_the_server(versions: Any, revoked: Any) -> None:
     whole = {"fingerprint": "", "valid": True, "unrevoked": "", "destroyed": False}
     document = {} if versions is None else {"versions": [whole | version for version in versions]}
     async with manager(Servers(httpx.Response(200, json=[document]))) as api:

@@ -124,7 +124,7 @@ async def test_lego_uses_the_servers_resolvers_for_zone_detection() -> None:
         assert await provider.get_extra_variables(name) == {"ACME_MANAGER_DNS_RESOLVERS": resolver}
 
 
-def test_the_numbers_in_the_documentation_are_those_of_the_tables() -> None:
+def test_documented_numbers_match_the_tables() -> None:
     lego = set(load_lego_providers().values())
     lexicon = {entry.name for entry in load_lexicon_providers().values()}
     shared = lexicon & {entry.name for entry in lego}

@@ -305,7 +305,7 @@ def test_a_leader_stops_when_its_record_is_not_there(fence: FenceRecord | None, 
     assert effects[0] == LostLeadership(1, reason)
 
 
-def test_a_record_that_vanished_is_written_anew_by_a_majority_of_the_last_voters() -> None:
+def test_vanished_record_is_recreated_by_a_majority_of_the_last_voters() -> None:
     script = three()
     script.fence, script.version = None, 0
     script.run(20)

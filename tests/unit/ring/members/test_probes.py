@@ -240,7 +240,7 @@ def test_a_relay_passes_the_answer_on_under_the_number_of_who_asked() -> None:
     assert [effect for _, effect in run(ring, 0.4, 3.0) if sent([effect])] == []
 
 
-def test_a_relay_without_an_answer_says_so() -> None:
+def test_relay_reports_an_unanswered_probe() -> None:
     ring, ping = relayed()
     messages = [(now, message) for now, effect in run(ring, 0.0, 3.0) for message in sent([effect], THERE)]
     assert [message for _, message in messages] == [Nack(sequence=7)]

@@ -65,7 +65,7 @@ def _twins(count: int) -> tuple[ReplicatedMap, ReplicatedMap]:
     return first, second
 
 
-def test_a_summary_is_small_and_says_whether_two_copies_are_equal() -> None:
+def test_summary_is_small_and_shows_whether_two_replicas_are_equal() -> None:
     first, second = _twins(100)
     body = encode_map_message(summarize_map(first))
     assert len(body) <= 49

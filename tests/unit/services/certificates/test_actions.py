@@ -302,7 +302,7 @@ async def test_metadata_change_places_no_order() -> None:
 
 
 @pytest.mark.parametrize("revoke", [False, True])
-async def test_a_change_of_names_issues_anew_and_revokes_afterwards_if_asked(revoke: bool) -> None:
+async def test_name_change_reissues_and_then_revokes_if_requested(revoke: bool) -> None:
     async with open_world() as world:
         first = await world.certificates.request(ALICE, certificate_params())
         with capture_logs() as logs:
