@@ -6,7 +6,7 @@ lifetimes of 6 days and of 398.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime
 
 from msgspec.structs import replace
@@ -230,23 +230,17 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     overdue = {status: names for status, names in inputs.hosts.items() if inputs.is_deployment_overdue(status, now)}
     if not overdue:
         return None
-    outdated_hosts = [
-        name
-        for status, names in overdue.items()
-        if status.is_outdated
-        for name in names
-        if name not in inputs.never_delivered
-    ]
-    unserved_hosts = [*overdue.get(HostDeploymentStatus.NOT_SERVED, ()), *inputs.never_delivered]
+    outdated_hosts = _format_host_names(
+        [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
+    )
+    unserved_hosts = _format_host_names([overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered])
     expired = inputs.predecessor_end is not None and inputs.predecessor_end <= now
     sentences = (
-        f"The previous certificate is still served by {format_truncated_name_list(outdated_hosts)}."
-        if outdated_hosts
-        else "",
+        f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
         f"A certificate that is still being served expired on {inputs.predecessor_end:%Y-%m-%d %H:%M} UTC."
         if expired
         else "",
-        f"The certificate is not served by {format_truncated_name_list(unserved_hosts)}." if unserved_hosts else "",
+        f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:
         code = ConditionCode.OLD_SERVED
@@ -262,6 +256,12 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         advice=get_deployment_advice(overdue),
         runbook_key=next(status.value for status in HostDeploymentStatus if status in overdue),
     )
+
+
+def _format_host_names(groups: Sequence[Collection[str]], excluded: Collection[str] = ()) -> str:
+    """Return the first names in the groups, without reading thousands. `excluded` names must be in the groups."""
+    names = (name for group in groups for name in group if name not in excluded)
+    return format_truncated_name_list(names, sum(map(len, groups)) - len(excluded))
 
 
 def _check_request_failed(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
@@ -316,8 +316,8 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
             tone=Severity.QUIET,
             sentence="The certificate is new, and no host has reported installing it yet.",
         )
-    pending_hosts = [name for status, names in inputs.hosts.items() if status.needs_attention for name in names]
-    hosts = format_truncated_name_list(pending_hosts) if pending_hosts else "its hosts"
+    pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
+    hosts = _format_host_names(pending_hosts) or "its hosts"
     sentence = (
         f"The certificate is being deployed to {hosts}. This should finish by "
         f"{inputs.deployment_deadline:%Y-%m-%d %H:%M} UTC."

@@ -8,7 +8,7 @@ be too early, but never too late. Failures that start later can't be foreseen.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from heapq import heapify, heappop, heappush
 from typing import NamedTuple
@@ -87,7 +87,8 @@ class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
 class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     """The first predicted outage, if any, and the first outage time by key of obstacle and of certificate.
 
-    `unseen` is the number of certificates whose deployment has not been verified recently.
+    `unseen` is the number of certificates whose deployment has not been verified recently. Of the hosts' obstacles,
+    `obstacles` has only the earliest ones: `find_host_outage` returns the time for any other key, or NEVER.
     """
 
     at: float
@@ -95,12 +96,13 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
     unseen: int = 0
+    find_host_outage: Callable[[str], float] = lambda _key: NEVER
 
     def find_first_outage_time(
         self, obstacles: Iterable[str] = (), certificates: Iterable[str] = ()
     ) -> datetime | None:
         """Return when the first of these obstacles or certificates causes an outage; None if none is predicted to."""
-        obstacle_times = [self.obstacles.get(key, NEVER) for key in obstacles]
+        obstacle_times = [min(self.obstacles.get(key, NEVER), self.find_host_outage(key)) for key in obstacles]
         earliest = min([*obstacle_times, *(self.certificates.get(key, NEVER) for key in certificates)], default=NEVER)
         return None if earliest == NEVER else datetime.fromtimestamp(earliest, UTC)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
+from itertools import islice
 from typing import Any
 
 import attrs
@@ -15,7 +16,7 @@ from acme_manager.domain.sizes import MAX_SELECTED_SERIALS, MAX_SELECTION_BYTES,
 from acme_manager.errors import InvalidRequest
 
 MISTAKEN_NAMES_KEY = "mistakes"
-_MAX_LISTED_NAMES = 10
+MAX_LISTED_NAMES = 10
 
 
 def _restriction_field(default: Any, *mistaken_names: str) -> Any:
@@ -232,11 +233,16 @@ def merge_results_by_name(results: Iterable[tuple[str, PreflightResult]]) -> lis
     ]
 
 
-def format_truncated_name_list(names: Iterable[object]) -> str:
-    """Return the first names, separated by commas, and the number of further names."""
-    texts = list(map(str, names))
-    more = f" and {len(texts) - _MAX_LISTED_NAMES} more" if len(texts) > _MAX_LISTED_NAMES else ""
-    return ", ".join(texts[:_MAX_LISTED_NAMES]) + more
+def format_truncated_name_list(names: Iterable[object], total: int | None = None) -> str:
+    """Return the first names, separated by commas, and the number of further names.
+
+    If the `total` number of names is given, only the listed names are read.
+    """
+    remaining = iter(names)
+    listed = [str(name) for name in islice(remaining, MAX_LISTED_NAMES)]
+    unlisted_count = sum(1 for _ in remaining) if total is None else total - len(listed)
+    more = f" and {unlisted_count} more" if unlisted_count else ""
+    return ", ".join(listed) + more
 
 
 class RevocationReason(enum.IntEnum):

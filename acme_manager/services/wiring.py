@@ -29,7 +29,8 @@ from acme_manager.services.access.wiring import build_access_services
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_reports import HostReportPersister, HostReportRegistry
+from acme_manager.services.activity.host_report_storage import HostReportPersister
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
@@ -269,7 +270,6 @@ def make_services(
         catalogue,
         access,
         limits.budgets,
-        renewal.plans,
         lifecycle.shared_names,
         tlsa,
         acme_clients,

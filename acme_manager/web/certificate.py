@@ -70,7 +70,14 @@ from acme_manager.web.certificate_changes import (
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import build_installation_guides
 from acme_manager.web.host_access import is_client_only_chain
-from acme_manager.web.page import redirect_to, render_page, wait_for_replication, wants_json
+from acme_manager.web.page import (
+    PAGE_SIZE,
+    get_query_number,
+    redirect_to,
+    render_page,
+    wait_for_replication,
+    wants_json,
+)
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
@@ -165,7 +172,6 @@ async def _render_existing_certificate(
     record = entry.certificate
     stored_data = await read_chain_and_versions(record.id)
     renewal = current_services().plans.describe_renewal(record)
-    hosts = current_services().hosts.list_deployments(record.id)
     dns, http = get_effective_challenge(record, current_services().issuers)
     if wants_json():
         facts = certificate_to_json(record) | {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http}
@@ -177,12 +183,15 @@ async def _render_existing_certificate(
                 "installed": deployment.installed,
                 "use": deployment.use,
             }
-            for host_report, deployment in hosts
+            for host_report, deployment in current_services().hosts.list_deployments(record.id)
         ]
         status = {"condition": entry.condition, "hosts": host_entries}
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
         return json_response({**facts, "renewal": renewal, "attempts": attempts, **status, **from_storage})
     attempt_views = [_format_attempt_for_template(attempt, current_services().clock.now()) for attempt in attempts]
+    deployments = await current_services().hosts.query_deployments(
+        record.id, offset=get_query_number("offset"), limit=PAGE_SIZE
+    )
     endpoint = current_server_endpoint()
     client_only = is_client_only_chain(stored_data.chain)
     readable = not viewer.public and viewer.has_scope(Scope.READ, record.owner)
@@ -206,7 +215,8 @@ async def _render_existing_certificate(
         renewal=renewal,
         attempts=attempt_views,
         renewal_wait=_format_renewal_rate_limit_wait(viewer, record),
-        hosts=hosts,
+        hosts=deployments.deployments,
+        deployments=deployments,
         lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
         shared=current_services().shared_names.names_shared_by_new_certificate(record.key),
         alike=current_services().certificates.find_confusable_names(record, viewer.read_access),

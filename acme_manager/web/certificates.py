@@ -92,7 +92,7 @@ async def show_certificates_page() -> Response:
         selection=query_to_bulk_selector(query),
         rare=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
         weak={code: weakness.description for code, weakness in WEAKNESSES.items()},
-        hosts=current_services().reports.hosts_with_certificate,
+        count_hosts=current_services().reports.count_hosts_with_certificate,
         lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
         alike=lambda certificate: current_services().certificates.find_confusable_names(
             certificate, viewer.read_access

@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from functools import partial
 from glob import escape
+from itertools import islice
 from operator import itemgetter
 
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager import __version__
 from acme_manager.api.endpoint import (
     current_server_endpoint,
     make_command_unattended,
@@ -41,17 +41,15 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build_agent_config_entry, get_entry_file_stem
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.status_labels import HOST_USE_LABELS
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.access.enrollment import get_token_host_name
 from acme_manager.services.access.tokens import compute_secret_version
-from acme_manager.services.alerts.grouping import OFFLINE_SEARCH_TERM
-from acme_manager.services.catalogue.hosts import HostStatus
+from acme_manager.services.catalogue.host_queries import HostQuery
+from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.web.forms import Form, form_handler, form_page, read_authenticated_form
-from acme_manager.web.page import PAGE_SIZE, paginate, redirect_to, render_page, wants_json
+from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page, wants_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
@@ -66,66 +64,63 @@ _MACHINE_FIELD = "machine"
 async def show_hosts_page() -> Response:
     """Show the Hosts page, or return all matching hosts as JSON."""
     viewer = await get_current_viewer()
-    args = current_request().args
-    words = parse_search_terms(args.get("q", ""))
-    all_hosts = await current_services().hosts.list_hosts(viewer.read_access)
-    offered_version = current_services().agent_packages.get_upgrade_version()
-    is_outdated = partial(_has_outdated_agent, offered_version or __version__)
-    matching_hosts = [
-        host
-        for host in all_hosts
-        if matches_search_terms(words, _build_host_search_text(host, outdated=is_outdated(host)))
-    ]
+    hosts = current_services().hosts
+    query = _parse_host_query()
     if wants_json():
-        return stream_json_list(matching_hosts)
+        return stream_json_list(
+            (await hosts.query_hosts(viewer.read_access, replace(query, offset=0, limit=None))).hosts
+        )
+    page = await hosts.query_hosts(viewer.read_access, query)
+    totals = await hosts.count_hosts(viewer.read_access)
+    upgrade = build_upgrade_advice(totals.outdated_agents, current_services().agent_packages.get_upgrade_version())
+    removable_counts = totals.removable_by_owner.items()
     return await render_page(
         "hosts.html",
         viewer,
-        **paginate(matching_hosts),
+        shown=page.hosts,
+        total=page.total,
+        offset=page.offset,
+        limit=page.limit,
+        query=query,
+        totals=totals,
         most=(_MAX_VISIBLE_CERTIFICATES, _MAX_EXPANDED_CERTIFICATES),
-        silent=sum(host.silent and host.gone and _can_submit_host_forms(viewer, host.owner) for host in all_hosts),
+        silent=sum(count for owner, count in removable_counts if _can_submit_host_forms(viewer, owner)),
         may_change=lambda host: _can_submit_host_forms(viewer, host.owner),
         machines_of=lambda host: sum(  # the machines that report as this host with a token of their own
             len(current_services().host_codes.find_host_tokens(report))
             for report in current_services().reports.reports_of_host(host.owner, host.name)
         ),
-        unheard=_find_unreported_machines(viewer, words),
-        is_outdated=is_outdated,
+        unheard=_find_unreported_machines(viewer, parse_search_terms(query.q)),
+        is_outdated=lambda host: is_older_version(host.version, upgrade.version),
         endpoint=current_server_endpoint(),
-        upgrade=build_upgrade_advice(sum(is_outdated(host) and not host.silent for host in all_hosts), offered_version),
+        upgrade=upgrade,
     )
 
 
-def _has_outdated_agent(current_version: str, host: HostStatus) -> bool:
-    return is_older_version(host.version, current_version)
+def _parse_host_query() -> HostQuery:
+    """Return the filters and the page in the query string. An unknown status selects all hosts."""
+    args = current_request().args
+    return HostQuery(
+        q=args.get("q", ""),
+        status=next((state for state in HostState if state == args.get("status")), None),
+        owner=args.get("owner", ""),
+        certificate=args.get("certificate", ""),
+        offset=get_query_number("offset"),
+        limit=PAGE_SIZE,
+    )
 
 
 def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequence[EnrolledMachine]:
     """Return the enrolled machines that have never reported: their enrollment token may have been stolen."""
-    tokens = (
-        current_services().host_codes.find_tokens_without_reports(current_services().reports.all_reports().values())
-        if viewer.oversees
-        else ()
-    )
-    return [
-        EnrolledMachine(token)
+    if not viewer.oversees:
+        return ()
+    tokens = current_services().host_codes.find_tokens_without_reports(current_services().reports)
+    matching = (
+        token
         for token in tokens
         if matches_search_terms(search_words, normalize_for_search(f"{get_token_host_name(token)} {token.username}"))
-    ][:PAGE_SIZE]
-
-
-def _build_host_search_text(host: HostStatus, *, outdated: bool) -> str:
-    labels = {HOST_USE_LABELS[certificate.use] for certificate in host.certificates}
-    if outdated:
-        labels.add("outdated agent")
-    if host.silent:
-        labels.update(("offline", OFFLINE_SEARCH_TERM))
-    if any(
-        certificate.display_state.is_outdated and certificate.tone is Severity.BAD for certificate in host.certificates
-    ):
-        labels.add("expired on host")
-    texts = (host.name, host.owner, host.version, *labels, *host.senders)
-    return normalize_for_search(" ".join((*texts, *(certificate.title for certificate in host.certificates))))
+    )
+    return [EnrolledMachine(token) for token in islice(matching, PAGE_SIZE)]
 
 
 def _can_submit_host_forms(viewer: Viewer, owner: str) -> bool:

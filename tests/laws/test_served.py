@@ -16,9 +16,7 @@ from acme_manager.domain.host_report import InstalledCertificate, ServedCertific
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.services.alerts.grouping import compute_host_alerts
-from acme_manager.services.catalogue.hosts import HostCatalogue
-from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, NOW, CatalogueSetup, certificate, open_catalogue
 
 _HOSTS = ("web-1", "web-2", "mail-1")
@@ -78,15 +76,11 @@ def _agents_run(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
 
 async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
     now = shelf.clock.now()
-    plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
-    hosts = HostCatalogue(
-        state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock
-    )
     overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
     served = overview.seen == overview.total and not compute_host_alerts(
-        await hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
+        await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
     )
-    hosts_by_name = {host.name: host for host in await hosts.list_hosts(ALL_CERTIFICATES)}
+    hosts_by_name = {host.name: host for host in await shelf.list_hosts()}
     for name, machine in machines.items():
         stored = shelf.state.certificates.get(machine.installed.key)
         retired = stored is None and machine.presented is None

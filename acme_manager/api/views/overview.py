@@ -25,7 +25,6 @@ from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
     CertificateProblemGroup,
-    compute_host_alerts,
     discovered_certificate_alerts,
     group_overview_problems,
     worst_severity,
@@ -81,7 +80,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     if viewer.oversees:
         alerts += unrestricted_ca_alerts(app_services.alerts.deps)
         alerts += _build_pending_acme_client_alerts()
-    alerts += compute_host_alerts(await app_services.hosts.list_hosts_needing_attention(viewer.read_access), forecast)
+    alerts += await app_services.alerts.summarize_host_alerts(viewer.read_access, forecast)
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
 
 

@@ -7,7 +7,6 @@ storage key, which is not secret: the token is created only when the code is red
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice, takewhile
@@ -35,17 +34,16 @@ from acme_manager.errors import (
 )
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.tokens import Tokens, build_token_patterns
-from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.token_index import HOST_PURPOSE_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
 HOST_RENEWABLE_DAYS = 730
 """For how long a host may renew its token."""
 _HOST_TOKEN_DAYS = 90
-HOST_PURPOSE_PREFIX = "host "
-"""The prefix of a host token's purpose. The host name follows."""
 _LEAKED_CODE_ADVICE = (
     "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
 )
@@ -188,16 +186,17 @@ class HostEnrollment:
         candidates = map(self.state.tokens.get, report.senders) if report.senders else self.tokens.list_tokens()
         return [token for token in candidates if token and is_report_from_host_token(report, token)]
 
-    def find_tokens_without_reports(self, reports: Iterable[HostReport]) -> list[Token]:
-        """Return the host tokens that have sent none of these reports."""
-        unreported = {token.id: token for token in self.tokens.list_tokens() if get_token_host_name(token)}
-        token_ids_by_host = defaultdict[tuple[str, str], list[str]](list)
-        for token in unreported.values():
-            token_ids_by_host[token.username, get_token_host_name(token)].append(token.id)
-        for report in reports:
-            for token_id in report.senders or token_ids_by_host[report.owner, report.report.host]:
-                unreported.pop(token_id, None)
-        return list(unreported.values())
+    def find_tokens_without_reports(self, reports: HostReportRegistry) -> list[Token]:
+        """Return the host tokens that have sent no report, sorted by ID."""
+        self.state.require_loaded()
+        unreported_ids = self.state.token_index.host_token_ids - reports.sender_ids
+        unreported = list[Token]()
+        for token in filter(None, map(self.state.tokens.get, sorted(unreported_ids))):
+            host = get_token_host_name(token)
+            # Earlier releases did not record the senders of reports.
+            if host and all(report.senders for report in reports.reports_of_host(token.username, host)):
+                unreported.append(token)
+        return unreported
 
 
 def _server_has_private_key(certificate: Certificate) -> bool:

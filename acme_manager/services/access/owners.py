@@ -24,7 +24,7 @@ class OwnerDirectory:
         """Return the owners of all certificates, teams, `ui.oidc` entries, and tokens other than the excluded token."""
         oidc = self.settings.config.ui.oidc
         configured = (entry.owner for entry in oidc.owners) if oidc else ()
-        tokens = (token.username for token_id, token in self.state.tokens.items() if token_id != excluded_token_id)
+        tokens = self.state.token_index.list_owners(excluded_token_id)
         return self.state.certificates.owners().union(configured, tokens, self.state.teams.keys())
 
     def resolve_owner_name(self, text: str) -> str:

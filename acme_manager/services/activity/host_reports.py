@@ -11,13 +11,13 @@ different names.
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from itertools import compress, pairwise
 from operator import attrgetter, not_
-from typing import Any
+from typing import Any, TypeVar
 
 import attrs
 import msgspec
@@ -35,21 +35,23 @@ from acme_manager.domain.host_report import (
     host_report_to_json,
     validate_host_report,
 )
-from acme_manager.domain.issued import find_previous_serials_in_use
+from acme_manager.domain.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.sizes import MAX_MAP_KEY_BYTES
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.errors import InvalidRequest, RecordTooLarge
+from acme_manager.domain.tlsa import HTTPS_PORT, SMTP_PORT, parse_check_ports
+from acme_manager.errors import InvalidRequest
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
+from acme_manager.services.activity.deployment_totals import CountedDeployment, DeploymentTotals, HostDeploymentCounts
 from acme_manager.services.certificate_store.versions import RevokedSerials
-from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.services.state.tables import SharedMapRecords
-from acme_manager.storage import keys
-from acme_manager.storage.records import RecordStore
-from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, temporarily_append
+from acme_manager.util.concurrency import temporarily_append
 
 _log = structlog.get_logger(__name__)
+T = TypeVar("T")
 
+HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
 _PREFIX = "report/"  # followed by owner and host
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
@@ -59,8 +61,10 @@ OFFLINE_AFTER = timedelta(days=7)  # without a report
 UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
 _DAY_MS = 24 * 3600 * 1000
 _REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are told of a redelivery request
-_OFFLINE_CHECK_INTERVAL_SECONDS = 3600.0
+_OFFLINE_CHECK_INTERVAL_SECONDS = 60.0
+_MIN_HOSTS_FOR_CACHED_TOTALS = 4  # smaller totals are recomputed, because most certificates have a single host
 _MAX_SENDERS_PER_HOST = 100
+_NO_DEPLOYMENTS = DeploymentTotals()
 
 
 class HostReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,14 +92,32 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
     def last_reported_at(self, installed: InstalledCertificate) -> int:
         """Return when one of its certificates was reported last."""
+        if not self.earlier:
+            return self.at
         return self.earlier.get(installed.build_certificate_key(self.owner), self.at)
 
+    @property
+    def oldest_report_time(self) -> int:
+        """When the agent that has been silent for longest has reported, if the host has several agents."""
+        return min(self.earlier.values(), default=self.at)
 
-class HostDeploymentCounts(msgspec.Struct, frozen=True):
-    """The numbers of a certificate's hosts that are not up to date."""
+    def iter_transition_times(self) -> Iterator[float]:
+        """Yield the Unix times at which the host can become unverified or offline, or stop counting as duplicated."""
+        for reported_at in {self.at, *self.earlier.values()}:
+            for max_age in (UNVERIFIED_AFTER, OFFLINE_AFTER):
+                yield (reported_at + 1) / 1000 + max_age.total_seconds()
+        for setback in self.setbacks[-1:]:
+            yield (setback - _DAY_MS + 1) / 1000
+            yield (setback + _DAY_MS) / 1000
 
-    outdated: int  # have an old certificate installed
-    not_served: int  # were checked, and do not serve what they should
+
+class _CachedTotals(msgspec.Struct, kw_only=True, eq=False):
+    """A certificate's totals, the inputs for which they are correct, and the hosts that have changed since."""
+
+    certificate: Certificate
+    period: StablePeriod
+    totals: DeploymentTotals
+    changed_hosts: set[str]
 
 
 class HostReportRegistry:
@@ -109,10 +131,17 @@ class HostReportRegistry:
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
         self._host_counts: Counter[str] = Counter()
         self._offline = set[str]()
-        self._unverified = set[str]()
+        self._fully_offline: dict[str, set[str]] = {}  # by owner: hosts none of whose agents reports
+        self._aging = TransitionSchedule()
+        self._sender_counts: Counter[str] = Counter()
+        self.sender_ids = set[str]()  # of all tokens with which hosts have reported
+        self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
+        self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
         self._redelivery_requested: set[str] = set()
         self._total_bytes = 0
         self._listeners: list[Callable[[str], None]] = []
+        self._host_listeners: list[Callable[[str], None]] = []
+        self._revocation_listeners: list[Callable[[str], None]] = []
 
     @contextmanager
     def watch_changes(self, listener: Callable[[str], None]) -> Iterator[None]:
@@ -123,9 +152,19 @@ class HostReportRegistry:
         with temporarily_append(listener, self._listeners):
             yield
 
-    def subscribed(self) -> AbstractContextManager[None]:
+    def add_host_listener(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with the key of each host whose report changes or ages. It must neither block nor raise."""
+        self._host_listeners.append(listener)
+
+    def add_revocation_listener(self, listener: Callable[[str], None]) -> None:
+        """Call `listener` with each revoked serial number, because deployment states depend on revocations."""
+        self._revocation_listeners.append(listener)
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
         """Follow the shared map while the block runs."""
-        return self._entries.watch_changes(self._on_report_changed)
+        with self._entries.watch_changes(self._on_report_changed), self._revoked.watch_changes(self._on_revocation):
+            yield
 
     def accept_report(
         self,
@@ -178,6 +217,18 @@ class HostReportRegistry:
         installed_by_host = self._installed.get(id.key, {})
         return [(self._reports[key], installed_by_host[key]) for key in sorted(installed_by_host)]
 
+    def host_keys_with_certificate(self, certificate_key: str) -> KeysView[str]:
+        """Return a view of the keys of the hosts that report a certificate, including offline hosts."""
+        return self._installed.get(certificate_key, {}).keys()
+
+    def count_hosts_with_certificate(self, id: CertificateId) -> int:
+        """Return how many hosts report a certificate, including offline hosts."""
+        return len(self.host_keys_with_certificate(id.key))
+
+    def get_tlsa_ports(self, id: CertificateId) -> Collection[int]:
+        """Return the ports at which, according to its hosts, a certificate may have TLSA records."""
+        return self._tlsa_ports.get(id.key, ())
+
     def identifiers_in_use(self, id: CertificateId) -> frozenset[str]:
         """Return the serial numbers and fingerprints that hosts have installed or serve.
 
@@ -202,44 +253,28 @@ class HostReportRegistry:
 
     def offline_hosts(self) -> Collection[HostReport]:
         """Return the hosts that have not reported for a week, or not all that they had reported before."""
+        self.mark_offline_hosts()
         return [self._reports[key] for key in self._offline]
 
     def is_offline(self, host: HostReport, visible_certificates: Iterable[InstalledCertificate] = ()) -> bool:
         """Return whether a host is offline, judged only by `visible_certificates` if any are given."""
-        if host.key not in self._offline:
-            return False
-        return min(map(host.last_reported_at, visible_certificates), default=host.at) < self._offline_cutoff_ms()
+        return min(map(host.last_reported_at, visible_certificates), default=host.at) < self._cutoff_ms(OFFLINE_AFTER)
 
-    def hosts_needing_manual_action(self) -> Collection[HostReport]:
-        """Return the hosts whose agent reports steps that an operator must do."""
-        return [host for host in self._reports.values() if host.report.undone]
-
-    def hosts_with_crls(self) -> Sequence[HostReport]:
-        """Return the hosts that have reported installed CRLs, including offline hosts."""
-        return [host for host in self._reports.values() if host.report.crls]
-
-    def duplicated_hosts(self) -> Collection[HostReport]:
-        """Return the host names under which two machines report alternately, such as a clone and its original.
+    def is_duplicated(self, host: HostReport) -> bool:
+        """Return whether two machines report alternately under this host's name, such as a clone and its original.
 
         A backup or a clock change can roll one machine back once, but not twice within a day.
         """
-        return [host for host in self._reports.values() if host.setbacks and self.is_duplicated(host)]
-
-    def is_duplicated(self, host: HostReport) -> bool:
-        """Return whether two machines report under this host's name."""
         times = (*host.setbacks, to_unix_milliseconds(self._clock.now()))
         return len(host.setbacks) > 1 and all(abs(later - earlier) < _DAY_MS for earlier, later in pairwise(times))
 
     def online_host_counts(self) -> Mapping[str, int]:
         """Return the number of hosts that are not offline, by owner."""
-        return self._host_counts - Counter(host.owner for host in self._fully_offline_hosts())
+        self.mark_offline_hosts()
+        return self._host_counts - Counter({owner: len(keys) for owner, keys in self._fully_offline.items()})
 
-    def _fully_offline_hosts(self) -> Iterator[HostReport]:
-        """Yield the hosts that have reported nothing at all for a week."""
-        return (host for host in self.offline_hosts() if host.at < self._offline_cutoff_ms())
-
-    def _offline_cutoff_ms(self) -> int:
-        return to_unix_milliseconds(self._clock.now() - OFFLINE_AFTER)
+    def _cutoff_ms(self, max_age: timedelta) -> int:
+        return to_unix_milliseconds(self._clock.now() - max_age)
 
     def reported_certificate_keys(self) -> KeysView[str]:
         """Return a view of the keys of all certificates that a host reports."""
@@ -247,57 +282,55 @@ class HostReportRegistry:
 
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
         """Return how many of a certificate's online hosts are not up to date, or None if no online host reports it."""
-        deployments = [
-            (host, installed)
-            for host, installed in self.hosts_with_certificate(certificate.id)
-            if not self.is_offline(host, (installed,))
-        ]
-        if not deployments:
-            return None
-        return HostDeploymentCounts(
-            outdated=sum(
-                self.is_outdated(installed, certificate)
-                and not self._is_host_down_since_renewal(host, installed, certificate)
-                for host, installed in deployments
-            ),
-            not_served=sum(self.is_not_served(installed, certificate) for _, installed in deployments),
-        )
+        return self.get_deployment_totals(certificate).counts
 
     def hosts_by_deployment_state(self, certificate: Certificate) -> Mapping[HostDeploymentStatus, Sequence[str]]:
-        """Return the names of a certificate's online hosts, by deployment state."""
-        hosts_by_state = defaultdict[HostDeploymentStatus, list[str]](list)
-        for host, installed in self.hosts_with_certificate(certificate.id):
-            if not self.is_offline(host, (installed,)):
-                hosts_by_state[self.deployment_state(host, installed, certificate)].append(host.report.host)
-        return hosts_by_state
+        """Return the sorted names of a certificate's online hosts, by state. Don't keep them across a checkpoint."""
+        return self.get_deployment_totals(certificate).hosts_by_status
 
-    def earliest_served_predecessor_expiry(self, certificate: Certificate) -> datetime | None:
-        """Return the earliest expiry of the predecessors that hosts serve instead of a certificate, if reported."""
-        expiries = (
-            installed.served.end
-            for _, installed in self._hosts_with_old_certificate(certificate)
-            if installed.served is not None
+    def get_deployment_totals(self, certificate: Certificate) -> DeploymentTotals:
+        """Return the totals of a certificate's online hosts. Evaluates only hosts that changed since the last call."""
+        key = certificate.id.key
+        installed_by_host = self._installed.get(key)
+        if installed_by_host is None:
+            return _NO_DEPLOYMENTS
+        self.mark_offline_hosts()
+        now = self._clock.now().timestamp()
+        cached = self._cached_totals.get(key)
+        if cached is None or cached.certificate is not certificate or now not in cached.period:
+            cached = _CachedTotals(
+                certificate=certificate,
+                period=find_stable_period(iter_deployment_transition_times(certificate), now),
+                totals=DeploymentTotals(),
+                changed_hosts=set(installed_by_host),
+            )
+            if len(installed_by_host) >= _MIN_HOSTS_FOR_CACHED_TOTALS:
+                self._cached_totals[key] = cached
+        while cached.changed_hosts:
+            host_key = cached.changed_hosts.pop()
+            installed = installed_by_host.get(host_key)
+            counted = None
+            if installed is not None:
+                counted = self._count_deployment(self._reports[host_key], installed, certificate)
+            cached.totals.update_host(host_key, counted)
+        return cached.totals
+
+    def _count_deployment(
+        self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
+    ) -> CountedDeployment | None:
+        """Return a host's contribution to a certificate's totals; None if the host is offline."""
+        if self.is_offline(host, (installed,)):
+            return None
+        status = self.deployment_state(host, installed, certificate)
+        is_outdated = self.is_outdated(installed, certificate)
+        return CountedDeployment(
+            host=host.report.host,
+            status=status,
+            is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
+            is_not_served=self.is_not_served(installed, certificate),
+            is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
+            predecessor_expiry=installed.served.end if installed.served and status.is_outdated else None,
         )
-        return min(filter(None, expiries), default=None)
-
-    def destinations_never_delivered(self, certificate: Certificate) -> Sequence[str]:
-        """Return the destinations where the first delivery of a certificate has failed."""
-        return [
-            host.report.host
-            for host, installed in self._hosts_with_old_certificate(certificate)
-            if installed.never_delivered
-            and self.deployment_state(host, installed, certificate) is HostDeploymentStatus.REFUSED
-        ]
-
-    def _hosts_with_old_certificate(
-        self, certificate: Certificate
-    ) -> Iterator[tuple[HostReport, InstalledCertificate]]:
-        for host, installed in self.hosts_with_certificate(certificate.id):
-            if (
-                not self.is_offline(host, (installed,))
-                and self.deployment_state(host, installed, certificate).is_outdated
-            ):
-                yield host, installed
 
     def deployment_state(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
@@ -314,7 +347,7 @@ class HostReportRegistry:
             )
         if self.is_not_served(installed, certificate):
             return HostDeploymentStatus.OLD_SERVED if served and served.shown else HostDeploymentStatus.NOT_SERVED
-        if outdated or installed.unseen or (served and host.key in self._unverified):
+        if outdated or installed.unseen or (served and host.oldest_report_time < self._cutoff_ms(UNVERIFIED_AFTER)):
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED
 
@@ -375,23 +408,25 @@ class HostReportRegistry:
             await trio.sleep(_OFFLINE_CHECK_INTERVAL_SECONDS)
 
     def mark_offline_hosts(self) -> None:
-        """Mark hosts that have stopped reporting as unverified or offline. Every node does this for itself."""
-        for key, host in self._reports.items():
-            if self._update_offline_state(key, host):
-                self._notify_listeners(host)
+        """Update the hosts whose reports have become too old, and notify listeners. Each node does this for itself."""
+        for key in self._aging.pop_outdated(self._clock.now().timestamp()):
+            host = self._reports[key]
+            self._update_offline_state(host)
+            self._notify_listeners(key, host)
 
-    def _update_offline_state(self, key: str, host: HostReport) -> bool:
-        """Mark a host as unverified or offline by the age of its report, and return whether that changed anything."""
-        since = min(host.earlier.values(), default=host.at)
-        now = self._clock.now()
-        sets_to_join = [
-            marked
-            for marked, max_age in ((self._unverified, UNVERIFIED_AFTER), (self._offline, OFFLINE_AFTER))
-            if since < to_unix_milliseconds(now - max_age) and key not in marked
-        ]
-        for marked in sets_to_join:
-            marked.add(key)
-        return bool(sets_to_join)
+    def _update_offline_state(self, host: HostReport) -> None:
+        self._clear_offline_state(host)
+        self._aging.track(host.key, host.iter_transition_times(), self._clock.now().timestamp())
+        cutoff = self._cutoff_ms(OFFLINE_AFTER)
+        if host.oldest_report_time < cutoff:
+            self._offline.add(host.key)
+        if host.at < cutoff:
+            self._fully_offline.setdefault(host.owner, set()).add(host.key)
+
+    def _clear_offline_state(self, host: HostReport) -> None:
+        self._aging.forget(host.key)
+        self._offline.discard(host.key)
+        self._fully_offline.get(host.owner, set()).discard(host.key)
 
     def publish_report(self, host: HostReport) -> None:
         """As the leader, publish a report to every node. Raises NotLeader, NoQuorum."""
@@ -435,7 +470,9 @@ class HostReportRegistry:
 
     def _evict_oldest_offline_host(self, protected_key: str, reason: str, owner: str = "") -> None:
         candidates = (
-            host for host in self._fully_offline_hosts() if host.key != protected_key and owner in {"", host.owner}
+            host
+            for host in self.offline_hosts()
+            if self.is_offline(host) and host.key != protected_key and owner in {"", host.owner}
         )
         oldest = min(candidates, key=attrgetter("at"), default=None)
         if oldest is None:
@@ -449,43 +486,87 @@ class HostReportRegistry:
         self.remove_host(oldest.key)
 
     def _on_report_changed(self, key: str, new: HostReport | None) -> None:
-        old = self._reports.get(key)
-        self._replace_in_indexes(key, new)
-        self._notify_listeners(*filter(None, (old, new)))
-
-    def _notify_listeners(self, *hosts: HostReport) -> None:
-        for certificate_key in {
-            installed.build_certificate_key(host.owner): None
-            for host in hosts
-            for installed in host.report.certificates
-        }:
-            for listener in self._listeners:
-                listener(certificate_key)
-
-    def _replace_in_indexes(self, key: str, new: HostReport | None) -> None:
-        for marked in (self._offline, self._unverified, self._redelivery_requested):
-            marked.discard(key)
         old = self._reports.pop(key, None)
         if old is not None:
-            self._host_counts[old.owner] -= 1
-            if not self._host_counts[old.owner]:
-                del self._host_counts[old.owner]
-            self._total_bytes -= old.size
-            for installed in old.report.certificates:
-                installed_by_host = self._installed.get(installed.build_certificate_key(old.owner), {})
-                installed_by_host.pop(key, None)
-                if not installed_by_host:
-                    self._installed.pop(installed.build_certificate_key(old.owner), None)
-        if new is None:
-            return
-        self._reports[key] = new
-        self._update_offline_state(key, new)
-        if new.redeliver:
+            self._remove_from_indexes(key, old)
+        if new is not None:
+            self._reports[key] = new
+            self._add_to_indexes(key, new)
+        self._notify_listeners(key, *filter(None, (old, new)))
+
+    def _on_revocation(self, serial: str) -> None:
+        for key, cached in tuple(self._cached_totals.items()):
+            if serial in cached.certificate.others:
+                del self._cached_totals[key]
+        for listener in self._revocation_listeners:
+            listener(serial)
+
+    def _notify_listeners(self, host_key: str, *versions: HostReport) -> None:
+        certificate_keys = dict.fromkeys(
+            installed.build_certificate_key(host.owner) for host in versions for installed in host.report.certificates
+        )
+        for certificate_key in certificate_keys:
+            if certificate_key not in self._installed:
+                self._cached_totals.pop(certificate_key, None)
+            elif certificate_key in self._cached_totals:
+                self._cached_totals[certificate_key].changed_hosts.add(host_key)
+            for listener in self._listeners:
+                listener(certificate_key)
+        for listener in self._host_listeners:
+            listener(host_key)
+
+    def _remove_from_indexes(self, key: str, host: HostReport) -> None:
+        self._clear_offline_state(host)
+        self._redelivery_requested.discard(key)
+        _decrement_counts(self._host_counts, (host.owner,))
+        _decrement_counts(self._sender_counts, host.senders)
+        self.sender_ids.difference_update(sender for sender in host.senders if sender not in self._sender_counts)
+        self._total_bytes -= host.size
+        for installed in host.report.certificates:
+            certificate_key = installed.build_certificate_key(host.owner)
+            installed_by_host = self._installed.get(certificate_key, {})
+            installed_by_host.pop(key, None)
+            if not installed_by_host:
+                self._installed.pop(certificate_key, None)
+            if ports := _list_tlsa_ports(installed):
+                _decrement_counts(self._tlsa_ports[certificate_key], ports)
+                if not self._tlsa_ports[certificate_key]:
+                    del self._tlsa_ports[certificate_key]
+
+    def _add_to_indexes(self, key: str, host: HostReport) -> None:
+        self._update_offline_state(host)
+        if host.redeliver:
             self._redelivery_requested.add(key)
-        self._host_counts[new.owner] += 1
-        self._total_bytes += new.size
-        for installed in new.report.certificates:
-            self._installed.setdefault(installed.build_certificate_key(new.owner), {})[key] = installed
+        self._host_counts[host.owner] += 1
+        self._sender_counts.update(host.senders)
+        self.sender_ids.update(host.senders)
+        self._total_bytes += host.size
+        for installed in host.report.certificates:
+            certificate_key = installed.build_certificate_key(host.owner)
+            self._installed.setdefault(certificate_key, {})[key] = installed
+            if ports := _list_tlsa_ports(installed):
+                self._tlsa_ports.setdefault(certificate_key, Counter()).update(ports)
+
+
+def _list_tlsa_ports(installed: InstalledCertificate) -> set[int]:
+    """Return the ports that an agent checks, and the usual ports of DANE if the agent keeps the key."""
+    ports = set(parse_check_ports(installed.check))
+    return ports | {SMTP_PORT, HTTPS_PORT} if installed.keep_key else ports
+
+
+def iter_deployment_transition_times(certificate: Certificate) -> Iterator[float]:
+    """Yield the Unix times at which `deployment_state` can change for a host that has an older version."""
+    yield (certificate.issued_at + _REFRESH_INTERVAL_MS) / 1000
+    for previous in iter_previous_certificates(certificate):
+        yield previous.expires_at / 1000
+
+
+def _decrement_counts(counts: Counter[T], keys: Iterable[T]) -> None:
+    """Subtract one for each key, and remove the keys that reach zero."""
+    for key in keys:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]
 
 
 def _check_report_size(host: HostReport) -> None:
@@ -576,110 +657,3 @@ def decode_host_report(key: str, value: bytes | str) -> HostReport:
     record = msgspec.json.decode(value, type=dict[str, Any])
     host_report = msgspec.convert({**record, "owner": owner, "size": len(value)}, HostReport)
     return replace(host_report, report=attrs.evolve(host_report.report, host=host))
-
-
-HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
-_MAX_CONCURRENT_WRITES = 8
-_STORAGE_REFRESH_INTERVAL_MS = 86400 * 1000
-
-
-@attrs.define(eq=False, kw_only=True)
-class HostReportPersister:
-    """Stores the hosts' last reports, so that they survive a restart of all nodes. Runs on the leader.
-
-    If nothing else has changed, the time of the last report is written once a day. Call `begin_term` in each term.
-    """
-
-    deps: NodeDeps
-    reports: HostReportRegistry
-    on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
-    _stored: dict[str, HostReport] | None = attrs.field(default=None, init=False)  # by key in the map; None: not read
-    _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
-
-    @property
-    def _records(self) -> RecordStore[str]:
-        return self.deps.make_record_store(
-            keys.HOST, lambda record: str(record.get("last")), lambda last: {"last": last}
-        )
-
-    def begin_term(self) -> None:
-        """Drop the cache of stored reports, because other leaders may have changed storage."""
-        self._stored = None
-
-    async def sync_to_storage(self) -> dict[str, int]:
-        """Store changed reports and delete removed ones.
-
-        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
-        """
-        async with self._lock:
-            if self._stored is None:
-                self._stored = await self._load_and_publish_stored_reports()
-            hosts = tuple(self.reports.all_reports().values())
-            changed = list[HostReport]()
-            async for host in CooperativeIterator(hosts):
-                stored = self._stored.get(host.key)
-                if _needs_storing(host, stored):
-                    changed.append(host)
-                elif stored is not None and stored.report is not host.report:
-                    self._stored[host.key] = replace(host, at=stored.at)  # so that the next comparison is quick
-            current = self.reports.all_reports()
-            removed = [host for key, host in self._stored.items() if key not in current]
-            await map_concurrently(self._store_report, changed, max_concurrency=_MAX_CONCURRENT_WRITES)
-            await map_concurrently(self._delete_stored_report, removed, max_concurrency=_MAX_CONCURRENT_WRITES)
-        return {"hosts": len(hosts), "changed": len(changed) + len(removed)}
-
-    async def remove_hosts(self, hosts: Collection[HostReport]) -> None:
-        """Remove hosts until they report again. Raises the errors of `sync_to_storage`."""
-        async with self._lock:
-            await map_concurrently(self._delete_stored_report, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
-            for host in hosts:
-                self.reports.remove_host(host.key)
-                self.on_host_removed(host.owner, host.report.host)
-
-    async def _load_and_publish_stored_reports(self) -> dict[str, HostReport]:
-        """Read all reports, and share those that only storage has."""
-        reports = dict[str, HostReport]()
-        for path, encoded in (await self._records.read_all()).items():
-            try:
-                host = decode_host_report(
-                    path.removeprefix(f"{keys.HOST.build_path(self.deps.certificate_prefix)}/"), encoded
-                )
-                reports[host.key] = host
-            except ValueError as error:
-                _log.warning(
-                    "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No "
-                    "action is needed",
-                    key=path,
-                    error=str(error),
-                )
-        for key, host in reports.items():
-            if key not in self.reports.all_reports():
-                self.reports.publish_report(host)
-        return reports
-
-    async def _store_report(self, host: HostReport) -> None:
-        try:
-            await self._records.put(encode_host_report(host).decode(), host.owner, host.report.host)
-        except (InvalidRequest, RecordTooLarge) as error:
-            _log.warning(
-                "host report can't be saved to storage, so it is kept in memory only. Fix the cause shown in the "
-                "error field",
-                owner=host.owner,
-                host=host.report.host,
-                error=str(error),
-            )
-        self._stored_cache()[host.key] = host
-
-    async def _delete_stored_report(self, host: HostReport) -> None:
-        with suppress(InvalidRequest):  # such a host is not in storage
-            await self._records.delete_record(host.owner, host.report.host)
-        self._stored_cache().pop(host.key, None)
-
-    def _stored_cache(self) -> dict[str, HostReport]:
-        return {} if self._stored is None else self._stored
-
-
-def _needs_storing(host: HostReport, stored: HostReport | None) -> bool:
-    if stored is None or abs(host.at - stored.at) >= _STORAGE_REFRESH_INTERVAL_MS or host.senders != stored.senders:
-        return True
-    return host.report is not stored.report and host.report.facts != stored.report.facts

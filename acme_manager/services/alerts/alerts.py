@@ -10,7 +10,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationState
 from acme_manager.domain.causes import FailureRecovery
@@ -22,6 +22,7 @@ from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import (
+    EXPIRY_NOTICE,
     Token,
     estimate_secret_creation_time,
     is_credential_expiring_soon,
@@ -30,19 +31,18 @@ from acme_manager.domain.token import (
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.access.approvals import Approvals
-from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.forecasts import OutageForecaster
 from acme_manager.services.alerts.grouping import (
     HOST_CONDITION_CODES,
     CertificateProblem,
     CertificateProblemGroup,
-    compute_host_alerts,
     discovered_certificate_alerts,
     group_problems_by_cause,
     issuer_wide_cause,
     problem_from_catalogue_entry,
 )
+from acme_manager.services.alerts.host_alerts import compute_host_alerts, summarize_host_alerts
 from acme_manager.services.alerts.system import (
     PLAIN_HTTP_ALERT_KEY,
     SystemAlertContext,
@@ -51,7 +51,8 @@ from acme_manager.services.alerts.system import (
 )
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.hosts import HostCatalogue, HostStatus
+from acme_manager.services.catalogue.host_status import HostStatus
+from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
@@ -93,7 +94,6 @@ class AlertCollector:
 
     deps: NodeDeps
     context: SystemAlertContext
-    tokens: Tokens
     acme_clients: AcmeClientQueries
     budgets: CaRateLimitBudgets
     catalogue: CertificateCatalogue
@@ -112,6 +112,10 @@ class AlertCollector:
             await self.hosts.list_hosts_needing_attention(ALL_CERTIFICATES),
             await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES),
         )
+
+    async def summarize_host_alerts(self, access: CertificateAccessFilter, forecast: OutageForecast) -> list[Alert]:
+        """Return the most urgent alerts of the visible hosts, for the overview. Raises StorageUnavailable."""
+        return summarize_host_alerts(await self.hosts.get_index(access), forecast)
 
     def compute_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> dict[str, Alert]:
         """Return the alerts for the owners that match `owner_filter`, or for an administrator (None), by key.
@@ -165,8 +169,10 @@ class AlertCollector:
 
     def _expiring_token_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> Iterator[Alert]:
         """Yield an alert for each token that expires soon, unless a token with the same rights has replaced it."""
-        tokens = [token for token in self.tokens.list_tokens() if owner_filter is None or owner_filter(token.username)]
-        for token in tokens:
+        tokens = self.deps.state.token_index
+        for token in tokens.list_expiring_before(snapshot.overview.at + EXPIRY_NOTICE):
+            if owner_filter is not None and not owner_filter(token.username):
+                continue
             key = f"token {token.id}"
             expires_at = parse_token_expiry(token.expires)
             if not is_credential_expiring_soon(
@@ -177,8 +183,8 @@ class AlertCollector:
             clients = self.acme_clients.get_account_ids_for_token(token.id)
             successors = (
                 other
-                for other in tokens
-                if other.username == token.username and parse_token_expiry(other.expires) > expires_at
+                for other in tokens.list_tokens_of_owner(token.username)
+                if parse_token_expiry(other.expires) > expires_at
             )
             if clients or not any(_is_replacement_token(other, token, last_used) for other in successors):
                 title = f"A token of {token.username} expires on {expires_at:%-d %b %Y}"

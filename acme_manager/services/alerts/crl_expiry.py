@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 from acme_manager.domain.alerts import Alert
@@ -13,64 +12,39 @@ from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_page_url
-from acme_manager.services.activity.host_reports import HostReport
-from acme_manager.services.catalogue.host_crls import HostCrl, is_crl_update_stuck
-from acme_manager.services.catalogue.hosts import HostStatus, build_host_alert_key
+from acme_manager.services.catalogue.host_status import HostStatus
 
 
-def crl_expiry_alerts(hosts: Iterable[HostStatus]) -> Iterator[Alert]:
-    """Yield one alert for each issuer whose CRL expires soon on any of the hosts."""
-    by_issuer = defaultdict[str, list[tuple[HostStatus, HostCrl]]](list)
-    for host in hosts:
-        for crl in host.expiring_crls:
-            by_issuer[crl.issuer].append((host, crl))
-    for affected in by_issuer.values():
-        affected.sort(key=lambda pair: pair[1].expires_at)
-        first_host, first_crl = affected[0]
-        names = [host.name for host, _ in affected]
-        yield _make_crl_expiry_alert(
-            first_host.trouble, first_crl.issuer, names, first_crl.expires_at, expired=first_crl.expired
-        )
-
-
-def predict_crl_outages(
-    host: HostReport, now: datetime, unavailable_issuers: Collection[str]
-) -> Iterator[PredictedOutage]:
-    """Yield the expiry of each CRL that the host will not replace unless something changes."""
-    for crl in host.report.crls:
-        if crl.issuer in unavailable_issuers or is_crl_update_stuck(host, crl, now):
-            yield PredictedOutage(
-                at=crl.expires_at.timestamp(),
-                certificate="",
-                obstacle=build_host_alert_key(host.owner, host.report.host),
-                host=host.report.host,
-                crl_issuer=crl.issuer,
-            )
+def build_crl_expiry_alert(issuer: str, hosts: Sequence[HostStatus], host_count: int) -> Alert:
+    """Return the alert for an issuer's CRL that expires soon on `host_count` hosts, the first of which are `hosts`."""
+    crl = next(crl for crl in hosts[0].expiring_crls if crl.issuer == issuer)
+    names = [host.name for host in hosts]
+    return _make_crl_expiry_alert(hosts[0].trouble, issuer, names, host_count, crl.expires_at, expired=crl.expired)
 
 
 def explain_crl_outage(outage: PredictedOutage, active_alerts: Iterable[Alert], now: datetime) -> Alert:
     """Return the alert that explains an outage, preferably one of `active_alerts`."""
     expires_at = datetime.fromtimestamp(outage.at, UTC)
     alert = _make_crl_expiry_alert(
-        outage.obstacle, outage.crl_issuer, [outage.host], expires_at, expired=expires_at <= now
+        outage.obstacle, outage.crl_issuer, [outage.host], 1, expires_at, expired=expires_at <= now
     )
     return next((active for active in active_alerts if active.key == alert.key), alert)
 
 
 def _make_crl_expiry_alert(
-    host_key: str, issuer: str, hosts: Sequence[str], expires_at: datetime, *, expired: bool
+    host_key: str, issuer: str, hosts: Sequence[str], host_count: int, expires_at: datetime, *, expired: bool
 ) -> Alert:
-    subject = "The CRL" if len(hosts) == 1 else "The first CRL"
+    subject = "The CRL" if host_count == 1 else "The first CRL"
     expiry = describe_expiry(expires_at, expired=expired)
     return build_runbook_alert(
         f"{host_key} CRL {issuer}",
         "host CRL",
         issuer,
-        format_truncated_name_list(hosts),
+        format_truncated_name_list(hosts, host_count),
         reason=f"{subject} {expiry}. Services with an expired CRL reject all client certificates",
         severity=Severity.BAD if expired else Severity.WARN,
         by=expires_at,
         worse=expires_at if expired else None,
-        page=build_page_url("hosts", q=hosts[0]) if len(hosts) == 1 else "hosts",
+        page=build_page_url("hosts", q=hosts[0]) if host_count == 1 else "hosts",
         cause=f"CRL {issuer}",
     )

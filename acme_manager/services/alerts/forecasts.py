@@ -5,17 +5,17 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime
+from functools import partial
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.budget import ACCOUNT_BUCKET, RateLimitBucket, get_pause_end, iter_buckets_for_names
-from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.forecast import (
     FORECAST_HORIZON_SECONDS,
     CertificateRenewalCycle,
@@ -25,30 +25,20 @@ from acme_manager.domain.forecast import (
     can_renew_all_in_time,
     simulate_rate_limited_orders,
 )
-from acme_manager.domain.host_report import HostDeploymentStatus
-from acme_manager.domain.issued import iter_previous_certificates
 from acme_manager.domain.rate_limits import RateLimitKind, RenewalExemption, TokenBucketLimit
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.token import Token, parse_token_expiry
 from acme_manager.errors import IN_CONFIG_FILE_HINT, InvalidRequest
-from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.fetches import CertificateFetchLog
-from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport, HostReportRegistry
-from acme_manager.services.alerts.crl_expiry import explain_crl_outage, predict_crl_outages
+from acme_manager.services.alerts.crl_expiry import explain_crl_outage
 from acme_manager.services.alerts.system import SystemAlertContext, issuance_blocking_alerts
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.hosts import (
-    build_host_alert_key,
-    get_agent_request_deadline,
-    serves_deleted_certificate,
-)
+from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
-from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
+from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator
 
 
@@ -59,10 +49,8 @@ class OutageForecaster:
     context: SystemAlertContext
     state: ClusterState
     catalogue: CertificateCatalogue
-    tokens: Tokens
     fetches: CertificateFetchLog
-    reports: HostReportRegistry
-    plans: RenewalPlanner
+    hosts: HostCatalogue
     budgets: CaRateLimitBudgets
 
     async def forecast_visible_certificates(self, access: CertificateAccessFilter) -> OutageForecast:
@@ -77,7 +65,7 @@ class OutageForecaster:
         unverified_count = 0
         now = current_time.timestamp()
         outages = _EarliestOutageCollector(now + FORECAST_HORIZON_SECONDS)
-        blockers = RenewalBlockers.collect(self.context, self.tokens, self.fetches, self.budgets)
+        blockers = RenewalBlockers.collect(self.context, self.state.token_index, self.fetches, self.budgets)
         renewal_queues = RateLimitedRenewalSimulator(self.budgets, blockers.issuers_without_fallback, current_time)
         async for managed in CooperativeIterator(certificates):
             renewal_queues.add_if_rate_limited(managed)
@@ -98,8 +86,10 @@ class OutageForecaster:
             await renewal_queues.replace_certificates(await self.catalogue.list_forecast_inputs(ALL_CERTIFICATES))
         for outage in await renewal_queues.predict_outages(access):
             outages.record_if_earliest(outage.at, outage.certificate, outage.obstacle)
-        await self._add_outages_of_all_hosts(access, current_time, outages)
-        return OutageForecast.from_outages(now, outages.earliest.values(), unverified_count)
+        hosts = await self.hosts.get_index_for_forecast(access, self._issuers_without_new_crls())
+        all_outages = [*outages.earliest.values(), *hosts.list_earliest_outages(now)]
+        forecast = OutageForecast.from_outages(now, all_outages, unverified_count)
+        return replace(forecast, find_host_outage=partial(hosts.find_outage_time, now=now))
 
     async def explain_outage(self, outage: PredictedOutage, active_alerts: Iterable[Alert]) -> Alert:
         """Return the alert that explains an outage and its remedy, preferably one of `active_alerts`."""
@@ -149,69 +139,11 @@ class OutageForecaster:
             return True
         return bool(self.state.open_operations and self.state.bulk_requirements_for(certificate).hold_reason)
 
-    async def _add_outages_of_all_hosts(
-        self, access: CertificateAccessFilter, now: datetime, outages: _EarliestOutageCollector
-    ) -> None:
-        unavailable = self._issuers_without_new_crls()
-        async for host in CooperativeIterator(tuple(self.reports.all_reports().values())):
-            if access.owner not in {None, host.owner}:
-                continue
-            self._add_outages_of_host(host, access, now, outages)
-            if not access.is_restricted:
-                for outage in predict_crl_outages(host, now, unavailable):
-                    outages.record_blocked_outage(outage)
-
     def _issuers_without_new_crls(self) -> Collection[str]:
         """Return the issuers from which agents can't get a new CRL at the moment."""
         if any(issuance_blocking_alerts(self.context)):
             return self.context.settings.issuers.keys()
         return {name for name, finding in self.context.issuer_findings.all().items() if not finding.ok}
-
-    def _add_outages_of_host(
-        self, host: HostReport, access: CertificateAccessFilter, now: datetime, outages: _EarliestOutageCollector
-    ) -> None:
-        """Add an outage for each certificate that a host doesn't serve, or keeps serving despite a newer one."""
-        for installed in host.report.certificates:
-            key = installed.build_certificate_key(host.owner)
-            served = installed.served
-            outage_at = None
-            alert_key = build_host_alert_key(host.owner, host.report.host)
-            certificate = self.state.certificates.get(key)
-            served_expiry = served.end if served else None
-            is_report_stale = host.last_reported_at(installed) < to_unix_milliseconds(now - UNVERIFIED_AFTER)
-            if certificate is None:
-                can_ignore = access.is_restricted or (
-                    not is_report_stale and (get_agent_request_deadline(installed) or now) > now
-                )
-                if served and not can_ignore and serves_deleted_certificate(self.state, self.reports, host, installed):
-                    outage_at = served_expiry or (None if served.ok else now)
-                    alert_key = f"{alert_key} {key}"
-            elif access.covers(certificate) and (validity := get_validity_period(certificate)) is not None:
-                facts = ConditionInputs(validity=validity, plan=self.plans.plan_renewal_or_none(certificate, now))
-                use = self.reports.deployment_state(host, installed, certificate)
-                if use is HostDeploymentStatus.NOT_SERVED:
-                    outage_at = now
-                elif use.is_outdated or self.reports.is_outdated(installed, certificate):
-                    serial = (served.serial if served else "") or installed.serial
-                    outage_at = served_expiry or _estimate_old_certificate_expiry(serial, certificate, facts)
-                    if not (
-                        is_report_stale
-                        or facts.is_past_deployment_deadline(now)
-                        or (served_expiry is not None and served_expiry <= now)
-                    ):
-                        outage_at = None  # the current certificate is being deployed
-                elif is_report_stale:
-                    outage_at = validity.end
-            if outage_at is not None:
-                outages.record_if_earliest(outage_at.timestamp(), key, alert_key, host.report.host)
-
-
-def _estimate_old_certificate_expiry(serial: str, certificate: Certificate, facts: ConditionInputs) -> datetime:
-    """Return when an older version of a certificate expires, as far as that is known."""
-    for other in iter_previous_certificates(certificate):
-        if other.serial == normalize_serial(serial):
-            return from_unix_milliseconds(other.expires_at)
-    return facts.predecessor_expires_at or datetime.min.replace(tzinfo=UTC)
 
 
 class _EarliestOutageCollector:
@@ -226,13 +158,6 @@ class _EarliestOutageCollector:
         earliest = self.earliest.get(key)
         if at < (self._horizon if earliest is None else earliest.at):
             self.earliest[key] = PredictedOutage(at=at, certificate=certificate, obstacle=blocker, host=host)
-
-    def record_blocked_outage(self, outage: PredictedOutage) -> None:
-        """Record an outage that has a blocker, if it is that blocker's earliest."""
-        key = outage.obstacle, ""
-        earliest = self.earliest.get(key)
-        if outage.at < (self._horizon if earliest is None else earliest.at):
-            self.earliest[key] = outage
 
 
 BlockerDeadlines = Mapping[str, float]
@@ -258,15 +183,18 @@ class RenewalBlockers:
     _of_issuers: Mapping[str, BlockerDeadlines]  # by issuer; includes blockers of all certificates
     issuers_without_fallback: Collection[str]  # no healthy fallback CA
     _pauses: Mapping[str, float]  # until when each issuer accepts no orders
-    _of_tokens: Mapping[str, BlockerDeadlines]  # by owner
+    _tokens: TokenIndex
+    _horizon: float
+    _owners_with_expiring_tokens: Collection[str]
     _of_choices: Mapping[tuple[str, str], str]  # alert keys, by profile or DNS provider
 
     @classmethod
     def collect(
-        cls, context: SystemAlertContext, tokens: Tokens, fetches: CertificateFetchLog, budgets: CaRateLimitBudgets
+        cls, context: SystemAlertContext, tokens: TokenIndex, fetches: CertificateFetchLog, budgets: CaRateLimitBudgets
     ) -> RenewalBlockers:
         """Collect the current blockers."""
         at = context.clock.now()
+        horizon = at.timestamp() + FORECAST_HORIZON_SECONDS
         global_blockers = _find_global_blockers(context)
         without_fallback = [name for name in context.settings.issuers if not _has_healthy_fallback_ca(context, name)]
         paused_until_by_issuer = {
@@ -281,7 +209,9 @@ class RenewalBlockers:
             },
             issuers_without_fallback=without_fallback,
             pauses={name: until.timestamp() for name, until in paused_until_by_issuer.items() if until > at},
-            of_tokens=_find_expiring_tokens(tokens, at.timestamp()),
+            tokens=tokens,
+            horizon=horizon,
+            owners_with_expiring_tokens=tokens.list_owners_with_final_expiry_before(horizon),
             of_choices=_find_unusable_profiles_and_dns_providers(context),
         )
 
@@ -292,8 +222,8 @@ class RenewalBlockers:
         blockers = self._of_issuers.get(issuer)
         if blockers is None:
             return None
-        if certificate.owner in self._of_tokens:
-            blockers = {**blockers, **self._expiring_tokens_used_for(certificate, self._of_tokens[certificate.owner])}
+        if certificate.owner in self._owners_with_expiring_tokens:
+            blockers = {**blockers, **self._expiring_tokens_used_for(certificate)}
         if self._pauses.get(issuer, 0.0) >= managed.expires:
             blockers = {**blockers, f"{RATE_LIMIT_ALERT_PREFIX}{issuer}": ALREADY_BROKEN}
         if self._of_choices:
@@ -313,11 +243,15 @@ class RenewalBlockers:
         credentials = config.dns_credentials.get(name)
         yield "", name if credentials is None else credentials.provider
 
-    def _expiring_tokens_used_for(self, certificate: Certificate, tokens: BlockerDeadlines) -> BlockerDeadlines:
-        """Return the subset of `tokens` with which clients last downloaded a certificate."""
+    def _expiring_tokens_used_for(self, certificate: Certificate) -> BlockerDeadlines:
+        """Return the tokens with which clients last downloaded a certificate, if they finally expire soon."""
         fetches = reversed(self.fetches.latest_fetches(certificate.id))
         latest = {(fetch.address, fetch.program.partition("/")[0]): fetch.by for fetch in fetches}
-        return {by: tokens[by] for by in latest.values() if by in tokens}
+        expiries = {
+            by: self._tokens.get_final_expiry(certificate.owner, by.removeprefix(TOKEN_ALERT_PREFIX))
+            for by in latest.values()
+        }
+        return {by: expiry for by, expiry in expiries.items() if expiry is not None and expiry < self._horizon}
 
 
 def _find_global_blockers(context: SystemAlertContext) -> BlockerDeadlines:
@@ -370,24 +304,6 @@ def _find_unusable_profiles_and_dns_providers(context: SystemAlertContext) -> Ma
 
 def _failing_dependencies(context: SystemAlertContext) -> Iterator[str]:
     return (part for part, error in context.dependencies.latest_results().items() if error)
-
-
-def _find_expiring_tokens(tokens: Tokens, now: float) -> Mapping[str, BlockerDeadlines]:
-    """Return the tokens that expire within the horizon and that their holders can't renew, by owner."""
-    expiring = defaultdict[str, dict[str, float]](dict)
-    for token in tokens.list_tokens():
-        end = _latest_possible_token_expiry(token)
-        if end < now + FORECAST_HORIZON_SECONDS:
-            expiring[token.username][f"{TOKEN_ALERT_PREFIX}{token.id}"] = end
-    return expiring
-
-
-def _latest_possible_token_expiry(token: Token) -> float:
-    """Return when a token finally expires if its holder renews it for as long as allowed."""
-    until: datetime = parse_token_expiry(token.expires)
-    if token.renewal is not None and token.renewal.until:
-        until = max(until, parse_token_expiry(token.renewal.until))
-    return until.timestamp()
 
 
 RATE_LIMIT_ALERT_PREFIX = "limits of "

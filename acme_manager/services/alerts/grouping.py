@@ -6,23 +6,17 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from urllib.parse import urlencode
 
 import msgspec
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.condition import CertificateCondition, ConditionCode
-from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
-from acme_manager.domain.host_report import get_deployment_advice
 from acme_manager.domain.names import guess_dns_zone
 from acme_manager.domain.request import format_truncated_name_list
-from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import parse_go_time
 from acme_manager.domain.titles import format_certificate_title
-from acme_manager.services.alerts.crl_expiry import crl_expiry_alerts
-from acme_manager.services.catalogue.hosts import HostDeployment, HostStatus
 from acme_manager.services.catalogue.views import CatalogueEntry, DashboardOverview
 from acme_manager.services.discovery.inventory import DiscoveryNotifications
 
@@ -204,112 +198,8 @@ def mask_names_and_numbers(sentence: str, names: Iterable[str]) -> str:
     return _NUMBER.sub("#", sentence)
 
 
-# Search terms that find these hosts on the Hosts page.
-OFFLINE_SEARCH_TERM = "silent"
-UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_DISCOVERY_SOURCES = 10
 _REVIEW_DISCOVERED = "On the Discovery page, replace each with a managed certificate, or ignore it."
-_MAX_REASONS_PER_ALERT = 3  # the Hosts page has all
-
-
-def compute_host_alerts(hosts: Sequence[HostStatus], forecast: OutageForecast = EMPTY_FORECAST) -> list[Alert]:
-    """Return the alerts of these hosts, the most severe first, with the forecast time at which visitors are affected.
-
-    There is one alert for each host, or for all hosts on which the same certificates are outdated.
-    """
-    outdated_groups = defaultdict[object, list[HostStatus]](list)
-    for host in hosts:
-        if host.wrong and not host.silent:
-            outdated_groups[tuple((certificate.id.key, certificate.use) for certificate in host.wrong)].append(host)
-    alerts = [_outdated_hosts_alert(group, forecast) for group in outdated_groups.values()]
-    alerts += [
-        _deleted_certificate_on_host_alert(host, certificate)
-        for host in hosts
-        for certificate in host.deleted
-        if not host.silent
-    ]
-    alerts += _offline_host_alerts([host for host in hosts if host.silent and host.has_managed_certificates], forecast)
-    hosts_by_manual_steps = defaultdict[str, list[HostStatus]](list)
-    for host in hosts:
-        if host.undone and not host.silent:
-            hosts_by_manual_steps["; ".join(host.undone[:_MAX_REASONS_PER_ALERT])].append(host)
-        if host.doubled:
-            alerts.append(
-                build_runbook_alert(f"{host.trouble} twice", "twice", host.name, page=_hosts_page_url(host.name))
-            )
-    for reason, group in hosts_by_manual_steps.items():  # hosts with one configuration have the same mistakes
-        names = format_truncated_name_list(host.name for host in group)
-        page = _hosts_page_url(group[0].name) if len(group) == 1 else "hosts"
-        alerts.append(
-            build_runbook_alert(f"{group[0].trouble} undone", "undone", names, reason=reason, page=page, cause=reason)
-        )
-    alerts += crl_expiry_alerts(hosts)
-    alerts += _unverified_host_alerts([host for host in hosts if host.unverifiable_certificates and not host.silent])
-    return sorted(alerts, key=lambda alert: alert.tone.rank)
-
-
-def _outdated_hosts_alert(hosts: Sequence[HostStatus], forecast: OutageForecast) -> Alert:
-    first = hosts[0]
-    is_single_host = len(hosts) == 1
-    old_count = sum(certificate.display_state.is_outdated for certificate in first.wrong)
-    if old_count:
-        verb = "serves" if is_single_host else "serve"
-        subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
-    else:
-        verb = "does not serve" if is_single_host else "do not serve"
-        subject = "a certificate" if len(first.wrong) == 1 else f"{len(first.wrong)} certificates"
-    names = format_truncated_name_list(host.name for host in hosts)
-    served_results = (certificate.installed.served for host in hosts for certificate in host.wrong)
-    reasons = list(
-        dict.fromkeys(served.why.rstrip(".") for served in served_results if served is not None and served.why)
-    )
-    certificates = format_truncated_name_list(certificate.title for certificate in first.wrong)
-    reported = f"The agent reports: {'; '.join(reasons[:_MAX_REASONS_PER_ALERT])}. " if reasons else ""
-    return Alert(
-        key=first.trouble if is_single_host else f"hosts with {first.wrong[0].id.key}",
-        tone=worst_severity(certificate.tone for host in hosts for certificate in host.wrong),
-        title=f"{names} {verb} {subject}",
-        detail=(
-            f"Affected: {certificates}. "
-            f"{reported}{get_deployment_advice({certificate.use for certificate in first.wrong})}"
-        ),
-        by=forecast.find_first_outage_time(host.trouble for host in hosts),
-        page=_hosts_page_url(first.name if is_single_host else first.wrong[0].title),
-        cause=" ".join(f"{certificate.use} {certificate.id.key}" for certificate in first.wrong),
-        runbook_key=first.wrong[0].use.value,
-    )
-
-
-def _deleted_certificate_on_host_alert(host: HostStatus, certificate: HostDeployment) -> Alert:
-    return build_runbook_alert(
-        f"{host.trouble} {certificate.id.key}",
-        "deleted",
-        host.name,
-        certificate.title,
-        severity=certificate.tone,
-        by=certificate.until,
-        page=_hosts_page_url(host.name),
-        cause=f"deleted {certificate.id.key}",
-        deleted=certificate.id.key,
-    )
-
-
-def _offline_host_alerts(hosts: Sequence[HostStatus], forecast: OutageForecast) -> Iterator[Alert]:
-    if hosts:
-        since = min(host.reported for host in hosts)
-        deadline = forecast.find_first_outage_time(host.trouble for host in hosts)
-        names = format_truncated_name_list(host.name for host in hosts)
-        yield build_runbook_alert(
-            "silent hosts", "silent", names, since=since, by=deadline, page=_hosts_page_url(OFFLINE_SEARCH_TERM)
-        )
-
-
-def _unverified_host_alerts(hosts: Sequence[HostStatus]) -> Iterator[Alert]:
-    if hosts:
-        page = _hosts_page_url(hosts[0].name if len(hosts) == 1 else UNVERIFIED_SEARCH_TERM)
-        yield build_runbook_alert(
-            "hosts that nobody sees", "unseen", format_truncated_name_list(host.name for host in hosts), page=page
-        )
 
 
 def discovered_certificate_alerts(news: DiscoveryNotifications, now: datetime) -> Iterator[Alert]:
@@ -352,7 +242,3 @@ def discovered_certificate_alerts(news: DiscoveryNotifications, now: datetime) -
                 until=day + timedelta(days=days),
                 page="findings",
             )
-
-
-def _hosts_page_url(search: str) -> str:
-    return f"hosts?{urlencode({'q': search})}"

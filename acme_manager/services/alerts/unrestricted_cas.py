@@ -9,7 +9,7 @@ from acme_manager.domain.alerts import Alert
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.token import Scope, Token, has_token_expired
+from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -19,7 +19,9 @@ def unrestricted_ca_alerts(deps: NodeDeps) -> Iterator[Alert]:
     exposed = [name for name, config in issuers.items() if config.type == VAULT_PKI and not config.restricted]
     if not exposed:
         return
-    unlimited = [token for _, token in deps.state.tokens.items() if _can_token_request_any_name(deps, token)]
+    unlimited = [
+        token for token in deps.state.token_index.list_requesting_tokens() if _can_token_request_any_name(deps, token)
+    ]
     for issuer in exposed:
         usable_via = _issuers_falling_back_to(issuer, issuers)
         tokens = [token for token in unlimited if any(_can_token_use_issuer(deps, token, name) for name in usable_via)]
@@ -35,8 +37,6 @@ def unrestricted_ca_alerts(deps: NodeDeps) -> Iterator[Alert]:
 
 def _can_token_request_any_name(deps: NodeDeps, token: Token) -> bool:
     if has_token_expired(token, deps.clock.now()):
-        return False
-    if not (Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope)):
         return False
     return _allows_any_name(token.domains) and _allows_any_name(deps.state.get_team(token.username).names)
 

@@ -18,7 +18,6 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.health.wiring import HealthServices
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.renewal.ari import moved_window_entries
-from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
@@ -38,7 +37,6 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
     catalogue: CatalogueServices,
     access: AccessServices,
     budgets: CaRateLimitBudgets,
-    plans: RenewalPlanner,
     shared_names: SharedNameMonitor,
     tlsa: TlsaMonitor,
     acme_clients: AcmeClientQueries,
@@ -65,16 +63,13 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         context=alert_context,
         state=deps.state,
         catalogue=catalogue.catalogue,
-        tokens=access.tokens,
         fetches=activity.fetches,
-        reports=activity.reports,
-        plans=plans,
+        hosts=catalogue.hosts,
         budgets=budgets,
     )
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
-        tokens=access.tokens,
         budgets=budgets,
         catalogue=catalogue.catalogue,
         hosts=catalogue.hosts,

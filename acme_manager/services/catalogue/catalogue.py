@@ -127,6 +127,7 @@ class CatalogueRowCache:
         if self.settings.config is not self._config:  # also true at the first query
             self._config = self.settings.config
             self._mark_all_rows_dirty()
+        self.reports.mark_offline_hosts()
         now = self.clock.now()
         async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
             self._dirty_keys.add(due_key)
@@ -160,9 +161,6 @@ class CatalogueRowCache:
         facts = self.collect_condition_facts(certificate, now)
         current_condition = evaluate_condition(facts, now)
         row.set_condition(current_condition, facts)
-        row.is_undeployed = any(
-            use is HostDeploymentStatus.UNSEEN or facts.is_deployment_overdue(use, now) for use in facts.hosts
-        )
         self._schedule_refresh(key, current_condition.until)
 
     def _refresh_failed_request(self, key: str, now: datetime) -> None:
@@ -192,11 +190,8 @@ class CatalogueRowCache:
     def collect_condition_facts(self, certificate: Certificate, now: datetime) -> ConditionInputs:
         """Return the inputs from which a certificate's condition is computed."""
         requirements = self.state.bulk_requirements_for(certificate)
-        hosts = (
-            _OWN_CERTIFICATE_HOSTS
-            if is_server_certificate(certificate)
-            else self.reports.hosts_by_deployment_state(certificate)
-        )
+        deployments = self.reports.get_deployment_totals(certificate)
+        hosts = _OWN_CERTIFICATE_HOSTS if is_server_certificate(certificate) else deployments.hosts_by_status
         has_outdated_hosts = any(use.is_outdated for use in hosts)
         return ConditionInputs(
             validity=get_validity_period(certificate),
@@ -210,10 +205,8 @@ class CatalogueRowCache:
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=bool(certificate.csr),
             hosts=hosts,
-            predecessor_end=self.reports.earliest_served_predecessor_expiry(certificate)
-            if has_outdated_hosts
-            else None,
-            never_delivered=self.reports.destinations_never_delivered(certificate) if has_outdated_hosts else (),
+            predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
+            never_delivered=deployments.never_delivered if has_outdated_hosts else (),
             attempt=self.attempts.get(certificate.id.key),
         )
 
@@ -296,11 +289,6 @@ class CertificateCatalogue:
         return await self._get_or_compute_cached(
             self._words, access, self._rows.list_visible_rows(access), collect_search_vocabulary
         )
-
-    async def list_undeployed_certificate_ids(self, access: CertificateAccessFilter) -> Sequence[CertificateId]:
-        """Return the certificates that a host should use by now, but is not known to use."""
-        await self._rows.refresh_dirty_rows()
-        return [row.certificate.id for row in self._rows.list_visible_rows(access) if row.is_undeployed]
 
     async def list_forecast_inputs(self, access: CertificateAccessFilter) -> Iterator[ForecastCertificate]:
         """Return the forecast input of each visible certificate."""

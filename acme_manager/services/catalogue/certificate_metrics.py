@@ -1,8 +1,8 @@
 """Renders the metrics of each certificate and token in Prometheus's text format.
 
 The metrics are the same on every node, except `certificate_total`, which counts only on the leader. Each scrape reads
-the tables that mirror the shared map; nothing is counted here. Values that depend only on a certificate's record are
-cached between scrapes.
+the tables that mirror the shared map; nothing is counted here. Values that depend only on the record of a certificate,
+token or host are cached between scrapes.
 
 The client library would format every sample again, which is several times slower, and add `_total` to the name of every
 counter (https://prometheus.io/docs/instrumenting/exposition_formats/).
@@ -34,7 +34,7 @@ from acme_manager.domain.renewal_plan import (
     plan_renewal,
 )
 from acme_manager.domain.times import parse_go_time
-from acme_manager.domain.token import NEVER_EXPIRES
+from acme_manager.domain.token import EXPIRY_NOTICE, NEVER_EXPIRES
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.counters import (
@@ -46,8 +46,10 @@ from acme_manager.services.activity.counters import (
     CertificateEventCounts,
     Labels,
 )
-from acme_manager.services.activity.host_reports import HostDeploymentCounts, HostReportRegistry
-from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
+from acme_manager.services.activity.deployment_totals import HostDeploymentCounts
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
+from acme_manager.services.catalogue.host_crls import HostCrl
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator
@@ -250,14 +252,28 @@ class CertificateMetrics:
         self._clock = clock
         self._reports = reports
         self._rows: dict[str, _CertificateMetricsRow] = {}
+        self._crl_samples = {
+            CRL_EXPIRY: HostCrlSamples(reports, clock, _format_crl_expiry_sample),
+            CRL_WARNING: HostCrlSamples(reports, clock, _format_crl_warning_sample),
+        }
+        self._token_samples: dict[str, tuple[bytes, float]] = {}  # the start of the line, and the Unix time of expiry
+        for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping
+            self._on_token_changed(token_id)
+        state.tokens.add_listener(self._on_token_changed)
 
     async def render_metrics(
-        self, *, openmetrics: bool, due_only: bool = False, forecast: Forecaster | None = None
+        self,
+        *,
+        openmetrics: bool,
+        due_only: bool = False,
+        due_tokens_only: bool = False,
+        forecast: Forecaster | None = None,
     ) -> list[bytes]:
         """Return the text of all metric families in chunks, in either format, without OpenMetrics' last line.
 
         With `due_only`, only certificates whose renewal is due or failing have their own series. Metrics that every
-        certificate has are summed by issuer and owner.
+        certificate has are summed by issuer and owner. With `due_tokens_only`, only tokens that expire soon have
+        series.
         """
         rows = await self._refresh_rows()
         now = self._clock.now().timestamp()
@@ -282,10 +298,9 @@ class CertificateMetrics:
         deleted_labels = await _find_labels_of_deleted_certificates(totals, counts)
         others = chain(
             _collect_event_series(totals, deleted_labels, counts, rows),
-            self._collect_host_series(due_only=due_only),
-            self._collect_node_and_token_series(now),
+            await self._collect_host_series(due_only=due_only),
+            self._collect_node_series(now),
         )
-        others = chain(others, await self._collect_host_crl_series(due_only=due_only))
         if outage is not None and self._state.loaded.is_set():
             others = chain(others, [(OUTAGE, [("", outage.first.at if outage.first else "+Inf")])])
         parts: list[bytes] = []
@@ -295,7 +310,12 @@ class CertificateMetrics:
             while batch := "".join(islice(lines, _SAMPLES_PER_CHECKPOINT)):
                 parts.append(batch.encode(errors="replace"))
                 await trio.lowlevel.checkpoint()
-        return parts
+        parts.append(TOKEN_EXPIRY.format_header(openmetrics=openmetrics).encode())
+        parts += await self._render_token_samples(self._clock.now(), due_only=due_tokens_only)
+        for family, samples in self._crl_samples.items():
+            parts.append(family.format_header(openmetrics=openmetrics).encode())
+            parts.append(await samples.render(expiring_only=due_only))
+        return list(filter(None, parts))
 
     async def _refresh_rows(self) -> list[_CertificateMetricsRow]:
         rows: dict[str, _CertificateMetricsRow] = {}
@@ -325,67 +345,74 @@ class CertificateMetrics:
         identities = {row.with_formatted_labels().identity_labels for row in affected_rows}
         return DISCLOSED, ((identity, 1) for identity in sorted(identities))
 
-    def _collect_host_series(self, *, due_only: bool) -> Iterator[tuple[MetricFamily, Series]]:
-        """Yield the series from agent reports, for certificates that a host reports. `due_only` omits zeros."""
-        yield (
-            HOSTS,
-            (
-                (format_prometheus_labels({"owner": owner}), number)
-                for owner, number in list(self._reports.online_host_counts().items())
-            ),
-        )
+    async def _collect_host_series(self, *, due_only: bool) -> list[tuple[MetricFamily, Series]]:
+        """Return the series from agent reports, for certificates that a host reports. `due_only` omits zeros."""
+        hosts = [
+            (format_prometheus_labels({"owner": owner}), count)
+            for owner, count in self._reports.online_host_counts().items()
+        ]
         reported_keys = self._reports.reported_certificate_keys()
-        reported = {
-            row.with_formatted_labels().identity_labels: row.certificate
-            for key, row in self._rows.items()
-            if key in reported_keys
-        }
+        counts_by_labels = dict[str, HostDeploymentCounts]()
+        async for row in CooperativeIterator([row for key, row in self._rows.items() if key in reported_keys]):
+            counts = self._reports.count_outdated_hosts(row.certificate)
+            if counts is not None:
+                counts_by_labels[row.with_formatted_labels().identity_labels] = counts
+        outdated = [(labels, counts.outdated) for labels, counts in counts_by_labels.items()]
+        not_served = [(labels, counts.not_served) for labels, counts in counts_by_labels.items()]
+        return [
+            (HOSTS, hosts),
+            (OUTDATED, [(labels, count) for labels, count in outdated if count or not due_only]),
+            (NOT_SERVED, [(labels, count) for labels, count in not_served if count or not due_only]),
+        ]
 
-        def build_host_count_series(count: Callable[[HostDeploymentCounts], int]) -> Series:
-            host_states = (
-                (identity, self._reports.count_outdated_hosts(certificate))
-                for identity, certificate in reported.items()
-            )
-            counts = ((identity, count(host_state)) for identity, host_state in host_states if host_state is not None)
-            return ((identity, number) for identity, number in counts if number or not due_only)
-
-        yield OUTDATED, build_host_count_series(lambda host_state: host_state.outdated)
-        yield NOT_SERVED, build_host_count_series(lambda host_state: host_state.not_served)
-
-    async def _collect_host_crl_series(self, *, due_only: bool) -> list[tuple[MetricFamily, Series]]:
-        """Return the series about the CRLs on hosts; with `due_only`, only about CRLs that expire soon."""
-        now = self._clock.now()
-        expiry = list[tuple[str, float]]()
-        warning = list[tuple[str, float]]()
-        async for host in CooperativeIterator(self._reports.hosts_with_crls()):
-            for crl in list_most_urgent_crls(host, now):
-                if crl.expiring or not due_only:
-                    labels = format_prometheus_labels(
-                        {"owner": host.owner, "host": host.report.host, "issuer": crl.issuer}
-                    )
-                    expiry.append((labels, crl.expires_at.timestamp()))
-                    warning.append((labels, crl.warning_at.timestamp()))
-        return [(CRL_EXPIRY, expiry), (CRL_WARNING, warning)]
-
-    def _collect_node_and_token_series(self, now: float) -> Iterator[tuple[MetricFamily, Series]]:
-        """Yield the metrics about this node and about tokens."""
+    def _collect_node_series(self, now: float) -> Iterator[tuple[MetricFamily, Series]]:
         yield NODE_TIME, [("", now)]
         yield LOADED, [("", int(self._state.loaded.is_set()))]
-        samples: list[tuple[str, float | str]] = []
-        for token_id, token in self._state.tokens.items():
-            expires_at = _parse_unix_seconds(token.expires)
-            if expires_at is None and token.expires != NEVER_EXPIRES:
-                continue
+
+    def _on_token_changed(self, token_id: str) -> None:
+        token = self._state.tokens.get(token_id)
+        self._token_samples.pop(token_id, None)
+        if token is None:
+            return
+        expires_at = math.inf if token.expires == NEVER_EXPIRES else _parse_unix_seconds(token.expires)
+        if expires_at is not None:
             labels = {
                 "id": token_id,
                 "username": token.username,
                 "scope": ",".join(token.scope),
                 "expires": token.expires,
             }
-            samples.append(
-                (format_prometheus_labels(labels), "+Inf" if expires_at is None else _seconds_to_days(expires_at - now))
-            )
-        yield TOKEN_EXPIRY, samples
+            start = f"{TOKEN_EXPIRY.name}{{{format_prometheus_labels(labels)}}} "
+            self._token_samples[token_id] = (start.encode(errors="replace"), expires_at)
+
+    async def _render_token_samples(self, now: datetime, *, due_only: bool) -> list[bytes]:
+        """Return the lines of the tokens' expiry in chunks. Only the values are formatted, as each host has a token."""
+        if due_only:
+            tokens = self._state.token_index.list_expiring_before(now + EXPIRY_NOTICE)
+            samples = [self._token_samples[token.id] for token in tokens if token.id in self._token_samples]
+        else:
+            samples = list(self._token_samples.values())
+        timestamp = now.timestamp()
+        chunks = list[bytes]()
+        async for offset in CooperativeIterator(range(0, len(samples), _SAMPLES_PER_CHECKPOINT)):
+            lines = [
+                b"%b+Inf\n" % start
+                if expiry == math.inf
+                else b"%b%.5f\n" % (start, (expiry - timestamp) / _SECONDS_PER_DAY)
+                for start, expiry in samples[offset : offset + _SAMPLES_PER_CHECKPOINT]
+            ]
+            chunks.append(b"".join(lines))
+        return chunks
+
+
+def _format_crl_expiry_sample(host_labels: Mapping[str, str], crl: HostCrl) -> str:
+    labels = format_prometheus_labels({**host_labels, "issuer": crl.issuer})
+    return f"{CRL_EXPIRY.name}{{{labels}}} {crl.expires_at.timestamp()}\n"
+
+
+def _format_crl_warning_sample(host_labels: Mapping[str, str], crl: HostCrl) -> str:
+    labels = format_prometheus_labels({**host_labels, "issuer": crl.issuer})
+    return f"{CRL_WARNING.name}{{{labels}}} {crl.warning_at.timestamp()}\n"
 
 
 async def _select_and_label_rows(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import datetime
 
 import msgspec
@@ -39,9 +40,12 @@ def list_most_urgent_crls(host: HostReport, now: datetime) -> list[HostCrl]:
     return list(by_issuer.values())
 
 
-def has_expiring_crl(host: HostReport, now: datetime) -> bool:
-    """Return True if a CRL of the host expires soon or has expired."""
-    return any(crl.expiring for crl in list_most_urgent_crls(host, now))
+def iter_crl_transition_times(host: HostReport) -> Iterator[float]:
+    """Yield the Unix times at which a host's CRLs can become stuck, expiring or expired while its report stays."""
+    for crl in host.report.crls:
+        yield crl.compute_warning_time(agent_stopped=True).timestamp()
+        yield crl.overdue_at.timestamp()
+        yield crl.expires_at.timestamp()
 
 
 def is_crl_update_stuck(host: HostReport, crl: InstalledCrl, now: datetime) -> bool:

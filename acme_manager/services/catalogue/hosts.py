@@ -1,182 +1,146 @@
-"""Computes the status of each reporting host, and the deployment state of its certificates."""
+"""Answers queries about hosts: pages, totals, and the deployments of a certificate."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from datetime import datetime, timedelta
+from collections.abc import Callable, Collection, Sequence
 
-import attrs
-import msgspec
-
-from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager import __version__
+from acme_manager.build import is_older_version
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.condition import ConditionInputs
-from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
-from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.renewal_plan import get_validity_period
-from acme_manager.domain.runbook import load_runbook_entries
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.titles import format_certificate_title
-from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
-from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.host_crls import HostCrl, has_expiring_crl, list_most_urgent_crls
-from acme_manager.services.renewal.plans import RenewalPlanner
-from acme_manager.services.state.state import ClusterState
-from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.search import parse_search_terms
+from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.catalogue.host_index import HostIndex
+from acme_manager.services.catalogue.host_indexes import HostIndexes
+from acme_manager.services.catalogue.host_queries import DeploymentPage, HostPage, HostQuery, HostTotals
+from acme_manager.services.catalogue.host_row import HostRow
+from acme_manager.services.catalogue.host_status import (
+    HostDeployment,
+    HostEvaluator,
+    HostState,
+    HostStatus,
+    parse_host_alert_key,
+)
+from acme_manager.util.concurrency import PeriodicYielder
+
+_OUTDATED_AGENT_SEARCH_TEXT = "outdated agent"
 
 
-class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
-    """The deployment state of a certificate on a host. The severity is bad once clients get an expired certificate.
+class HostCatalogue:
+    """Answers queries about hosts. `access` is what the viewer may see.
 
-    `until` is the deadline for the deployment, or the expiry of the outdated or deleted certificate that is served.
+    `get_offered_version` returns the version to which agents can upgrade; empty if this server has no packages.
     """
 
-    id: CertificateId
-    title: str
-    installed: InstalledCertificate
-    use: HostDeploymentStatus
-    tone: Severity
-    until: datetime | None = None
+    def __init__(self, evaluator: HostEvaluator, indexes: HostIndexes, get_offered_version: Callable[[], str]) -> None:
+        self._evaluator = evaluator
+        self._reports = evaluator.reports
+        self._indexes = indexes
+        self._get_offered_version = get_offered_version
+        self.evaluate_deployment = evaluator.evaluate_deployment
+        self.can_dismiss_host = evaluator.can_dismiss_host
 
-    @property
-    def display_state(self) -> HostDeploymentStatus:
-        """The state to display. A destination whose first delivery failed serves no outdated certificate."""
-        if self.use is HostDeploymentStatus.REFUSED and self.installed.never_delivered:
-            return HostDeploymentStatus.NOT_SERVED
-        return self.use
+    async def get_index(self, access: CertificateAccessFilter) -> HostIndex:
+        """Return the index of the visible hosts, which is correct until the next checkpoint."""
+        return await self._indexes.get_index(access)
 
+    async def get_index_for_forecast(
+        self, access: CertificateAccessFilter, unavailable_issuers: Collection[str]
+    ) -> HostIndex:
+        """Like `get_index`, with outages that assume that agents can't get new CRLs from these issuers."""
+        return await self._indexes.get_index(access, unavailable_issuers)
 
-class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """A host's status according to its last report. The certificates with the worst state come first."""
+    async def query_hosts(self, access: CertificateAccessFilter, query: HostQuery) -> HostPage:
+        """Return the page of visible hosts that a query selects."""
+        rows = _apply_filters(await self.get_index(access), query)
+        if query.q:
+            rows = await self._search(list(rows), query.q)
+        end = None if query.limit is None else query.offset + query.limit
+        hosts = [row.status for row in rows[query.offset : end]]
+        return HostPage(hosts=hosts, total=len(rows), offset=query.offset, limit=query.limit)
 
-    owner: str
-    name: str
-    version: str  # the agent's
-    reported: datetime
-    silent: bool  # offline: it has stopped reporting
-    gone: bool  # can be dismissed; see `HostCatalogue.can_dismiss_host`
-    redelivers: bool  # its agent can deliver certificates again on request
-    doubled: bool  # two machines report under this name
-    senders: Collection[str]  # the IDs of the tokens with which it reports
-    certificates: Sequence[HostDeployment]
-    foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
-    undone: Sequence[str]  # manual steps that its agent has left, with the reasons
-    crls: Sequence[HostCrl] = ()
+    async def _search(self, rows: list[HostRow], text: str) -> list[HostRow]:
+        checkpoints = PeriodicYielder()
+        for spellings in parse_search_terms(text):
+            matches = [[row for row in rows if spelling in row.search_text] for spelling in spellings]
+            if any(spelling in _OUTDATED_AGENT_SEARCH_TEXT for spelling in spellings):
+                outdated = self._select_outdated_versions({row.status.version for row in rows})
+                matches.append([row for row in rows if row.status.version in outdated])
+            matches = [match for match in matches if match]
+            if len(matches) == 1:
+                rows = matches[0]
+            else:
+                matching = set[HostRow]().union(*matches)
+                rows = list(filter(matching.__contains__, rows))
+            await checkpoints.yield_if_due()
+        return rows
 
-    @property
-    def trouble(self) -> str:
-        """The key of an alert that concerns only this host."""
-        return build_host_alert_key(self.owner, self.name)
+    async def count_hosts(self, access: CertificateAccessFilter) -> HostTotals:
+        """Return the totals of the visible hosts."""
+        index = await self.get_index(access)
+        outdated_versions = self._select_outdated_versions(index.online_by_version.groups)
+        return HostTotals(
+            total=len(index),
+            by_state={state: len(index.by_state.get(state)) for state in HostState},
+            by_owner={owner: len(rows) for owner, rows in index.by_owner.groups.items()},
+            removable_by_owner={owner: len(rows) for owner, rows in index.removable_by_owner.groups.items()},
+            outdated_agents=sum(len(index.online_by_version.get(version)) for version in outdated_versions),
+        )
 
-    @property
-    def wrong(self) -> Sequence[HostDeployment]:
-        """The certificates that need attention."""
-        return [deployment for deployment in self.certificates if deployment.use.needs_attention]
+    def get_host(self, access: CertificateAccessFilter, owner: str, name: str) -> HostStatus | None:
+        """Return a host's status; None if the host is unknown or not visible."""
+        report = self._reports.all_reports().get(f"{owner}/{name}")
+        return None if report is None else self._evaluator.evaluate_host(report, access)
 
-    @property
-    def deleted(self) -> Sequence[HostDeployment]:
-        """The certificates that the host still serves although they were deleted on the server."""
-        return [deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.DELETED]
+    async def list_hosts_needing_attention(self, access: CertificateAccessFilter) -> Sequence[HostStatus]:
+        """Return all visible hosts that need attention. Thousands of healthy hosts don't slow this down."""
+        index = await self.get_index(access)
+        rows = [*index.by_state.get(HostState.ATTENTION), *index.by_state.get(HostState.OFFLINE)]
+        rows.sort(key=lambda row: row.urgency)
+        return [row.status for row in rows if row.status.needs_attention]
 
-    @property
-    def unverifiable_certificates(self) -> Sequence[HostDeployment]:
-        """The certificates that a program reports as delivered, and that the agent can't verify."""
-        unverified = (deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.UNSEEN)
+    async def query_deployments(
+        self, certificate_id: CertificateId, *, offset: int = 0, limit: int | None = 50
+    ) -> DeploymentPage:
+        """Return a page of the hosts that report a certificate. The caller must check access to the certificate."""
+        index = await self.get_index(ALL_CERTIFICATES)
+        key = certificate_id.key
+        groups = {status: index.by_deployment.get((key, status)) for status in HostDeploymentStatus}
+        page = list[HostRow]()
+        skipped = offset
+        for rows in groups.values():
+            end = None if limit is None else skipped + limit - len(page)
+            page += rows[skipped:end]
+            skipped = max(0, skipped - len(rows))
+        return DeploymentPage(
+            deployments=[(row.report, row.status.deployments_by_key[key]) for row in page],
+            total=sum(map(len, groups.values())),
+            offset=offset,
+            limit=limit,
+            by_status={status: len(rows) for status, rows in groups.items() if rows},
+        )
+
+    def list_deployments(self, certificate_id: CertificateId) -> Sequence[tuple[HostReport, HostDeployment]]:
+        """Return all hosts that report a certificate, sorted by name, each with its deployment state."""
         return [
-            deployment for deployment in unverified if deployment.installed.unseen and not deployment.installed.check
+            (host, self.evaluate_deployment(host, installed))
+            for host, installed in self._reports.hosts_with_certificate(certificate_id)
         ]
 
-    @property
-    def expiring_crls(self) -> Sequence[HostCrl]:
-        """The installed CRLs that expire soon or have expired."""
-        return [crl for crl in self.crls if crl.expiring]
+    def has_outdated_agent(self, host: HostStatus) -> bool:
+        """Return True if a host's agent is older than the offered version, or else than this server."""
+        return bool(self._select_outdated_versions((host.version,)))
 
-    @property
-    def has_managed_certificates(self) -> bool:
-        """Whether the host has a certificate or CRL of this owner: its agent may have another owner's token by now."""
-        return bool(self.crls) or any(
-            deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
-        )
-
-    @property
-    def needs_attention(self) -> bool:
-        """Whether the host has any problem."""
-        return any(
-            (
-                self.silent,
-                self.wrong,
-                self.deleted,
-                self.doubled,
-                self.unverifiable_certificates,
-                self.undone,
-                self.expiring_crls,
-            )
-        )
-
-    @property
-    def next_step(self) -> str:
-        """The runbook's advice for the most urgent problem; empty if there is no problem."""
-        if self.expiring_crls:
-            return load_runbook_entries()["host CRL"].advice
-        other_problems = (
-            ("deleted", self.deleted),
-            ("undone", self.undone),
-            ("twice", self.doubled),
-            ("unseen", self.unverifiable_certificates),
-        )
-        problems = [deployment.use.value for deployment in self.wrong]
-        problems += [kind for kind, is_present in other_problems if is_present]
-        if self.silent:
-            return load_runbook_entries()["silent"].advice
-        return load_runbook_entries()[problems[0]].advice if problems else ""
-
-    @property
-    def lacks_delivery(self) -> bool:
-        """Whether the host is a destination that may lack a current certificate, and its agent can deliver again."""
-        return (
-            self.redelivers
-            and not self.silent
-            and any(deployment.use in _UNDELIVERED_STATES for deployment in self.certificates)
-        )
-
-    @property
-    def tone(self) -> Severity:
-        """The host's severity. An offline host's certificates don't count, because its report may be outdated."""
-        if any(crl.expired for crl in self.crls):
-            return Severity.BAD
-        if self.silent:
-            return Severity.WARN
-        base_severity = Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD
-        return min(
-            (base_severity, *(deployment.tone for deployment in self.certificates)), key=lambda severity: severity.rank
-        )
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class HostCatalogue:
-    """Computes host statuses by comparing the hosts' reports with the current certificates."""
-
-    state: ClusterState
-    catalogue: CertificateCatalogue
-    reports: HostReportRegistry
-    plans: RenewalPlanner
-    clock: Clock
-
-    async def list_hosts(self, access: CertificateAccessFilter) -> Sequence[HostStatus]:
-        """Return the visible hosts: hosts that need attention first, and among offline hosts the longest offline.
-
-        A viewer who sees only some of an owner's certificates sees the hosts that have these certificates.
-        """
-        return await self._build_sorted_statuses(tuple(self.reports.all_reports().values()), access)
+    def _select_outdated_versions(self, versions: Collection[str]) -> Collection[str]:
+        current_version = self._get_offered_version() or __version__
+        return {version for version in versions if is_older_version(version, current_version)}
 
     def can_view_installed_certificate(
         self, access: CertificateAccessFilter, owner: str, installed: InstalledCertificate
     ) -> bool:
         """Return True if an installed certificate is visible. If the server lacks it, the reported names decide."""
-        certificate = self.state.certificates.get(installed.build_certificate_key(owner))
+        certificate = self._evaluator.state.certificates.get(installed.build_certificate_key(owner))
         if certificate is None and not installed.domain:
             return True
         return access.covers(
@@ -184,178 +148,24 @@ class HostCatalogue:
             or Certificate(owner=owner, issuer=installed.issuer, domain=installed.domain, name=installed.name)
         )
 
-    async def list_hosts_needing_attention(self, access: CertificateAccessFilter) -> Sequence[HostStatus]:
-        """Return only the hosts that need attention. Thousands of healthy hosts don't slow this down."""
-        ids = [
-            *await self.catalogue.list_undeployed_certificate_ids(access),
-            *map(CertificateId.from_key, self.reports.reported_certificate_keys() - self.state.certificates.keys()),
-        ]
-        candidates = {
-            host.key: host for certificate_id in ids for host, _ in self.reports.hosts_with_certificate(certificate_id)
-        }
-        candidates |= {
-            host.key: host
-            for host in (
-                *self.reports.offline_hosts(),
-                *self.reports.duplicated_hosts(),
-                *self.reports.hosts_needing_manual_action(),
-            )
-        }
-        now = self.clock.now()
-        async for host in CooperativeIterator(self.reports.hosts_with_crls()):
-            if has_expiring_crl(host, now):
-                candidates[host.key] = host
-        hosts = await self._build_sorted_statuses(tuple(candidates.values()), access)
-        return [host for host in hosts if host.needs_attention]
-
-    async def _build_sorted_statuses(
-        self, reports: Collection[HostReport], access: CertificateAccessFilter
-    ) -> Sequence[HostStatus]:
-        hosts = [
-            self._build_host_status(report, access)
-            async for report in CooperativeIterator(reports)
-            if access.owner in {None, report.owner}
-        ]
-        return sorted(
-            (host for host in hosts if host.certificates or not access.is_restricted), key=_build_urgency_sort_key
-        )
-
-    def _build_host_status(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus:
-        certificates = [
-            self.evaluate_deployment(host, installed)
-            for installed in host.report.certificates
-            for certificate in [self.state.certificates.get(installed.build_certificate_key(host.owner))]
-            if not access.is_restricted or (certificate is not None and access.covers(certificate))
-        ]
-        visible = [deployment.installed for deployment in certificates]
-        return HostStatus(
-            owner=host.owner,
-            name=host.report.host,
-            version=host.report.version,
-            reported=from_unix_milliseconds(min(map(host.last_reported_at, visible), default=host.at)),
-            silent=self.reports.is_offline(host, visible),
-            gone=self.can_dismiss_host(host),
-            redelivers=host.report.redelivers,
-            doubled=self.reports.is_duplicated(host),
-            senders=tuple(host.senders),
-            certificates=sorted(
-                certificates, key=lambda deployment: (_STATES_BY_URGENCY.index(deployment.use), deployment.title)
-            ),
-            foreign=() if access.is_restricted else host.report.foreign,
-            undone=() if access.is_restricted else host.report.undone,
-            crls=() if access.is_restricted else list_most_urgent_crls(host, self.clock.now()),
-        )
-
-    def can_dismiss_host(self, host: HostReport) -> bool:
-        """Return True if a host is offline, or all tokens that it has reported with are revoked."""
-        revoked = host.senders and not any(map(self.state.tokens.get, host.senders))
-        return bool(revoked) or self.reports.is_offline(host)
-
     def is_alert_of_dismissed_host(self, alert_key: str) -> bool:
         """Return True if an alert key belongs to a host that is no longer known."""
-        owner, _, rest = alert_key.removeprefix(HOST_ALERT_PREFIX).partition("/")
-        return alert_key.startswith(HOST_ALERT_PREFIX) and not self.reports.reports_of_host(
-            owner, rest.partition(" ")[0]
-        )
-
-    def list_deployments(self, certificate_id: CertificateId) -> Sequence[tuple[HostReport, HostDeployment]]:
-        """Return the hosts that report a certificate, each with its deployment state."""
-        return [
-            (host, self.evaluate_deployment(host, installed))
-            for host, installed in self.reports.hosts_with_certificate(certificate_id)
-        ]
-
-    def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
-        """Return the deployment state of a certificate that a host has reported."""
-        key = installed.build_certificate_key(host.owner)
-        now = self.clock.now()
-        served = installed.served
-        until = None
-        certificate = self.state.certificates.get(key)
-        use = HostDeploymentStatus.GONE
-        severity = Severity.QUIET
-        if certificate is not None:
-            use = self.reports.deployment_state(host, installed, certificate)
-            lifetime = get_validity_period(certificate)
-            if use is HostDeploymentStatus.CURRENT:
-                if lifetime is None or lifetime.end > now:
-                    severity = Severity.GOOD
-                else:
-                    severity = Severity.BAD
-                    until = lifetime.end
-            if use.needs_attention:
-                until = served.end if served and use.is_outdated else None
-                facts = ConditionInputs(
-                    validity=lifetime, plan=self.plans.plan_renewal_or_none(certificate, now), predecessor_end=until
-                )
-                severity = facts.compute_outdated_host_severity(now)
-                if not facts.is_deployment_overdue(use, now):
-                    use = HostDeploymentStatus.ARRIVING
-                    severity = Severity.BUSY
-                    until = facts.deployment_deadline
-        elif served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
-            use = HostDeploymentStatus.DELETED
-            until = served.end
-            severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
-            due = get_agent_request_deadline(installed) or now
-            if due > now:
-                use = HostDeploymentStatus.ARRIVING
-                severity = Severity.BUSY
-                until = due
-        certificate_id = CertificateId.from_key(key)
-        return HostDeployment(
-            id=certificate_id,
-            title=format_certificate_title(certificate or certificate_id),
-            installed=installed,
-            use=use,
-            tone=severity,
-            until=until,
-        )
+        host_key = parse_host_alert_key(alert_key)
+        return host_key is not None and host_key not in self._reports.all_reports()
 
 
-def serves_deleted_certificate(
-    state: ClusterState, reports: HostReportRegistry, host: HostReport, installed: InstalledCertificate
-) -> bool:
-    """Return True if a service presents a deleted certificate that its host has not since got from another owner."""
-    served = installed.served
-    _, _, key_without_owner = installed.build_certificate_key(host.owner).partition("/")
-    candidates = (state.certificates.get(f"{owner}/{key_without_owner}") for owner in state.certificates.owners())
-    same_name = [certificate for certificate in candidates if certificate]
-    if served is None or any(
-        normalize_serial(served.serial) in list_current_and_previous_serials(certificate) for certificate in same_name
-    ):
-        return False
-    later_reports = (
-        report
-        for certificate in same_name
-        for report in reports.reports_of_host(certificate.owner, host.report.host)
-        if report.at > host.at
-    )
-    return served.shown and not any(later_reports)
-
-
-def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | None:
-    """Return the time by which an agent requests a served certificate that the server lacks, or None if it won't.
-
-    An agent requests an accidentally deleted certificate immediately, and an imported certificate once it is due.
-    """
-    end = installed.served.end if installed.listed and installed.served else None
-    return end and end - _AGENT_REQUEST_MARGIN
-
-
-def build_host_alert_key(owner: str, name: str) -> str:
-    """Return the key of a host's alert."""
-    return f"{HOST_ALERT_PREFIX}{owner}/{name}"
-
-
-HOST_ALERT_PREFIX = "host "
-_AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
-_STATES_BY_URGENCY = list(HostDeploymentStatus)
-_UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
-    HostDeploymentStatus.ARRIVING,
-    HostDeploymentStatus.UNSEEN,
-}
-
-
-def _build_urgency_sort_key(host: HostStatus) -> tuple[object, ...]:
-    return host.tone.rank, host.silent, -len(host.wrong), host.reported if host.silent else 0, host.name
+def _apply_filters(index: HostIndex, query: HostQuery) -> Sequence[HostRow]:
+    """Return the rows that pass a query's filters. Only a combination of filters needs a pass over hosts."""
+    groups = list[Sequence[HostRow]]()
+    if query.status is not None:
+        groups.append(index.by_state.get(query.status))
+    if query.owner:
+        groups.append(index.by_owner.get(query.owner))
+    if query.certificate:
+        groups.append(index.by_certificate.get(query.certificate))
+    if not groups:
+        return index.by_state.get(None)
+    rows, *larger_groups = sorted(groups, key=len)
+    for group in larger_groups:
+        rows = list(filter(set(group).__contains__, rows))
+    return rows

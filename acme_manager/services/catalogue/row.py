@@ -74,7 +74,6 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     code: ConditionCode = ConditionCode.UNKNOWN
     has_problem: bool = True
     forced: bool = False  # its renewal is part of a bulk operation
-    is_undeployed: bool = False  # a host should use the certificate by now, and does not
     is_verified: bool = False  # recently verified as served
     urgency: int = 0
     cached_search_text: str = ""

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.build import AgentPackageRepository
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.services.catalogue.host_indexes import HostIndexes
+from acme_manager.services.catalogue.host_status import HostEvaluator
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -29,8 +32,12 @@ def build_catalogue_services(deps: NodeDeps, activity: ActivityServices, plans: 
     catalogue = CertificateCatalogue(CatalogueRowCache(deps, plans, reports))
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)
+    evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
+    host_indexes = HostIndexes(evaluator, deps.context.settings)
+    deps.tasks.on_every_node.add_loops(host_indexes.run_refresh_loop)
+    packages = AgentPackageRepository(deps.context.flags.agent_packages)
     return CatalogueServices(
         catalogue=catalogue,
-        hosts=HostCatalogue(state=state, catalogue=catalogue, reports=reports, plans=plans, clock=clock),
+        hosts=HostCatalogue(evaluator, host_indexes, packages.get_upgrade_version),
         certificate_metrics=CertificateMetrics(deps.ring, state, activity.counters, plans, reports, clock),
     )

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from itertools import product
@@ -74,6 +74,19 @@ class RevokedSerials:
         now = to_unix_milliseconds(self._clock.now())
         locations = product((_REVOKED_PREFIX, _REVOKED_CLIENT_PREFIX), issuers)
         return any(int(self._shared.get(f"{prefix}{serial}/{issuer}") or 0) > now for prefix, issuer in locations)
+
+    @contextmanager
+    def watch_changes(self, listener: Callable[[str], None]) -> Iterator[None]:
+        """Call `listener` with the serial number of each recorded or forgotten revocation while the block runs."""
+
+        def on_map_change(map_key: str, _value: bytes | None) -> None:
+            listener(map_key.split("/")[1])
+
+        with (
+            self._shared.watch(_REVOKED_PREFIX, on_map_change),
+            self._shared.watch(_REVOKED_CLIENT_PREFIX, on_map_change),
+        ):
+            yield
 
     def record_revocation(self, stored: StoredCertificate) -> None:
         """Publish to all nodes that a certificate was revoked."""

@@ -31,7 +31,6 @@ from acme_manager.domain.tlsa import (
     build_recommended_tlsa_record,
     evaluate_tlsa_records,
     list_tlsa_record_names,
-    parse_check_ports,
 )
 from acme_manager.errors import CertificateNotFound, DnsFailed, InvalidRequest
 from acme_manager.services.activity.host_reports import HostReportRegistry
@@ -149,11 +148,7 @@ class TlsaMonitor:
         if value:
             return {int(port) for port in re.findall(r"\b[0-9]{1,5}\b", value)}  # `none` has no ports
         ports = {SMTP_PORT, HTTPS_PORT} if certificate.reuse_key else set()
-        for _, installed in self.reports.hosts_with_certificate(certificate.id):
-            ports |= parse_check_ports(installed.check)
-            if installed.keep_key:
-                ports |= {SMTP_PORT, HTTPS_PORT}
-        return ports
+        return ports.union(self.reports.get_tlsa_ports(certificate.id))
 
     async def _list_due_certificates(self) -> Sequence[Certificate]:
         """Return the certificates to check, starting with those that are known to have records."""

@@ -7,7 +7,7 @@ from acme_manager.domain.alerts import (
 )
 from acme_manager.services.alerts.alerts import AlertCollector
 from acme_manager.services.audit.log import AuditLog
-from acme_manager.services.catalogue.hosts import HOST_ALERT_PREFIX
+from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.renewal.plans import RenewalPlanner

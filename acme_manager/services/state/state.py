@@ -57,6 +57,7 @@ from acme_manager.services.state.tables import (
     SharedMapRecords,
     unavailable_as_outcome_unknown,
 )
+from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator
 
 T = TypeVar("T")
@@ -92,6 +93,7 @@ class ClusterState:
         self.tokens = _make_json_replicated_table(
             shared, _TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
         )
+        self.token_index = TokenIndex(self.tokens)
         self.operations = ReplicatedTable(SharedMapRecords(shared, "operation/", BulkOperation))
         # By the certificate's key:
         self.renewals = _make_json_replicated_table(

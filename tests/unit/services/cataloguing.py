@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 from typing import Any
@@ -11,12 +11,17 @@ from typing import Any
 import attrs
 
 from acme_manager.config.model import CommonConfig, IssuerConfig
+from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, certificate_from_json
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.renewal_plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
+from acme_manager.services.catalogue.host_indexes import HostIndexes
+from acme_manager.services.catalogue.host_queries import HostQuery
+from acme_manager.services.catalogue.host_status import HostEvaluator, HostStatus
+from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
@@ -52,6 +57,8 @@ class CatalogueSetup:
     clock: MovableClock
     reports: HostReportRegistry
     catalogue: CertificateCatalogue
+    evaluator: HostEvaluator
+    hosts: HostCatalogue
 
     def keep(self, *certificates: Certificate) -> None:
         for published in certificates:
@@ -71,6 +78,9 @@ class CatalogueSetup:
     def report(self, owner: str, host: str, *installed: InstalledCertificate) -> None:
         self.reports.accept_report(owner, AgentHostReport(host=host, certificates=installed))
 
+    async def list_hosts(self, access: CertificateAccessFilter = ALL_CERTIFICATES) -> Sequence[HostStatus]:
+        return (await self.hosts.query_hosts(access, HostQuery(limit=None))).hosts
+
     def another(self) -> CertificateCatalogue:
         """Return a new catalogue on the same state. The caller must enter `watch_state`."""
         return _catalogue(self.shared, self.state, self.settings, self.clock, self.reports)
@@ -89,8 +99,16 @@ def open_catalogue(*certificates: Certificate) -> Iterator[CatalogueSetup]:
     shared, clock, settings = SingleNode(), MovableClock(), settings_with(CommonConfig(), LE, OTHER)
     state, reports = ClusterState(shared), HostReportRegistry(shared, clock)
     catalogue = _catalogue(shared, state, settings, clock, reports)
+    evaluator = HostEvaluator(state=state, reports=reports, plans=RenewalPlanner(state, settings, clock), clock=clock)
     shelf = CatalogueSetup(
-        shared=shared, state=state, settings=settings, clock=clock, reports=reports, catalogue=catalogue
+        shared=shared,
+        state=state,
+        settings=settings,
+        clock=clock,
+        reports=reports,
+        catalogue=catalogue,
+        evaluator=evaluator,
+        hosts=HostCatalogue(evaluator, HostIndexes(evaluator, settings), lambda: ""),
     )
     with state.subscribed(), reports.subscribed():
         shelf.keep(*certificates)

@@ -11,7 +11,8 @@ import structlog.testing
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import StorageUnavailable
-from acme_manager.services.activity.host_reports import HostReportPersister, HostReportRegistry
+from acme_manager.services.activity.host_report_storage import HostReportPersister
+from acme_manager.services.activity.host_reports import HostReportRegistry
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.services.world import MovableClock, make_partial_deps, settings_with

@@ -19,7 +19,8 @@ from acme_manager.domain.host_report import (
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity import host_reports as module
-from acme_manager.services.activity.host_reports import HostDeploymentCounts, HostReportRegistry, encode_host_report
+from acme_manager.services.activity.deployment_totals import HostDeploymentCounts
+from acme_manager.services.activity.host_reports import HostReportRegistry, encode_host_report
 from tests.fakes.single_node import SingleNode
 from tests.unit.services.world import MovableClock
 
@@ -82,21 +83,25 @@ def test_unchanged_report_is_recorded_once_an_hour(shelf: Shelf) -> None:
     assert shelf.reports.hosts_with_certificate(ID)[0][0].report == changed
 
 
+def list_duplicated_hosts(reports: HostReportRegistry) -> list[str]:
+    return [host.report.host for host in reports.all_reports().values() if reports.is_duplicated(host)]
+
+
 def test_duplicate_host_name_is_distinguished_from_a_rolled_back_host(shelf: Shelf) -> None:
     original, clone = (
         attrs.evolve(REPORT, certificates=(attrs.evolve(INSTALLED, installed_at=f"2026-01-01T00:00:0{second}Z"),))
         for second in (1, 2)
     )
     for report in (original, clone, original, clone):
-        assert shelf.reports.duplicated_hosts() == []
+        assert list_duplicated_hosts(shelf.reports) == []
         shelf.reports.accept_report("alice", report)
         shelf.clock.at += timedelta(hours=1)
     shelf.reports.accept_report("alice", original)
     other = HostReportRegistry(shelf.cluster, shelf.clock)
     with other.subscribed():
-        assert [host.report.host for host in other.duplicated_hosts()] == ["web1"]
+        assert list_duplicated_hosts(other) == ["web1"]
     shelf.clock.at += timedelta(days=1)
-    assert shelf.reports.duplicated_hosts() == []
+    assert list_duplicated_hosts(shelf.reports) == []
 
 
 def test_offline_host_is_not_counted_but_retained_until_dismissed(shelf: Shelf) -> None:

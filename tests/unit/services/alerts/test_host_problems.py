@@ -17,9 +17,7 @@ from acme_manager.domain.host_report import (
 from acme_manager.domain.runbook import get_runbook_entry
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.services.alerts.grouping import compute_host_alerts
-from acme_manager.services.catalogue.hosts import HostCatalogue
-from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.alerts.host_alerts import compute_host_alerts
 from tests.unit.services.cataloguing import DAY, CatalogueSetup, certificate, open_catalogue
 
 CERTIFICATES = [certificate(f"{name}.example") for name in "abc"]
@@ -30,13 +28,6 @@ def shelf() -> Iterator[CatalogueSetup]:
     with open_catalogue() as shelf:
         shelf.keep(*CERTIFICATES)
         yield shelf
-
-
-def hosts(shelf: CatalogueSetup) -> HostCatalogue:
-    plans = RenewalPlanner(shelf.state, shelf.settings, shelf.clock)
-    return HostCatalogue(
-        state=shelf.state, catalogue=shelf.catalogue, reports=shelf.reports, plans=plans, clock=shelf.clock
-    )
 
 
 def has(name: str, fingerprint: str = "", served: ServedCertificateProbe | None = None) -> InstalledCertificate:
@@ -50,7 +41,7 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Catalogue
         shelf.report("alice", host, has("a.example", "before"), has("b.example"))
     shelf.report("alice", "db-1", has("c.example", served=other))
     shelf.report("alice", "ok-1", has("c.example", served=ServedCertificateProbe(ok=True)), has("gone.example"))
-    host_list = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    host_list = await shelf.list_hosts()
     assert [host.name for host in host_list] == ["lb-1", "db-1", "web-1", "web-2", "ok-1"]
     assert [installed.use for installed in host_list[-1].certificates] == [
         HostDeploymentStatus.GONE,
@@ -77,7 +68,7 @@ async def test_manual_action_reported_by_an_agent_alerts_until_done(shelf: Catal
         shelf.reports.accept_report(
             "alice", AgentHostReport(host="web-1", certificates=(has("a.example"),), undone=undone)
         )
-        alerts = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
+        alerts = compute_host_alerts(await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES))
         assert [alert.title for alert in alerts] == ["The agent on web-1 needs manual action"] * len(undone)
         assert all(alert.detail.startswith("a.example: the configuration lists no") for alert in alerts)
 
@@ -86,7 +77,7 @@ async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: C
     for second in (1, 2, 1, 2, 1):
         since = f"2026-01-01T00:00:0{second}Z"
         shelf.report("alice", "web-4", attrs.evolve(has("a.example", "before"), installed_at=since))
-    [host] = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+    [host] = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
     titles = {alert.title: alert.key for alert in compute_host_alerts([host])}
     assert titles == {
         "web-4 serves an old certificate": host.trouble,
@@ -97,17 +88,13 @@ async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: C
 async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(shelf: CatalogueSetup) -> None:
     shelf.keep(certificate("a.example", age=0))
     shelf.report("alice", "web-1", has("a.example", "before"))
-    (host,) = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    (host,) = await shelf.list_hosts()
     assert (host.certificates[0].use, compute_host_alerts([host])) == (HostDeploymentStatus.ARRIVING, [])
     shelf.clock.at += timedelta(hours=2)
-    assert [alert.tone for alert in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [
-        Severity.WARN
-    ]
+    assert [alert.tone for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.WARN]
     shelf.clock.at += 31 * DAY
     shelf.report("alice", "web-1", has("a.example", "before"))
-    assert [alert.tone for alert in compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))] == [
-        Severity.BAD
-    ]
+    assert [alert.tone for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.BAD]
 
 
 async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_never_healthy(
@@ -117,7 +104,7 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     refused = has("a.example", "before", ServedCertificateProbe(why="the import was refused"))
     shelf.report("alice", "fw", refused, attrs.evolve(has("b.example"), unseen="nobody has looked"))
     with shelf.catalogue.watch_state():
-        (fw,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+        (fw,) = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert [installed.use for installed in fw.certificates] == [
         HostDeploymentStatus.REFUSED,
@@ -139,7 +126,7 @@ async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Cat
     )
     shelf.report("alice", "fw", never_delivered)
     with shelf.catalogue.watch_state():
-        (alert,) = compute_host_alerts(await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES))
+        (alert,) = compute_host_alerts(await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES))
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert alert.title == "fw does not serve a certificate"
     assert get_runbook_entry("refused").advice in alert.detail
@@ -151,10 +138,10 @@ async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expire
     served = ServedCertificateProbe(ok=True, serial="1", not_after=(shelf.clock.now() + DAY / 96).isoformat())
     shelf.report("alice", "lb-1", has("a.example", "before", served))
     with shelf.catalogue.watch_state():
-        assert await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
+        assert await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES) == []
         assert (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition.tone is Severity.BUSY
         shelf.clock.at += DAY / 96
-        (host,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+        (host,) = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert (host.tone, condition.tone) == (Severity.BAD, Severity.BAD)
     assert "expired on" in condition.sentence
@@ -165,12 +152,12 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
     shelf.keep(replace(certificate("a.example"), acme_account="certbot", others=f"a1:1:{until}"))
     shelf.report("alice", "web-1", has("a.example"))
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
-    host_list = await hosts(shelf).list_hosts(ALL_CERTIFICATES)
+    host_list = await shelf.list_hosts()
     assert [installed.certificates[0].use for installed in host_list] == [HostDeploymentStatus.INSTALLED] * 2
-    assert compute_host_alerts(host_list) == await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES) == []
+    assert compute_host_alerts(host_list) == await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES) == []
     shelf.clock.at += 2 * DAY  # it has expired, and the host still has it
     shelf.report("alice", "web-2", attrs.evolve(has("a.example", "its own"), serial="a1"))
-    (late,) = await hosts(shelf).list_hosts_needing_attention(ALL_CERTIFICATES)
+    (late,) = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
     assert (late.name, late.certificates[0].use) == ("web-2", HostDeploymentStatus.NOT_INSTALLED)
 
 
@@ -194,7 +181,7 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     shelf: CatalogueSetup, installed: str, served: ServedCertificateProbe, advice: str
 ) -> None:
     shelf.report("alice", "lb-1", has("a.example", installed, served))
-    (alert,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    (alert,) = compute_host_alerts(await shelf.list_hosts())
     with shelf.catalogue.watch_state():
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert condition.advice.startswith(advice)
@@ -210,26 +197,26 @@ async def test_all_offline_hosts_share_one_alert(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "retired", has("deleted.example"))
     shelf.clock.at += 8 * DAY
     shelf.reports.mark_offline_hosts()
-    (silent,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    (silent,) = compute_host_alerts(await shelf.list_hosts())
     assert silent.title == get_runbook_entry("silent").format_title("web-1, web-2")
 
 
 async def test_host_that_changed_owner_is_not_reported_for_deleted_certificates(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "web-1", has("d.example", served=ServedCertificateProbe(ok=True, serial="1")))
-    (deleted,) = compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES))
+    (deleted,) = compute_host_alerts(await shelf.list_hosts())
     assert deleted.title == get_runbook_entry("deleted").format_title("web-1", "d.example")
     shelf.keep(certificate("d.example", owner="bob"))
     shelf.clock.at += timedelta(hours=1)
     shelf.report("bob", "web-2", has("d.example"))
-    assert len(list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))) == 1
+    assert len(list(compute_host_alerts(await shelf.list_hosts()))) == 1
     shelf.report("bob", "web-1", has("d.example"))
-    assert not list(compute_host_alerts(await hosts(shelf).list_hosts(ALL_CERTIFICATES)))
+    assert not list(compute_host_alerts(await shelf.list_hosts()))
 
 
 async def test_viewers_see_the_hosts_of_their_visible_certificates(shelf: CatalogueSetup) -> None:
     shelf.report("alice", "web-1", has("a.example"), has("b.example"))
     shelf.report("alice", "web-2", has("c.example"))
     shelf.report("bob", "mail", has("d.example"))
-    assert {host.name for host in await hosts(shelf).list_hosts(CertificateAccessFilter("alice"))} == {"web-1", "web-2"}
-    (limited,) = await hosts(shelf).list_hosts(CertificateAccessFilter("alice", domains=("a.*",)))
+    assert {host.name for host in await shelf.list_hosts(CertificateAccessFilter("alice"))} == {"web-1", "web-2"}
+    (limited,) = await shelf.list_hosts(CertificateAccessFilter("alice", domains=("a.*",)))
     assert [installed.title for installed in limited.certificates] == ["a.example"]

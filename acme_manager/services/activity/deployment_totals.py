@@ -1,0 +1,90 @@
+"""The totals of one certificate's deployments, updated host by host."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.util.sorted_groups import SortedGroups
+
+
+class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """The contribution of one online host to a certificate's totals."""
+
+    host: str
+    status: HostDeploymentStatus
+    is_outdated: bool  # has an old certificate installed
+    is_not_served: bool  # was checked, and does not serve what it should
+    is_never_delivered: bool  # a destination whose first delivery has failed
+    predecessor_expiry: datetime | None  # of the old certificate that the host serves
+
+
+class HostDeploymentCounts(msgspec.Struct, frozen=True):
+    """The numbers of a certificate's hosts that are not up to date."""
+
+    outdated: int  # have an old certificate installed
+    not_served: int  # were checked, and do not serve what they should
+
+
+def _place_by_status(deployment: CountedDeployment) -> Mapping[HostDeploymentStatus, str]:
+    return {deployment.status: deployment.host}
+
+
+def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
+    places = dict[str, object]()
+    if deployment.is_outdated:
+        places["outdated"] = deployment.host
+    if deployment.is_not_served:
+        places["not served"] = deployment.host
+    if deployment.is_never_delivered:
+        places["never delivered"] = deployment.host
+    if deployment.predecessor_expiry is not None:
+        places["predecessor"] = (deployment.predecessor_expiry, deployment.host)
+    return places
+
+
+class DeploymentTotals:
+    """Summarizes the online hosts of one certificate. Don't keep its lists of names across a checkpoint."""
+
+    def __init__(self) -> None:
+        self._deployments: dict[str, CountedDeployment] = {}
+        self._by_status = SortedGroups(_place_by_status)
+        self._by_problem = SortedGroups(_place_by_problem)
+
+    def update_host(self, host_key: str, deployment: CountedDeployment | None) -> None:
+        """Replace a host's contribution. None means that the host is offline, or no longer has the certificate."""
+        old = self._deployments.pop(host_key, None)
+        if deployment is not None:
+            self._deployments[host_key] = deployment
+        if deployment != old:
+            self._by_status.replace(old, deployment)
+            self._by_problem.replace(old, deployment)
+
+    @property
+    def hosts_by_status(self) -> Mapping[HostDeploymentStatus, Sequence[str]]:
+        """The sorted host names of each status that occurs, the worst status first."""
+        names = self._by_status.sort_keys
+        return {status: names[status] for status in HostDeploymentStatus if status in names}
+
+    @property
+    def counts(self) -> HostDeploymentCounts | None:
+        """How many hosts are not up to date; None if no online host reports the certificate."""
+        if not self._deployments:
+            return None
+        return HostDeploymentCounts(
+            outdated=len(self._by_problem.get("outdated")), not_served=len(self._by_problem.get("not served"))
+        )
+
+    @property
+    def earliest_predecessor_expiry(self) -> datetime | None:
+        """The earliest reported expiry of the old certificates that hosts serve."""
+        deployments = self._by_problem.get("predecessor")
+        return deployments[0].predecessor_expiry if deployments else None
+
+    @property
+    def never_delivered(self) -> Sequence[str]:
+        """The sorted names of the destinations where the first delivery has failed."""
+        return self._by_problem.sort_keys.get("never delivered", ())

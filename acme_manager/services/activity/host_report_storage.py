@@ -1,0 +1,130 @@
+"""Saves the hosts' last reports to storage, and loads them at the start of a leader's term."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+
+import attrs
+import structlog
+import trio
+from msgspec.structs import replace
+
+from acme_manager.errors import InvalidRequest, RecordTooLarge
+from acme_manager.services.activity.host_reports import (
+    HostReport,
+    HostReportRegistry,
+    decode_host_report,
+    encode_host_report,
+)
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage import keys
+from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
+
+_log = structlog.get_logger(__name__)
+
+_MAX_CONCURRENT_WRITES = 8
+_STORAGE_REFRESH_INTERVAL_MS = 86400 * 1000
+
+
+@attrs.define(eq=False, kw_only=True)
+class HostReportPersister:
+    """Stores the hosts' last reports, so that they survive a restart of all nodes. Runs on the leader.
+
+    If nothing else has changed, the time of the last report is written once a day. Call `begin_term` in each term.
+    """
+
+    deps: NodeDeps
+    reports: HostReportRegistry
+    on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
+    _stored: dict[str, HostReport] | None = attrs.field(default=None, init=False)  # by key in the map; None: not read
+    _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+
+    @property
+    def _records(self) -> RecordStore[str]:
+        return self.deps.make_record_store(
+            keys.HOST, lambda record: str(record.get("last")), lambda last: {"last": last}
+        )
+
+    def begin_term(self) -> None:
+        """Drop the cache of stored reports, because other leaders may have changed storage."""
+        self._stored = None
+
+    async def sync_to_storage(self) -> dict[str, int]:
+        """Store changed reports and delete removed ones.
+
+        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
+        """
+        async with self._lock:
+            if self._stored is None:
+                self._stored = await self._load_and_publish_stored_reports()
+            hosts = tuple(self.reports.all_reports().values())
+            changed = list[HostReport]()
+            async for host in CooperativeIterator(hosts):
+                stored = self._stored.get(host.key)
+                if _needs_storing(host, stored):
+                    changed.append(host)
+                elif stored is not None and stored.report is not host.report:
+                    self._stored[host.key] = replace(host, at=stored.at)  # so that the next comparison is quick
+            current = self.reports.all_reports()
+            removed = [host for key, host in self._stored.items() if key not in current]
+            await map_concurrently(self._store_report, changed, max_concurrency=_MAX_CONCURRENT_WRITES)
+            await map_concurrently(self._delete_stored_report, removed, max_concurrency=_MAX_CONCURRENT_WRITES)
+        return {"hosts": len(hosts), "changed": len(changed) + len(removed)}
+
+    async def remove_hosts(self, hosts: Collection[HostReport]) -> None:
+        """Remove hosts until they report again. Raises the errors of `sync_to_storage`."""
+        async with self._lock:
+            await map_concurrently(self._delete_stored_report, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
+            for host in hosts:
+                self.reports.remove_host(host.key)
+                self.on_host_removed(host.owner, host.report.host)
+
+    async def _load_and_publish_stored_reports(self) -> dict[str, HostReport]:
+        """Read all reports, and share those that only storage has."""
+        reports = dict[str, HostReport]()
+        for path, encoded in (await self._records.read_all()).items():
+            try:
+                host = decode_host_report(
+                    path.removeprefix(f"{keys.HOST.build_path(self.deps.certificate_prefix)}/"), encoded
+                )
+                reports[host.key] = host
+            except ValueError as error:
+                _log.warning(
+                    "ignoring a stored host report that can't be decoded; the agent's next report replaces it. No "
+                    "action is needed",
+                    key=path,
+                    error=str(error),
+                )
+        for key, host in reports.items():
+            if key not in self.reports.all_reports():
+                self.reports.publish_report(host)
+        return reports
+
+    async def _store_report(self, host: HostReport) -> None:
+        try:
+            await self._records.put(encode_host_report(host).decode(), host.owner, host.report.host)
+        except (InvalidRequest, RecordTooLarge) as error:
+            _log.warning(
+                "host report can't be saved to storage, so it is kept in memory only. Fix the cause shown in the "
+                "error field",
+                owner=host.owner,
+                host=host.report.host,
+                error=str(error),
+            )
+        self._stored_cache()[host.key] = host
+
+    async def _delete_stored_report(self, host: HostReport) -> None:
+        with suppress(InvalidRequest):  # such a host is not in storage
+            await self._records.delete_record(host.owner, host.report.host)
+        self._stored_cache().pop(host.key, None)
+
+    def _stored_cache(self) -> dict[str, HostReport]:
+        return {} if self._stored is None else self._stored
+
+
+def _needs_storing(host: HostReport, stored: HostReport | None) -> bool:
+    if stored is None or abs(host.at - stored.at) >= _STORAGE_REFRESH_INTERVAL_MS or host.senders != stored.senders:
+        return True
+    return host.report is not stored.report and host.report.facts != stored.report.facts

@@ -1,0 +1,166 @@
+"""Builds the alerts about hosts. Does no I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from operator import itemgetter
+
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
+from acme_manager.domain.host_report import get_deployment_advice
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.runbook_alerts import build_runbook_alert
+from acme_manager.domain.titles import build_page_url
+from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
+from acme_manager.services.alerts.grouping import worst_severity
+from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
+from acme_manager.services.catalogue.host_problems import MAX_REASONS_PER_ALERT, HostProblemKind, iter_host_problems
+from acme_manager.services.catalogue.host_row import OFFLINE_SEARCH_TERM
+from acme_manager.services.catalogue.host_status import HostState, HostStatus
+
+_UNVERIFIED_SEARCH_TERM = "not verified"
+_MAX_SUMMARIZED_ALERTS_PER_KIND = 10
+
+
+def compute_host_alerts(hosts: Iterable[HostStatus], forecast: OutageForecast = EMPTY_FORECAST) -> list[Alert]:
+    """Return the alerts of these hosts, the most severe first, with the forecast time at which visitors are affected.
+
+    There is one alert for each host, or for all hosts with the same problem.
+    """
+    ranked_hosts = defaultdict[tuple[HostProblemKind, tuple[str, ...]], list[tuple[float, HostStatus]]](list)
+    for host in hosts:
+        for problem in iter_host_problems(host):
+            ranked_hosts[problem.kind, problem.subject].append((problem.rank, host))
+    groups = list[HostProblemGroup]()
+    for (kind, subject), ranked in ranked_hosts.items():
+        members = [host for _, host in sorted(ranked, key=itemgetter(0))]
+        groups.append(HostProblemGroup(kind=kind, subject=subject, hosts=members, count=len(members)))
+    groups.sort(key=lambda group: group.kind.value)
+    return _sort_by_severity(_ALERT_BUILDERS[group.kind](group, forecast) for group in groups)
+
+
+def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Alert]:
+    """Like `compute_host_alerts`, but return only the most urgent alerts of each kind, and one for all others."""
+    listed = list[Alert]()
+    first_omitted = list[Alert]()
+    for kind, build_alert in _ALERT_BUILDERS.items():
+        groups = index.list_problem_groups(kind, _MAX_SUMMARIZED_ALERTS_PER_KIND + 1)
+        alerts = [build_alert(group, forecast) for group in groups]
+        listed += alerts[:_MAX_SUMMARIZED_ALERTS_PER_KIND]
+        first_omitted += alerts[_MAX_SUMMARIZED_ALERTS_PER_KIND:]
+    omitted_count = index.count_problem_groups() - len(listed)
+    if omitted_count == 1:
+        listed += first_omitted
+    elif omitted_count:
+        remainder = Alert(
+            key="more hosts",
+            tone=worst_severity(alert.tone for alert in first_omitted),
+            title=f"{omitted_count:,} more alerts about hosts",
+            detail="The Hosts page lists each host that needs attention, with the fix.",
+            page=build_page_url("hosts", status=HostState.ATTENTION.value),
+        )
+        listed.append(remainder)
+    return _sort_by_severity(listed)
+
+
+def _sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
+    return sorted(alerts, key=lambda alert: alert.tone.rank)
+
+
+def _format_names(group: HostProblemGroup) -> str:
+    return format_truncated_name_list((host.name for host in group.hosts), group.count)
+
+
+def _build_search_url(search: str) -> str:
+    return build_page_url("hosts", q=search)
+
+
+def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+    first = group.hosts[0]
+    is_single_host = group.count == 1
+    old_count = sum(certificate.display_state.is_outdated for certificate in first.wrong)
+    if old_count:
+        verb = "serves" if is_single_host else "serve"
+        subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
+    else:
+        verb = "does not serve" if is_single_host else "do not serve"
+        subject = "a certificate" if len(first.wrong) == 1 else f"{len(first.wrong)} certificates"
+    deployments = [certificate for host in group.hosts for certificate in host.wrong]
+    probes = (certificate.installed.served for certificate in deployments)
+    reasons = list(dict.fromkeys(served.why.rstrip(".") for served in probes if served is not None and served.why))
+    certificates = format_truncated_name_list(certificate.title for certificate in first.wrong)
+    reported = f"The agent reports: {'; '.join(reasons[:MAX_REASONS_PER_ALERT])}. " if reasons else ""
+    advice = get_deployment_advice({certificate.use for certificate in first.wrong})
+    return Alert(
+        key=first.trouble if is_single_host else f"hosts with {first.wrong[0].id.key}",
+        tone=worst_severity(certificate.tone for certificate in deployments),
+        title=f"{_format_names(group)} {verb} {subject}",
+        detail=f"Affected: {certificates}. {reported}{advice}",
+        by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
+        page=_build_search_url(first.name if is_single_host else first.wrong[0].title),
+        cause=" ".join(group.subject),
+        runbook_key=first.wrong[0].use.value,
+    )
+
+
+def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+    host = group.hosts[0]
+    _, certificate_key = group.subject
+    certificate = next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
+    return build_runbook_alert(
+        f"{host.trouble} {certificate_key}",
+        "deleted",
+        host.name,
+        certificate.title,
+        severity=certificate.tone,
+        by=certificate.until,
+        page=_build_search_url(host.name),
+        cause=f"deleted {certificate_key}",
+        deleted=certificate_key,
+    )
+
+
+def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
+    return build_runbook_alert(
+        "silent hosts",
+        "silent",
+        _format_names(group),
+        since=group.hosts[0].reported,
+        by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
+        page=_build_search_url(OFFLINE_SEARCH_TERM),
+    )
+
+
+def _build_duplicated_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+    host = group.hosts[0]
+    return build_runbook_alert(f"{host.trouble} twice", "twice", host.name, page=_build_search_url(host.name))
+
+
+def _build_manual_steps_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+    first = group.hosts[0]
+    reason = "; ".join(group.subject)
+    page = _build_search_url(first.name) if group.count == 1 else "hosts"
+    return build_runbook_alert(
+        f"{first.trouble} undone", "undone", _format_names(group), reason=reason, page=page, cause=reason
+    )
+
+
+def _build_crl_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+    return build_crl_expiry_alert(group.subject[0], group.hosts, group.count)
+
+
+def _build_unverifiable_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
+    page = _build_search_url(group.hosts[0].name if group.count == 1 else _UNVERIFIED_SEARCH_TERM)
+    return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), page=page)
+
+
+_ALERT_BUILDERS: Mapping[HostProblemKind, Callable[[HostProblemGroup, OutageForecast], Alert]] = {
+    HostProblemKind.OUTDATED: _build_outdated_alert,
+    HostProblemKind.DELETED: _build_deleted_certificate_alert,
+    HostProblemKind.OFFLINE: _build_offline_alert,
+    HostProblemKind.DUPLICATED: _build_duplicated_alert,
+    HostProblemKind.MANUAL_STEPS: _build_manual_steps_alert,
+    HostProblemKind.CRL: _build_crl_alert,
+    HostProblemKind.UNVERIFIABLE: _build_unverifiable_alert,
+}

@@ -1,0 +1,201 @@
+"""The sorted and grouped rows of all hosts that one viewer may see."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from heapq import nsmallest
+from typing import Any
+
+import msgspec
+import structlog
+
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.request import MAX_LISTED_NAMES
+from acme_manager.services.catalogue.host_outages import OutagePhase
+from acme_manager.services.catalogue.host_problems import HostProblemKind
+from acme_manager.services.catalogue.host_row import Dependency, HostRow, Input, build_host_row
+from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, parse_host_alert_key
+from acme_manager.services.runtime.transitions import TransitionSchedule
+from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.util.sorted_groups import SortedGroups
+
+_log = structlog.get_logger(__name__)
+
+
+class HostProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
+    """The `count` hosts that share an alert. `hosts` has at least the most urgent ones, and the first to fail."""
+
+    kind: HostProblemKind
+    subject: tuple[str, ...]
+    hosts: Sequence[HostStatus]
+    count: int
+
+
+class HostIndex:
+    """Keeps a row for each host that `access` can see, so that totals and pages need no pass over all hosts.
+
+    Rows are rebuilt by `refresh` after they were invalidated, or when time has changed them. The groups are correct
+    from the end of `refresh` until the next checkpoint. Unless noted otherwise, they list the most urgent host first.
+    """
+
+    def __init__(self, evaluator: HostEvaluator, access: CertificateAccessFilter) -> None:
+        self._evaluator = evaluator
+        self._access = access
+        self._rows: dict[str, HostRow] = {}
+        self._outdated_keys = set[str]()
+        self._transitions = TransitionSchedule()
+        self._unavailable_issuers = frozenset[str]()
+        self.by_state = SortedGroups(_place_by_state)  # the group None has all hosts
+        self.by_owner = SortedGroups(_place_by_owner)
+        self.removable_by_owner = SortedGroups(_place_removable)
+        self.online_by_version = SortedGroups(_place_online_by_version)
+        self.by_certificate = SortedGroups(_place_by_certificate)
+        self.by_deployment = SortedGroups(_place_by_deployment)  # sorted by name
+        self._by_dependency = SortedGroups(_place_by_dependency)
+        self._by_outage_phase = SortedGroups(_place_by_outage_phase)
+        self._by_problem = {kind: SortedGroups(partial(_place_by_problem, kind)) for kind in HostProblemKind}
+        self._by_problem_and_outage = SortedGroups(_place_by_problem_and_outage)
+        self.invalidate_hosts(evaluator.reports.all_reports())
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def invalidate_hosts(self, keys: Iterable[str]) -> None:
+        """Mark the rows of these hosts as outdated."""
+        prefix = "" if self._access.owner is None else f"{self._access.owner}/"
+        self._outdated_keys.update(key for key in keys if key.startswith(prefix))
+
+    def invalidate_dependents(self, dependency: Dependency) -> None:
+        """Mark the rows that depend on an input as outdated."""
+        self._outdated_keys.update(self._by_dependency.sort_keys.get(dependency, ()))
+
+    def set_unavailable_issuers(self, issuers: Collection[str]) -> None:
+        """Set the issuers from which agents can't get a new CRL."""
+        for issuer in self._unavailable_issuers.symmetric_difference(issuers):
+            self.invalidate_dependents((Input.CRL_ISSUER, issuer))
+        self._unavailable_issuers = frozenset(issuers)
+
+    async def refresh(self) -> None:
+        """Rebuild the outdated rows, letting other tasks run in between."""
+        self._outdated_keys.update(self._transitions.pop_outdated(self._evaluator.clock.now().timestamp()))
+        checkpoints = PeriodicYielder()
+        while self._outdated_keys:
+            self._refresh_row(self._outdated_keys.pop())
+            await checkpoints.yield_if_due()
+
+    def _refresh_row(self, key: str) -> None:
+        old = self._rows.pop(key, None)
+        new = self._build_row(key)
+        if new is not None:
+            self._rows[key] = new
+        all_groups: Sequence[SortedGroups[Any, HostRow]] = (
+            self.by_state,
+            self.by_owner,
+            self.removable_by_owner,
+            self.online_by_version,
+            self.by_certificate,
+            self.by_deployment,
+            self._by_dependency,
+            self._by_outage_phase,
+            self._by_problem_and_outage,
+            *self._by_problem.values(),
+        )
+        for groups in all_groups:
+            groups.replace(old, new)
+
+    def _build_row(self, key: str) -> HostRow | None:
+        self._transitions.forget(key)
+        host = self._evaluator.reports.all_reports().get(key)
+        if host is None:
+            return None
+        now = self._evaluator.clock.now().timestamp()
+        try:
+            result = build_host_row(self._evaluator, host, self._access, self._unavailable_issuers)
+        except Exception:  # noqa: BLE001 an unexpected report must not hide the other hosts
+            _log.exception(
+                "internal error while computing the status of a host; the host may be missing from lists. Please "
+                "report this as a bug",
+                key=key,
+            )
+            return None
+        if result is None:
+            return None
+        row, transition_times = result
+        self._transitions.track(key, transition_times, now)
+        return row
+
+    def list_earliest_outages(self, now: float) -> Iterator[PredictedOutage]:
+        """Yield the earliest outage that has begun, one without a known start, and the next outage, if they exist."""
+        for phase, rows in self._by_outage_phase.groups.items():
+            outage = next(outage for outage in rows[0].outages if outage.phase is phase).predict_at(now)
+            if outage.at < now + FORECAST_HORIZON_SECONDS:
+                yield outage
+
+    def find_outage_time(self, alert_key: str, now: float) -> float:
+        """Return when the problem with a host's alert key causes an outage; NEVER if none is predicted."""
+        row = self._rows.get(parse_host_alert_key(alert_key) or "")
+        for outage in row.outages if row else ():
+            prediction = outage.predict_at(now)
+            if prediction.obstacle == alert_key and prediction.at < now + FORECAST_HORIZON_SECONDS:
+                return prediction.at
+        return NEVER
+
+    def count_problem_groups(self) -> int:
+        """Return the number of alerts about hosts."""
+        return sum(len(by_subject.groups) for by_subject in self._by_problem.values())
+
+    def list_problem_groups(self, kind: HostProblemKind, limit: int) -> Iterator[HostProblemGroup]:
+        """Yield the `limit` most urgent groups of hosts with one kind of problem."""
+        by_subject = self._by_problem[kind]
+        first_sort_keys = ((sort_keys[0], subject) for subject, sort_keys in by_subject.sort_keys.items())
+        for _, subject in nsmallest(limit, first_sort_keys):
+            rows = by_subject.get(subject)
+            first_to_fail = self._by_problem_and_outage.get((kind, subject))[:1]
+            sample = dict.fromkeys((*rows[:MAX_LISTED_NAMES], *first_to_fail))
+            yield HostProblemGroup(kind=kind, subject=subject, hosts=[row.status for row in sample], count=len(rows))
+
+
+def _place_by_state(row: HostRow) -> Mapping[HostState | None, object]:
+    return {None: row.urgency, row.state: row.urgency}
+
+
+def _place_by_owner(row: HostRow) -> Mapping[str, object]:
+    return {row.status.owner: row.urgency}
+
+
+def _place_removable(row: HostRow) -> Mapping[str, object]:
+    return {row.status.owner: row.urgency} if row.status.silent and row.status.gone else {}
+
+
+def _place_online_by_version(row: HostRow) -> Mapping[str, object]:
+    return {} if row.status.silent else {row.status.version: row.urgency}
+
+
+def _place_by_certificate(row: HostRow) -> Mapping[str, object]:
+    return {deployment.id.key: row.urgency for deployment in row.status.certificates}
+
+
+def _place_by_deployment(row: HostRow) -> Mapping[tuple[str, HostDeploymentStatus], str]:
+    return {(key, deployment.use): row.key for key, deployment in row.status.deployments_by_key.items()}
+
+
+def _place_by_dependency(row: HostRow) -> Mapping[Dependency, str]:
+    return dict.fromkeys(row.dependencies, row.key)
+
+
+def _place_by_outage_phase(row: HostRow) -> Mapping[OutagePhase, object]:
+    return {outage.phase: (outage.sort_key, row.key) for outage in reversed(row.outages)}
+
+
+def _place_by_problem(kind: HostProblemKind, row: HostRow) -> Mapping[tuple[str, ...], object]:
+    return {problem.subject: (problem.rank, row.urgency) for problem in row.problems if problem.kind is kind}
+
+
+def _place_by_problem_and_outage(row: HostRow) -> Mapping[tuple[HostProblemKind, tuple[str, ...]], object]:
+    for outage in row.outages:
+        if outage.prediction.obstacle == row.status.trouble:
+            return {(problem.kind, problem.subject): (outage.sort_key, row.key) for problem in row.problems}
+    return {}

@@ -1,0 +1,52 @@
+"""Decides which hosts share an alert, because they have the same problem."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from acme_manager.services.catalogue.host_status import HostStatus
+
+MAX_REASONS_PER_ALERT = 3  # the Hosts page has all
+
+
+class HostProblemKind(enum.Enum):
+    """The kinds of alerts about hosts, in the order in which alerts of equal severity are listed."""
+
+    OUTDATED = enum.auto()
+    DELETED = enum.auto()
+    OFFLINE = enum.auto()
+    DUPLICATED = enum.auto()
+    MANUAL_STEPS = enum.auto()
+    CRL = enum.auto()
+    UNVERIFIABLE = enum.auto()
+
+
+class HostProblem(NamedTuple):
+    """A problem of a host. All hosts with the same `kind` and `subject` share an alert, the lowest `rank` first."""
+
+    kind: HostProblemKind
+    subject: tuple[str, ...] = ()
+    rank: float = 0.0
+
+
+def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
+    """Yield the problems of a host that cause alerts."""
+    if host.doubled:
+        yield HostProblem(HostProblemKind.DUPLICATED, (host.trouble,))
+    for crl in host.expiring_crls:
+        yield HostProblem(HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
+    if host.silent:
+        if host.has_managed_certificates:
+            yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
+        return
+    if host.wrong:
+        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in host.wrong)
+        yield HostProblem(HostProblemKind.OUTDATED, subject, min(deployment.tone.rank for deployment in host.wrong))
+    for deployment in host.deleted:
+        yield HostProblem(HostProblemKind.DELETED, (host.trouble, deployment.id.key), deployment.tone.rank)
+    if host.undone:  # hosts with one configuration have the same mistakes
+        yield HostProblem(HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
+    if host.unverifiable_certificates:
+        yield HostProblem(HostProblemKind.UNVERIFIABLE)

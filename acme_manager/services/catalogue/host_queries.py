@@ -1,0 +1,59 @@
+"""The queries about hosts, and their results."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.services.activity.host_reports import HostReport
+from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
+
+
+class HostQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """Selects a page of hosts. An empty filter selects all hosts, and a `limit` of None all pages.
+
+    `q` has words that must all occur. `certificate` is the key of a certificate that the hosts report.
+    """
+
+    q: str = ""
+    status: HostState | None = None
+    owner: str = ""
+    certificate: str = ""
+    offset: int = 0
+    limit: int | None = 50
+
+
+class HostPage(msgspec.Struct, frozen=True, kw_only=True):
+    """A page of the `total` hosts that match a query, the most urgent first."""
+
+    hosts: Sequence[HostStatus]
+    total: int
+    offset: int
+    limit: int | None
+
+
+class HostTotals(msgspec.Struct, frozen=True, kw_only=True):
+    """The numbers of visible hosts."""
+
+    total: int
+    by_state: Mapping[HostState, int]
+    by_owner: Mapping[str, int]
+    removable_by_owner: Mapping[str, int]  # offline hosts that can be dismissed
+    outdated_agents: int  # online hosts whose agent can be upgraded
+
+    @property
+    def with_problems(self) -> int:
+        """The number of hosts that need attention or are offline."""
+        return self.total - self.by_state[HostState.OK]
+
+
+class DeploymentPage(msgspec.Struct, frozen=True, kw_only=True):
+    """A page of the `total` hosts that report a certificate: the worst deployment status first, then by name."""
+
+    deployments: Sequence[tuple[HostReport, HostDeployment]]
+    total: int
+    offset: int
+    limit: int | None
+    by_status: Mapping[HostDeploymentStatus, int]  # only statuses that occur

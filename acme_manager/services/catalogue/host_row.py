@@ -1,0 +1,147 @@
+"""A row of a host index: a host's status, and everything that can make that status outdated."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Iterator, Sequence
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.condition import ConditionInputs
+from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.status_labels import HOST_USE_LABELS
+from acme_manager.services.activity.host_reports import HostReport, iter_deployment_transition_times
+from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
+from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor
+from acme_manager.services.catalogue.host_problems import HostProblem, iter_host_problems
+from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, get_agent_request_deadline
+
+OFFLINE_SEARCH_TERM = "silent"
+
+
+class Input(enum.Enum):
+    """The kinds of inputs that a row depends on, apart from the host's report and the certificates in it."""
+
+    TOKEN = enum.auto()  # by ID
+    RENEWAL_STATE = enum.auto()  # by certificate key
+    RENEWAL_POLICY = enum.auto()  # the configuration and the bulk operations
+    REVOCATION = enum.auto()  # by serial number
+    CRL_ISSUER = enum.auto()  # the availability of an issuer, by name
+    OTHER_OWNERS_CERTIFICATE = enum.auto()  # by certificate key without the owner
+    OTHER_OWNERS_HOST = enum.auto()  # by host name
+
+
+Dependency = tuple[Input, str]
+
+
+class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """A host's status for one viewer, with the values by which hosts are searched, sorted and counted."""
+
+    key: str
+    report: HostReport
+    status: HostStatus
+    state: HostState
+    urgency: tuple[object, ...]  # the sort key: problems first, and among offline hosts the longest offline
+    search_text: str
+    problems: Sequence[HostProblem]
+    outages: Sequence[HostOutage]  # the earliest of each obstacle, the earliest first
+    dependencies: Sequence[Dependency]
+
+
+def build_host_row(
+    evaluator: HostEvaluator, host: HostReport, access: CertificateAccessFilter, unavailable_issuers: Collection[str]
+) -> tuple[HostRow, list[float]] | None:
+    """Return a host's row and the Unix times at which time alone can change it; None if the host is not visible.
+
+    The times don't include those at which the report ages, because the report registry announces these.
+    """
+    status = evaluator.evaluate_host(host, access)
+    if status is None:
+        return None
+    now = evaluator.clock.now()
+    predictor = HostOutagePredictor(
+        evaluator=evaluator, host=host, access=access, unavailable_issuers=unavailable_issuers, now=now
+    )
+    outages = predictor.predict_outages()
+    earliest_outages = dict[str, HostOutage]()
+    for outage in outages:
+        earliest_outages.setdefault(outage.prediction.obstacle, outage)
+    inputs = _RowInputs(evaluator, host, now)
+    inputs.times += [outage.prediction.at for outage in outages]
+    offline_since = status.reported if status.silent else 0
+    row = HostRow(
+        key=host.key,
+        report=host,
+        status=status,
+        state=status.state,
+        urgency=(status.tone.rank, status.silent, -len(status.wrong), offline_since, status.name, status.owner),
+        search_text=_build_search_text(status),
+        problems=tuple(iter_host_problems(status)),
+        outages=tuple(earliest_outages.values()),
+        dependencies=tuple(inputs.dependencies),
+    )
+    return row, inputs.times
+
+
+def remove_owner_from_key(key: str) -> str:
+    """Return the key of a host or certificate without its owner."""
+    return key.partition("/")[2]
+
+
+class _RowInputs:
+    """Collects the dependencies and transition times of a host's status and outages."""
+
+    def __init__(self, evaluator: HostEvaluator, host: HostReport, now: datetime) -> None:
+        self._evaluator = evaluator
+        self._host = host
+        self._now = now
+        self.times = list(iter_crl_transition_times(host))
+        self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
+        self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
+        for installed in host.report.certificates:
+            self.times += [at.timestamp() for at in self._inspect_deployment(installed) if at is not None]
+
+    def _inspect_deployment(self, installed: InstalledCertificate) -> Iterator[datetime | None]:
+        """Add the dependencies of one deployment, and yield its transition times."""
+        key = installed.build_certificate_key(self._host.owner)
+        served = installed.served
+        certificate = self._evaluator.state.certificates.get(key)
+        if certificate is None:
+            self.dependencies.append((Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key)))
+            self.dependencies.append((Input.OTHER_OWNERS_HOST, self._host.report.host))
+            yield served.end if served else None
+            yield get_agent_request_deadline(installed)
+            return
+        validity = get_validity_period(certificate)
+        yield validity.end if validity else None
+        if installed.fingerprint == certificate.fingerprint and (served is None or served.ok):
+            return  # the usual case: only the certificate's expiry or replacement changes anything
+        self.dependencies.append((Input.RENEWAL_STATE, key))
+        self.dependencies.append((Input.RENEWAL_POLICY, ""))
+        self.dependencies.append((Input.REVOCATION, normalize_serial(installed.serial)))
+        if served is not None:
+            self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
+            yield served.end
+        self.times += iter_deployment_transition_times(certificate)
+        plan = self._evaluator.plans.plan_renewal_or_none(certificate, self._now)
+        facts = ConditionInputs(validity=validity, plan=plan)
+        yield facts.deployment_deadline
+        yield facts.predecessor_expires_at
+
+
+def _build_search_text(host: HostStatus) -> str:
+    labels = {HOST_USE_LABELS[deployment.use] for deployment in host.certificates}
+    if host.silent:
+        labels.update(("offline", OFFLINE_SEARCH_TERM))
+    if any(
+        deployment.display_state.is_outdated and deployment.tone is Severity.BAD for deployment in host.certificates
+    ):
+        labels.add("expired on host")
+    titles = (deployment.title for deployment in host.certificates)
+    return normalize_for_search(" ".join((host.name, host.owner, host.version, *labels, *host.senders, *titles)))

@@ -1,0 +1,322 @@
+"""Computes the status of a reporting host, and the deployment state of its certificates."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection, Mapping, Sequence
+from datetime import datetime, timedelta
+
+import attrs
+import msgspec
+
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.condition import ConditionInputs
+from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
+from acme_manager.domain.issued import list_current_and_previous_serials
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.runbook import load_runbook_entries
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.titles import format_certificate_title
+from acme_manager.ports.clock import Clock
+from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls
+from acme_manager.services.renewal.plans import RenewalPlanner
+from acme_manager.services.state.state import ClusterState
+
+
+class HostState(enum.StrEnum):
+    """The summary of a host's status, for filters and totals."""
+
+    ATTENTION = "attention"
+    OFFLINE = "offline"
+    OK = "ok"
+
+
+class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
+    """The deployment state of a certificate on a host. The severity is bad once clients get an expired certificate.
+
+    `until` is the deadline for the deployment, or the expiry of the outdated or deleted certificate that is served.
+    """
+
+    id: CertificateId
+    title: str
+    installed: InstalledCertificate
+    use: HostDeploymentStatus
+    tone: Severity
+    until: datetime | None = None
+
+    @property
+    def display_state(self) -> HostDeploymentStatus:
+        """The state to display. A destination whose first delivery failed serves no outdated certificate."""
+        if self.use is HostDeploymentStatus.REFUSED and self.installed.never_delivered:
+            return HostDeploymentStatus.NOT_SERVED
+        return self.use
+
+
+class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A host's status according to its last report. The certificates with the worst state come first."""
+
+    owner: str
+    name: str
+    version: str  # the agent's
+    reported: datetime
+    silent: bool  # offline: it has stopped reporting
+    gone: bool  # can be dismissed; see `HostEvaluator.can_dismiss_host`
+    redelivers: bool  # its agent can deliver certificates again on request
+    doubled: bool  # two machines report under this name
+    senders: Collection[str]  # the IDs of the tokens with which it reports
+    certificates: Sequence[HostDeployment]
+    foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
+    undone: Sequence[str]  # manual steps that its agent has left, with the reasons
+    crls: Sequence[HostCrl] = ()
+
+    @property
+    def trouble(self) -> str:
+        """The key of an alert that concerns only this host."""
+        return build_host_alert_key(self.owner, self.name)
+
+    @property
+    def deployments_by_key(self) -> Mapping[str, HostDeployment]:
+        """The deployments by certificate key; the worst one if the host reports a certificate twice."""
+        return {deployment.id.key: deployment for deployment in reversed(self.certificates)}
+
+    @property
+    def wrong(self) -> Sequence[HostDeployment]:
+        """The certificates that need attention."""
+        return [deployment for deployment in self.certificates if deployment.use.needs_attention]
+
+    @property
+    def deleted(self) -> Sequence[HostDeployment]:
+        """The certificates that the host still serves although they were deleted on the server."""
+        return [deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.DELETED]
+
+    @property
+    def unverifiable_certificates(self) -> Sequence[HostDeployment]:
+        """The certificates that a program reports as delivered, and that the agent can't verify."""
+        unverified = (deployment for deployment in self.certificates if deployment.use is HostDeploymentStatus.UNSEEN)
+        return [
+            deployment for deployment in unverified if deployment.installed.unseen and not deployment.installed.check
+        ]
+
+    @property
+    def expiring_crls(self) -> Sequence[HostCrl]:
+        """The installed CRLs that expire soon or have expired."""
+        return [crl for crl in self.crls if crl.expiring]
+
+    @property
+    def has_managed_certificates(self) -> bool:
+        """Whether the host has a certificate or CRL of this owner: its agent may have another owner's token by now."""
+        return bool(self.crls) or any(
+            deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
+        )
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether the host has any problem."""
+        return any(
+            (
+                self.silent,
+                self.wrong,
+                self.deleted,
+                self.doubled,
+                self.unverifiable_certificates,
+                self.undone,
+                self.expiring_crls,
+            )
+        )
+
+    @property
+    def state(self) -> HostState:
+        """The summary of the status."""
+        if self.silent:
+            return HostState.OFFLINE
+        return HostState.ATTENTION if self.needs_attention or self.tone.needs_attention else HostState.OK
+
+    @property
+    def next_step(self) -> str:
+        """The runbook's advice for the most urgent problem; empty if there is no problem."""
+        if self.expiring_crls:
+            return load_runbook_entries()["host CRL"].advice
+        other_problems = (
+            ("deleted", self.deleted),
+            ("undone", self.undone),
+            ("twice", self.doubled),
+            ("unseen", self.unverifiable_certificates),
+        )
+        problems = [deployment.use.value for deployment in self.wrong]
+        problems += [kind for kind, is_present in other_problems if is_present]
+        if self.silent:
+            return load_runbook_entries()["silent"].advice
+        return load_runbook_entries()[problems[0]].advice if problems else ""
+
+    @property
+    def lacks_delivery(self) -> bool:
+        """Whether the host is a destination that may lack a current certificate, and its agent can deliver again."""
+        return (
+            self.redelivers
+            and not self.silent
+            and any(deployment.use in _UNDELIVERED_STATES for deployment in self.certificates)
+        )
+
+    @property
+    def tone(self) -> Severity:
+        """The host's severity. An offline host's certificates don't count, because its report may be outdated."""
+        if any(crl.expired for crl in self.crls):
+            return Severity.BAD
+        if self.silent:
+            return Severity.WARN
+        base_severity = Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD
+        return min(
+            (base_severity, *(deployment.tone for deployment in self.certificates)), key=lambda severity: severity.rank
+        )
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HostEvaluator:
+    """Computes host statuses by comparing the hosts' reports with the current certificates."""
+
+    state: ClusterState
+    reports: HostReportRegistry
+    plans: RenewalPlanner
+    clock: Clock
+
+    def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
+        """Return a host's status; None if the host is not visible.
+
+        A viewer who sees only some of an owner's certificates sees the hosts that have these certificates.
+        """
+        if access.owner not in {None, host.owner}:
+            return None
+        certificates = [
+            self.evaluate_deployment(host, installed)
+            for installed in host.report.certificates
+            for certificate in [self.state.certificates.get(installed.build_certificate_key(host.owner))]
+            if not access.is_restricted or (certificate is not None and access.covers(certificate))
+        ]
+        if access.is_restricted and not certificates:
+            return None
+        visible = [deployment.installed for deployment in certificates]
+        return HostStatus(
+            owner=host.owner,
+            name=host.report.host,
+            version=host.report.version,
+            reported=from_unix_milliseconds(min(map(host.last_reported_at, visible), default=host.at)),
+            silent=self.reports.is_offline(host, visible),
+            gone=self.can_dismiss_host(host),
+            redelivers=host.report.redelivers,
+            doubled=self.reports.is_duplicated(host),
+            senders=tuple(host.senders),
+            certificates=sorted(
+                certificates, key=lambda deployment: (_STATES_BY_URGENCY.index(deployment.use), deployment.title)
+            ),
+            foreign=() if access.is_restricted else host.report.foreign,
+            undone=() if access.is_restricted else host.report.undone,
+            crls=() if access.is_restricted else list_most_urgent_crls(host, self.clock.now()),
+        )
+
+    def can_dismiss_host(self, host: HostReport) -> bool:
+        """Return True if a host is offline, or all tokens that it has reported with are revoked."""
+        revoked = host.senders and not any(map(self.state.tokens.get, host.senders))
+        return bool(revoked) or self.reports.is_offline(host)
+
+    def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
+        """Return the deployment state of a certificate that a host has reported."""
+        key = installed.build_certificate_key(host.owner)
+        now = self.clock.now()
+        served = installed.served
+        until = None
+        certificate = self.state.certificates.get(key)
+        use = HostDeploymentStatus.GONE
+        severity = Severity.QUIET
+        if certificate is not None:
+            use = self.reports.deployment_state(host, installed, certificate)
+            lifetime = get_validity_period(certificate)
+            if use is HostDeploymentStatus.CURRENT:
+                if lifetime is None or lifetime.end > now:
+                    severity = Severity.GOOD
+                else:
+                    severity = Severity.BAD
+                    until = lifetime.end
+            if use.needs_attention:
+                until = served.end if served and use.is_outdated else None
+                facts = ConditionInputs(
+                    validity=lifetime, plan=self.plans.plan_renewal_or_none(certificate, now), predecessor_end=until
+                )
+                severity = facts.compute_outdated_host_severity(now)
+                if not facts.is_deployment_overdue(use, now):
+                    use = HostDeploymentStatus.ARRIVING
+                    severity = Severity.BUSY
+                    until = facts.deployment_deadline
+        elif served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
+            use = HostDeploymentStatus.DELETED
+            until = served.end
+            severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
+            due = get_agent_request_deadline(installed) or now
+            if due > now:
+                use = HostDeploymentStatus.ARRIVING
+                severity = Severity.BUSY
+                until = due
+        certificate_id = CertificateId.from_key(key)
+        return HostDeployment(
+            id=certificate_id,
+            title=format_certificate_title(certificate or certificate_id),
+            installed=installed,
+            use=use,
+            tone=severity,
+            until=until,
+        )
+
+
+def serves_deleted_certificate(
+    state: ClusterState, reports: HostReportRegistry, host: HostReport, installed: InstalledCertificate
+) -> bool:
+    """Return True if a service presents a deleted certificate that its host has not since got from another owner."""
+    served = installed.served
+    _, _, key_without_owner = installed.build_certificate_key(host.owner).partition("/")
+    candidates = (state.certificates.get(f"{owner}/{key_without_owner}") for owner in state.certificates.owners())
+    same_name = [certificate for certificate in candidates if certificate]
+    if served is None or any(
+        normalize_serial(served.serial) in list_current_and_previous_serials(certificate) for certificate in same_name
+    ):
+        return False
+    later_reports = (
+        report
+        for certificate in same_name
+        for report in reports.reports_of_host(certificate.owner, host.report.host)
+        if report.at > host.at
+    )
+    return served.shown and not any(later_reports)
+
+
+def get_agent_request_deadline(installed: InstalledCertificate) -> datetime | None:
+    """Return the time by which an agent requests a served certificate that the server lacks, or None if it won't.
+
+    An agent requests an accidentally deleted certificate immediately, and an imported certificate once it is due.
+    """
+    end = installed.served.end if installed.listed and installed.served else None
+    return end and end - _AGENT_REQUEST_MARGIN
+
+
+def build_host_alert_key(owner: str, name: str) -> str:
+    """Return the key of a host's alert."""
+    return f"{HOST_ALERT_PREFIX}{owner}/{name}"
+
+
+def parse_host_alert_key(alert_key: str) -> str | None:
+    """Return the key of the host that an alert is about; None if the alert is not about a single host."""
+    if not alert_key.startswith(HOST_ALERT_PREFIX):
+        return None
+    owner, _, rest = alert_key.removeprefix(HOST_ALERT_PREFIX).partition("/")
+    return f"{owner}/{rest.partition(' ')[0]}"
+
+
+HOST_ALERT_PREFIX = "host "
+_AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
+_STATES_BY_URGENCY = list(HostDeploymentStatus)
+_UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
+    HostDeploymentStatus.ARRIVING,
+    HostDeploymentStatus.UNSEEN,
+}

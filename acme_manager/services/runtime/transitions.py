@@ -1,0 +1,60 @@
+"""Tracks for how long cached results stay correct, if they depend on the time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from acme_manager.services.runtime.queues import DelayQueue
+
+
+class StablePeriod(msgspec.Struct, frozen=True, gc=False):
+    """The time between two transitions of a result, in Unix seconds. `end` is exclusive."""
+
+    start: float
+    end: float
+
+    def __contains__(self, now: float) -> bool:
+        return self.start <= now < self.end
+
+
+def find_stable_period(transition_times: Iterable[float], now: float) -> StablePeriod:
+    """Return the period around `now` that has none of the times at which a result can change."""
+    start = -math.inf
+    end = math.inf
+    for at in transition_times:
+        if at <= now:
+            start = max(start, at)
+        else:
+            end = min(end, at)
+    return StablePeriod(start, end)
+
+
+class TransitionSchedule:
+    """Finds the cached results that time has outdated, also if the clock was set back."""
+
+    def __init__(self) -> None:
+        self._ends = DelayQueue()
+        self._starts: dict[str, float] = {}
+        self._latest_start = -math.inf
+
+    def track(self, key: str, transition_times: Iterable[float], now: float) -> None:
+        """Record the times at which a result that was computed at `now` can change, in Unix seconds."""
+        period = find_stable_period(transition_times, now)
+        self._ends.schedule(key, period.end)
+        self._starts[key] = period.start
+        self._latest_start = max(self._latest_start, period.start)
+
+    def forget(self, key: str) -> None:
+        """Stop tracking a result. An unknown key is ignored."""
+        self._ends.remove(key)
+        self._starts.pop(key, None)
+
+    def pop_outdated(self, now: float) -> Iterator[str]:
+        """Yield the keys of the results that may be wrong at `now`. Call `track` or `forget` for each."""
+        if now < self._latest_start:
+            self._latest_start = now
+            yield from [key for key, start in self._starts.items() if start > now]
+        yield from self._ends.pop_due(now)

@@ -1,0 +1,100 @@
+"""Indexes of the tokens, so that pages and alerts need no pass over the tokens of thousands of hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.token import Scope, Token, parse_token_expiry
+from acme_manager.services.state.tables import ObservableTable
+from acme_manager.util.sorted_groups import SortedGroups
+
+HOST_PURPOSE_PREFIX = "host "
+"""The prefix of a host token's purpose. The host name follows."""
+
+
+class _IndexedToken(msgspec.Struct, frozen=True):
+    """A token with its parsed expiry times."""
+
+    id: str
+    token: Token
+    expires_at: datetime
+    final_expiry: float
+
+
+class TokenIndex:
+    """Finds tokens by owner, expiry and kind. Follows the table of tokens."""
+
+    def __init__(self, tokens: ObservableTable[Token]) -> None:
+        self._tokens = tokens
+        self._indexed: dict[str, _IndexedToken] = {}
+        self._by_owner = SortedGroups(_place_by_owner)
+        self._by_expiry = SortedGroups(_place_by_expiry)
+        self._host_token_ids = set[str]()
+        self._requesting_token_ids = set[str]()
+        tokens.add_listener(self._on_token_changed)
+
+    @property
+    def host_token_ids(self) -> AbstractSet[str]:
+        """The IDs of the tokens that were created for a host."""
+        return self._host_token_ids
+
+    def list_requesting_tokens(self) -> Sequence[Token]:
+        """Return the tokens whose scopes allow requesting certificates, in no particular order."""
+        return [self._indexed[token_id].token for token_id in self._requesting_token_ids]
+
+    def list_owners(self, excluded_token_id: str = "") -> Sequence[str]:
+        """Return the owners of all tokens other than the excluded token."""
+        groups = self._by_owner.groups
+        return [owner for owner, tokens in groups.items() if len(tokens) > 1 or tokens[0].id != excluded_token_id]
+
+    def list_tokens_of_owner(self, owner: str) -> Sequence[Token]:
+        """Return an owner's tokens, in no particular order."""
+        return [indexed.token for indexed in self._by_owner.get(owner)]
+
+    def list_expiring_before(self, deadline: datetime) -> Sequence[Token]:
+        """Return the tokens that expire before a time, or have expired, the earliest first."""
+        return [indexed.token for indexed in self._by_expiry.get_before(None, (deadline,))]
+
+    def get_final_expiry(self, owner: str, token_id: str) -> float | None:
+        """Return the Unix time at which an owner's token expires if it is renewed for as long as allowed."""
+        indexed = self._indexed.get(token_id)
+        return indexed.final_expiry if indexed is not None and indexed.token.username == owner else None
+
+    def list_owners_with_final_expiry_before(self, deadline: float) -> AbstractSet[str]:
+        """Return the owners of tokens that can't be renewed until a Unix time."""
+        return {owner for owner, tokens in self._by_owner.groups.items() if tokens[0].final_expiry < deadline}
+
+    def _on_token_changed(self, token_id: str) -> None:
+        old = self._indexed.pop(token_id, None)
+        self._host_token_ids.discard(token_id)
+        self._requesting_token_ids.discard(token_id)
+        token = self._tokens.get(token_id)
+        new = None
+        if token is not None:
+            new = _IndexedToken(token_id, token, parse_token_expiry(token.expires), _compute_final_expiry(token))
+            self._indexed[token_id] = new
+            if token.purpose.startswith(HOST_PURPOSE_PREFIX):
+                self._host_token_ids.add(token_id)
+            if Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope):
+                self._requesting_token_ids.add(token_id)
+        self._by_owner.replace(old, new)
+        self._by_expiry.replace(old, new)
+
+
+def _compute_final_expiry(token: Token) -> float:
+    until = parse_token_expiry(token.expires)
+    if token.renewal is not None and token.renewal.until:
+        until = max(until, parse_token_expiry(token.renewal.until))
+    return until.timestamp()
+
+
+def _place_by_owner(indexed: _IndexedToken) -> Mapping[str, object]:
+    return {indexed.token.username: (indexed.final_expiry, indexed.id)}
+
+
+def _place_by_expiry(indexed: _IndexedToken) -> Mapping[None, object]:
+    return {None: (indexed.expires_at, indexed.id)}
