@@ -81,7 +81,7 @@ class _Endless(Store):
         await trio.lowlevel.checkpoint()
         return VersionedValue(stored_certificate_to_json(self.secret(int(key[_NAME]))), 1)
 
-    async def put(self, key: str, value: Mapping[str, object], *, expected: int) -> int:
+    async def put(self, key: str, value: Mapping[str, object], *, expected: int, **_: object) -> int:
         is_snapshot_part = "/parts/" in key  # never read in this benchmark
         return await super().put(key, {} if is_snapshot_part else value, expected=expected)
 
