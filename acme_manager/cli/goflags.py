@@ -67,7 +67,7 @@ def find_argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list
             previous_kind = None
         elif word == "--":
             return [*positions, *range(position + 1, len(words))]
-        elif word.startswith("-"):
+        elif word.startswith("-") and word != "-":  # a single dash stands for standard input or output
             previous_kind = kinds.get(word.lstrip("-"))
         else:
             previous_kind = None

@@ -144,20 +144,28 @@ SERVER = CliCommand(
         CliCommand(
             name="backup",
             summary="Write an encrypted backup of all data in storage.",
-            details="If FILE is a directory, a new file is created in it. -backup.recipient is required. The backup "
-            "does not include config.yml or .env.",
+            details="If FILE is a directory, a new file is created in it; - is standard output. -backup.recipient is "
+            "required. The backup does not include config.yml or .env.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
             examples=('/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',),
-            shown_flags=(*_FILE_FLAGS, "backup.recipient", "backup.interval", "ring.force-new-cluster"),
+            shown_flags=(
+                *_FILE_FLAGS,
+                "backup.recipient",
+                "backup.interval",
+                "backup.keep",
+                "backup.from",
+                "ring.force-new-cluster",
+            ),
             manual_page="operations/backup.md",
         ),
         CliCommand(
             name="restore",
             summary="Restore a backup into storage.",
             details="Run it on one host, before you start the server there. -backup.identity-file is required. If "
-            "the restore is interrupted, run it again.",
+            "FILE is a directory, its newest backup is restored; - is standard input. If the restore is "
+            "interrupted, run it again.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,

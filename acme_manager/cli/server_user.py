@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -22,6 +23,7 @@ from acme_manager.util.files import get_user_name
 
 _log = structlog.get_logger(__name__)
 _ROOT_ID = 0
+_STANDARD_STREAM = Path("-")
 
 
 def switch_to_server_user(config: Config, *, permanently: bool = False) -> None:
@@ -81,9 +83,12 @@ def use_invoker_privileges() -> Iterator[None]:
 
 
 def open_seekable_as_invoker(file: Path) -> BinaryIO:
-    """Open a file that the user named, for repeated reading. Data from a pipe is copied to a temporary file."""
+    """Open a file that the user named, for repeated reading. Data from a pipe is copied to a temporary file.
+
+    `-` is standard input.
+    """
     with use_invoker_privileges():
-        source = file.open("rb")
+        source = os.fdopen(os.dup(sys.stdin.fileno()), "rb") if file == _STANDARD_STREAM else file.open("rb")
     if source.seekable():
         return source
     with source:
@@ -94,6 +99,11 @@ def open_seekable_as_invoker(file: Path) -> BinaryIO:
 
 
 def resolve_output_path(path: Path, default_name: str) -> Path:
-    """Return the output path that the user named, with `default_name` appended if the path is a directory."""
+    """Return the output path that the user named, with `default_name` appended if the path is a directory.
+
+    `-` is standard output.
+    """
+    if path == _STANDARD_STREAM:
+        return Path("/dev/stdout")
     with use_invoker_privileges():
         return path / default_name if path.is_dir() else path

@@ -198,6 +198,7 @@ async def _reset_node_storage(config: Config, flags: Flags) -> int:
 
 async def _write_intermediate_csr(config: Config, _flags: Flags, file: Path) -> int:
     """Write the CSR for the private CA's intermediate, to be signed by an external root CA."""
+    file = resolve_output_path(file, "intermediate.csr")
     async with _open_storage_for_ca_command(config, "ca-request", file) as storage:
         csr = await create_intermediate_csr(storage, config.vault.certificate_prefix)
     with open_for_atomic_replace(file, use_invoker_privileges) as output:

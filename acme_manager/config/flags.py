@@ -343,6 +343,20 @@ class Flags:
         low=0,
         common=False,
     )
+    backup_from: str = flag(
+        "backup.from",
+        "",
+        "For backup: host name or address of a running node whose embedded storage to read, over the network. Needs "
+        "the storage secret, but no local data. Empty: this host's storage.",
+        common=False,
+    )
+    backup_keep: int = flag(
+        "backup.keep",
+        0,
+        "For backup into a directory: afterwards delete all but this many of the newest backups there. 0: keep all.",
+        low=0,
+        common=False,
+    )
     backup_identity_file: str = flag(
         "backup.identity-file",
         "",

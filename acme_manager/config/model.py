@@ -7,6 +7,7 @@ default" has been replaced by the default. Secrets never appear in a repr.
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,7 +16,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from acme_manager.config import readers
-from acme_manager.config.embedded import EmbeddedConfig
+from acme_manager.config.embedded import SERVICE_ACCOUNT_PATH, EmbeddedConfig
 from acme_manager.config.flags import Flags
 from acme_manager.config.http_stores import HttpStoreConfig
 from acme_manager.config.plugins import Plugin
@@ -267,13 +268,15 @@ class VaultConfig:
     """`storage.vault`."""
 
     url: Annotated[str, readers.read_vault_url]
-    role_id: NonEmptyString = attrs.field(repr=False)
-    secret_id: NonEmptyString = attrs.field(repr=False)
+    role_id: NonEmptyString = attrs.field(default="", repr=False)
+    secret_id: NonEmptyString = attrs.field(default="", repr=False)
+    kubernetes_role: str = ""  # log in with the pod's service account, instead of `role_id` and `secret_id`
+    kubernetes_token_file: Path = SERVICE_ACCOUNT_PATH / "token"
     secret_id_response_wrapping_path: VaultPath = ""  # if set, `secret_id` is a wrapping token, created at this path
     secret_engine: VaultPath
     certificate_prefix: VaultPath
     token_prefix: VaultPath = "token"  # noqa: S105 a path, not a secret
-    mount_path: VaultPath = "approle"
+    mount_path: VaultPath = "approle"  # "kubernetes" by default with `kubernetes_role`
     retry_max: Count = 3
     retry_wait_min: RetryDelay = 1.0
     retry_wait_max: RetryDelay = 10.0
@@ -281,6 +284,7 @@ class VaultConfig:
     allow_plain_http: bool = False  # accept an http URL of another host
     namespace: str = ""  # from BAO_NAMESPACE or VAULT_NAMESPACE
     socket: Path | None = None  # the Unix socket of embedded storage, used instead of `url`
+    member_tls: ssl.SSLContext | None = None  # for the embedded storage of another node, at `url`
 
     @classmethod
     def for_embedded_storage(cls, socket: Path | None, role_id: str, secret_id: str) -> VaultConfig:

@@ -62,7 +62,7 @@ layer.
 """
 _HIDDEN_FIELDS: dict[type, set[str]] = {
     IssuerConfig: {"name"},
-    VaultConfig: {"namespace", "socket"},
+    VaultConfig: {"namespace", "socket", "member_tls"},
     NotificationReceiver: {"contact"},
     **embedded.FIELDS_NOT_IN_FILE,
     **FIELDS_NOT_IN_FILE,
@@ -121,11 +121,25 @@ def parse_section(raw: Any, section: type[T], **context_fields: str) -> tuple[T 
             if name in raw
         ]
         raw = {**raw, **context_fields}
+        if section is VaultConfig:
+            problems.extend(_check_vault_login_keys(raw))
     try:
         value = _CONVERTER.structure(raw, section)
     except (ClassValidationError, ValueError) as error:
         return None, [*problems, *_flatten_cattrs_errors(error, ())]
     return (None if problems else value), problems
+
+
+def _check_vault_login_keys(raw: Mapping[str, Any]) -> Iterator[SettingError]:
+    """Yield errors unless `storage.vault` has the keys of exactly one login method."""
+    if _is_zero(raw.get("kubernetes_role")):
+        for key in ("role_id", "secret_id"):
+            if _is_zero(raw.get(key)):
+                yield (key,), f"is missing: {_REQUIRED_KEY_HINTS[key]}"
+        return
+    for key in ("role_id", "secret_id", "secret_id_response_wrapping_path"):
+        if not _is_zero(raw.get(key)):
+            yield (key,), "is for the AppRole login, and can't be used together with 'kubernetes_role': remove one key"
 
 
 def format_unknown_key_error(key: object, valid_keys: Iterable[str]) -> str:
@@ -181,6 +195,7 @@ def _make_converter() -> Converter:
     converter.register_structure_hook_factory(attrs.has, partial(_make_section_hook, converter))
     converter.register_structure_hook(CaRateLimits, _make_limits_hook(converter))
     converter.register_structure_hook(IssuerConfig, _make_issuer_hook(converter))
+    converter.register_structure_hook(VaultConfig, _make_vault_hook(converter))
     return converter
 
 
@@ -233,6 +248,18 @@ def _make_issuer_hook(converter: Converter) -> Any:
         return section(raw, target_type)
 
     return structure_issuer
+
+
+def _make_vault_hook(converter: Converter) -> Any:
+    """Return a hook that reads `storage.vault`, where the default of `mount_path` depends on the login method."""
+    section = _make_section_hook(converter, VaultConfig)
+
+    def structure_vault(raw: Any, target_type: Any) -> Any:
+        if isinstance(raw, dict) and not _is_zero(raw.get("kubernetes_role")) and _is_zero(raw.get("mount_path")):
+            raw = {**raw, "mount_path": "kubernetes"}
+        return section(raw, target_type)
+
+    return structure_vault
 
 
 def _make_limits_hook(converter: Converter) -> Any:

@@ -1,4 +1,4 @@
-"""Maintains the Vault login: AppRole login, token renewal, re-login, and backoff after rejected credentials.
+"""Maintains the Vault login: AppRole or Kubernetes login, token renewal, and backoff after rejected credentials.
 
 Logins are single-flight: however many tasks lack a valid token, one task logs in and all share the result.
 """
@@ -19,7 +19,7 @@ import attrs
 import msgspec
 import structlog
 import trio
-from hvac.api.auth_methods import AppRole, Token
+from hvac.api.auth_methods import AppRole, Kubernetes, Token
 
 from acme_manager.build import locate_manual_page
 from acme_manager.config.model import VaultConfig
@@ -34,9 +34,9 @@ from acme_manager.storage.errors import (
 )
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.storage.metrics import StorageMetrics
-from acme_manager.storage.transport import VaultTransport
+from acme_manager.storage.transport import RequestBuilder, VaultTransport
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import open_for_atomic_replace
+from acme_manager.util.files import open_for_atomic_replace, read_single_value_file
 
 _log = structlog.get_logger(__name__)
 
@@ -160,6 +160,8 @@ class VaultLoginManager:
         Vault forgets a secret ID that has expired or is used up. The last known period is then returned, with no logins
         left.
         """
+        if self._config.kubernetes_role:
+            return None
         role = self._role
         mount = strip_slashes(self._config.mount_path)
         config = self._config
@@ -266,17 +268,8 @@ class VaultLoginManager:
             raise StorageLoginRefused(rejection.reason)
         try:
             with self._metrics.logins.count_outcome():
-                role, secret, mount = (
-                    config.role_id,
-                    await self._resolve_secret_id(config),
-                    strip_slashes(config.mount_path),
-                )
-                token_lease = _parse_token_lease(
-                    await self._transport.send_request(
-                        lambda: self._approle.login(role, secret, use_token=False, mount_point=mount),
-                        abandon_on_cancel=True,
-                    )
-                )
+                request = await self._prepare_login_request(config)
+                token_lease = _parse_token_lease(await self._transport.send_request(request, abandon_on_cancel=True))
         except (VaultNoResponseError, VaultResponseError) as error:
             if isinstance(error, VaultNoResponseError) or is_transient_error(error):
                 raise translate_vault_error(error, RequiredPermission("update", build_login_path(config))) from error
@@ -290,6 +283,16 @@ class VaultLoginManager:
             self._credential_cache.record_rejection, config, login_error, now, wall_time
         )
         raise StorageLoginRefused(rejection.reason) from login_error
+
+    async def _prepare_login_request(self, config: VaultConfig) -> RequestBuilder:
+        """Return the login request of the configured method. Raises StorageLoginRefused without a token file."""
+        mount = strip_slashes(config.mount_path)
+        if not config.kubernetes_role:
+            secret_id = await self._resolve_secret_id(config)
+            return partial(self._approle.login, config.role_id, secret_id, use_token=False, mount_point=mount)
+        token = await trio.to_thread.run_sync(_read_service_account_token, config.kubernetes_token_file)
+        login = Kubernetes(self._transport.adapter).login
+        return partial(login, config.kubernetes_role, token, use_token=False, mount_point=mount)
 
     async def _resolve_secret_id(self, config: VaultConfig) -> str:
         """Return the secret ID. If it is wrapped, verify the creation path before unwrapping, as Vault Agent does."""
@@ -349,6 +352,17 @@ class VaultLoginManager:
     def _schedule_token_renewal(self, lease_seconds: float) -> None:
         self._renew_at = trio.current_time() + lease_seconds * 2 / 3
         self._lease_changed.unpark_all()
+
+
+def _read_service_account_token(file: Path) -> str:
+    """Return the pod's current token, which the kubelet replaces before it expires. Raises StorageLoginRefused."""
+    try:
+        return read_single_value_file(file)
+    except ValueError as error:
+        raise StorageLoginRefused(
+            f"the service account token {file} can't be read: {error}. Set automountServiceAccountToken to true in "
+            "the pod, or correct storage.vault.kubernetes_token_file"
+        ) from None
 
 
 def _get_response_field(response: Mapping[str, Any], name: str) -> str:
@@ -454,6 +468,9 @@ class VaultCredentialCache:
 def get_login_credentials(config: VaultConfig) -> tuple[str, ...]:
     """Return everything that decides whether a login succeeds."""
     wrapping = config.secret_id_response_wrapping_path
+    if config.kubernetes_role:
+        token_file = str(config.kubernetes_token_file)
+        return config.url, config.namespace, config.mount_path, config.kubernetes_role, token_file
     return config.url, config.namespace, config.mount_path, config.role_id, config.secret_id, wrapping
 
 
@@ -471,6 +488,12 @@ def build_login_path(config: VaultConfig) -> str:
 
 def _explain_login_failure(error: VaultResponseError, config: VaultConfig) -> str:
     namespace = f"the namespace ({config.namespace or 'none'}, read at each start)"
+    if config.kubernetes_role:
+        return (
+            f"{error.backend_name} rejects the Kubernetes login at {build_login_path(config)}: {error}. Check that the "
+            f"role '{config.kubernetes_role}' is bound to this pod's service account, namespace and token audience, "
+            f"and that Vault can reach the Kubernetes API server. Also check mount_path and {namespace}"
+        )
     message = f"{error.backend_name} rejects the AppRole login at {build_login_path(config)}: {error}"
     if config.socket is not None:
         return f"{message}. The login is derived from the storage secret: check that all nodes have the same secret"

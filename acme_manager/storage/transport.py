@@ -111,14 +111,9 @@ class RequestBuildingAdapter(Adapter):  # type: ignore[type-arg]  # generic only
 
 
 class VaultTransport:
-    """Sends the requests of an hvac adapter over pooled connections, using the proxies in the environment.
+    """Sends the requests of an hvac adapter over pooled connections, using the proxies in the environment."""
 
-    `tls` is for another node's embedded storage.
-    """
-
-    def __init__(
-        self, config: VaultConfig, *, io_timeout: float, max_connections: int, tls: ssl.SSLContext | None = None
-    ) -> None:
+    def __init__(self, config: VaultConfig, *, io_timeout: float, max_connections: int) -> None:
         self.consistency = ConsistencyIndexTracker()
         self.last_date_header: tuple[str, float] = (
             "",
@@ -126,11 +121,11 @@ class VaultTransport:
         )  # the latest response's Date, and trio.current_time() then
         self._new_adapter = partial(RequestBuildingAdapter, config.url, config.namespace, io_timeout, self.consistency)
         self.adapter = self._new_adapter()
-        self._is_embedded = config.socket is not None or tls is not None
+        self._is_embedded = config.socket is not None or config.member_tls is not None
         self.get_server_certificate: Callable[[], bytes] = bytes  # returns Vault's certificate (PEM)
         self._pool: ProxyAwareHttpTransport | HttpConnectionPool
         if self._is_embedded:
-            tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used for a socket
+            tls = config.member_tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used for a socket
             self._pool = HttpConnectionPool(
                 tls, max_connections=max_connections, idle_timeout=_IDLE_TIMEOUT_SECONDS, socket_path=config.socket
             )

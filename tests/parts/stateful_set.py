@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
+from subprocess import CompletedProcess
 
 import attrs
 import httpx
@@ -20,7 +21,7 @@ from tests.parts.embedded import Embedded
 from tests.parts.kubernetes_api import SERVICE, STATEFUL_SET, KubernetesApi, kubernetes_api
 from tests.parts.node import AS_ADMINISTRATOR, COMMAND, Node, new_node
 from tests.parts.place import Place
-from tests.parts.program import EVERYWHERE, free_ports
+from tests.parts.program import EVERYWHERE, PATH, free_ports
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _WITH_HOSTS_FILE = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
@@ -94,6 +95,21 @@ class Pods:
             node.program.start()
         if update_dns:
             self.update_dns()
+
+    async def run_job(self, *words: str, volume: Path | None = None) -> CompletedProcess[bytes]:
+        """Run a command in a pod that is no member, without ring flags or an API server."""
+        node = self.create_node("job", next(self._unused_addresses), volume or self.storage.folder / "job-volume")
+        command = (*_WITH_HOSTS_FILE, str(self._get_hosts_file("job")), *COMMAND, *words)
+        environment = {name: value for name, value in node.program.env.items() if name not in self.api.environment}
+        with trio.fail_after(_READY_TIMEOUT_SECONDS):
+            return await trio.run_process(
+                command,
+                cwd=node.folder,
+                env={"PATH": PATH, **environment},
+                capture_stdout=True,
+                capture_stderr=True,
+                check=False,
+            )
 
     def update_dns(self) -> None:
         """Let all pods resolve the current addresses."""

@@ -173,6 +173,21 @@ class BackupCreator:
     tokens: int = 0
     _skipped_keys: set[str] = attrs.field(factory=set, init=False)  # already read, or excluded
 
+    async def require_used_storage(self) -> None:
+        """Raise BackupInvalid if no node has ever used this storage, which points to a wrong configuration.
+
+        Storage of the Go program has certificates, but no identity or leader record.
+        """
+        prefix = self.prefixes["certificate_prefix"]
+        for record in (keys.IDENTITY, keys.FENCE):
+            if (await self.storage.get(record.build_path(prefix))).version:
+                return
+        if not await self.storage.list(prefix, skip=keys.build_internal_records_prefix(prefix)):
+            raise BackupInvalid(
+                f"no node has used the storage below '{prefix}', so there is nothing to back up. Check that the "
+                "section 'storage' of this configuration is the same as on the servers, including certificate_prefix"
+            )
+
     async def stream_backup(self, header: BackupHeader, send: Callable[[bytes], Awaitable[None]]) -> None:
         """Read all secrets, and send the backup in chunks. Raises StorageUnavailable, StorageDenied, BackupInvalid.
 

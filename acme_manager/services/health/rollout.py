@@ -12,7 +12,12 @@ import structlog
 import trio
 
 from acme_manager.ports.cluster import ClusterPort
-from acme_manager.services.runtime.readiness import HealthCheck, NodeHealthChecker, run_check_with_timeout
+from acme_manager.services.runtime.readiness import (
+    HealthCheck,
+    NodeHealthChecker,
+    check_cluster_readiness,
+    run_check_with_timeout,
+)
 from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.util.concurrency import map_concurrently
 
@@ -117,11 +122,13 @@ async def track_rollout_readiness(health: NodeHealthChecker, ring: ClusterPort, 
 
 
 async def _find_rollout_error(ring: ClusterPort, storage_checks: tuple[HealthCheck, ...]) -> str | None:
-    for check in storage_checks:
-        if error := await run_check_with_timeout(check):
-            return error
+    if error := await check_cluster_readiness(ring):
+        return error
     if not ring.is_leader() and ring.get_leader_url() is None:
         return "this node knows no leader yet"
     if not any(member["name"] == ring.name and member.get("voter") for member in ring.describe_members()):
         return "this node does not vote in leader elections yet"
+    for check in storage_checks:  # only now, because a check may need to know the other nodes
+        if error := await run_check_with_timeout(check):
+            return error
     return None

@@ -27,7 +27,11 @@ async def open_storage(
     See `run_embedded_storage` for `may_create`. Raises ConfigInvalid and EmbeddedStorageFailed.
     """
     async with AsyncExitStack() as stack:
-        if config.embedded is not None and not await _is_embedded_storage_running(config):
+        if (
+            config.vault.socket is not None
+            and config.embedded is not None
+            and not await _is_embedded_storage_running(config)
+        ):
             await stack.enter_async_context(
                 run_embedded_storage_for_command(config, flags, registry, may_create=may_create)
             )

@@ -5,19 +5,32 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import Flags
-from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, ValidationError, make_flag_error
+from acme_manager.config.model import Flags, VaultConfig
+from acme_manager.errors import (
+    ConfigInvalid,
+    EmbeddedStorageUnusable,
+    StorageUnavailable,
+    ValidationError,
+    make_flag_error,
+)
 from acme_manager.ring.seeds import Seed, SeedLookup, SeedResolver, parse_seeds_from_flags
 from acme_manager.ring.settings import RingAddress, get_node_name, list_local_addresses, resolve_ring_address
 from acme_manager.storage.embedded.administration import force_single_node_cluster
+from acme_manager.storage.embedded.decisions import PeerDataState
 from acme_manager.storage.embedded.folder import StorageFolder, open_storage_folder
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
-from acme_manager.storage.embedded.node import StorageNode, StorageNodeAddress, resolve_host_addresses
+from acme_manager.storage.embedded.node import (
+    CRITICAL_PEER_TIMEOUT_SECONDS,
+    StorageNode,
+    StorageNodeAddress,
+    resolve_host_addresses,
+)
 from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor, open_embedded_storage
+from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 
 _LOOPBACK = "127.0.0.1"
 _POD_NAME = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9]+")
@@ -53,11 +66,34 @@ async def build_storage_node(embedded: EmbeddedConfig, flags: Flags, folder: Sto
     return node
 
 
-def build_storage_client_node(embedded: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
+def _build_loopback_node(embedded: EmbeddedConfig, folder: StorageFolder) -> StorageNode:
     """Return a node on the loopback address that is no member of the configured cluster. Raises ConfigInvalid."""
     node = StorageNode.from_config(embedded, folder)
     node.address = StorageNodeAddress(host=_LOOPBACK, port=embedded.port, members=[_LOOPBACK], is_detached=True)
     return node
+
+
+async def locate_remote_storage(embedded: EmbeddedConfig, vault: VaultConfig, host: str) -> VaultConfig:
+    """Return `vault`, changed to reach the embedded storage at `host`. Raises ConfigInvalid and StorageUnavailable.
+
+    A name may have several addresses, as a headless Service does. The first address with working storage is used.
+    """
+    peer_client = _build_loopback_node(embedded, StorageFolder(embedded.path)).make_peer_client()
+    addresses = await resolve_host_addresses([host])
+    if not addresses:
+        raise StorageUnavailable(f"the host name '{host}' has no address: check the name, and that its nodes run")
+    peers = await peer_client.query_peers(addresses, timeout=CRITICAL_PEER_TIMEOUT_SECONDS)
+    for address, peer in peers.items():
+        if peer.data_state is PeerDataState.DATA:
+            with suppress(VaultNoResponseError, VaultResponseError):
+                async with peer_client.make_admin_client(address) as admin_client:
+                    await admin_client.log_in()
+                return peer_client.redirect_to_member(vault, address)
+    states = "; ".join(f"{address} {peer.data_state.value}" for address, peer in peers.items())
+    raise StorageUnavailable(
+        f"no node at '{host}' has working storage ({states}). Run `acme-manager-server storage status` on a node, and "
+        f"check that this host has the same storage secret and can reach TCP port {embedded.port}"
+    )
 
 
 async def _must_run_detached(embedded: EmbeddedConfig, flags: Flags) -> bool:
@@ -69,12 +105,12 @@ async def _must_run_detached(embedded: EmbeddedConfig, flags: Flags) -> bool:
 
 async def _build_detached_node(embedded: EmbeddedConfig, flags: Flags, folder: StorageFolder) -> StorageNode:
     """Return a node that runs its data alone. Raises EmbeddedStorageUnusable if that could split the cluster."""
-    node = build_storage_client_node(embedded, folder)
+    node = _build_loopback_node(embedded, folder)
     hosts = [embedded.kubernetes.service] if embedded.kubernetes else embedded.members
     if running_member := await node.make_peer_client().find_member_with_data(hosts):
         raise EmbeddedStorageUnusable(
-            f"the storage cluster is running on {running_member}, so this command can't run storage alone. For a "
-            f"backup, add -backup.from={hosts[0]}. Otherwise, stop all nodes first"
+            f"the storage cluster is running on {running_member}, so this command can't run storage alone. Stop "
+            "all nodes first, or run the command on one of them"
         )
     marker = folder.data_marker
     if marker is not None and not marker.alone and not flags.ring_force_new_cluster:
@@ -102,8 +138,8 @@ async def resolve_storage_node_address(embedded: EmbeddedConfig, flags: Flags) -
     member = await _find_own_member(embedded.members, ring.host)
     if member is None:
         raise _invalid_members_error(
-            f"must include this node's host name, {socket.gethostname()}, or its address, {ring.host} "
-            "(-ring.instance-addr)"
+            f"must include this node's address, {ring.host} (-ring.instance-addr), or its host name, "
+            f"{socket.gethostname()}"
         )
     return make_address(
         host=member, listen_address=await _choose_listen_address(member, ring), members=embedded.members

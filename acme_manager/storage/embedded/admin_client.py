@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, Self
@@ -31,8 +30,8 @@ class BaoHealth(msgspec.Struct, frozen=True, kw_only=True):
 class BaoAdminClient:
     """Sends administrative requests to an OpenBao: the local one by its socket, or another node's over mutual TLS."""
 
-    def __init__(self, config: VaultConfig, *, tls: ssl.SSLContext | None = None) -> None:
-        self._transport = VaultTransport(config, io_timeout=REQUEST_TIMEOUT_SECONDS, max_connections=2, tls=tls)
+    def __init__(self, config: VaultConfig) -> None:
+        self._transport = VaultTransport(config, io_timeout=REQUEST_TIMEOUT_SECONDS, max_connections=2)
         method = AppRole(self._transport.adapter)
         self._login = partial(
             method.login, config.role_id, config.secret_id, use_token=False, mount_point=config.mount_path

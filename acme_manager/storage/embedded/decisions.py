@@ -144,6 +144,7 @@ class RaftServer(msgspec.Struct, frozen=True, kw_only=True):
     healthy: bool
     version: str = ""
     last_contact: str = ""
+    last_index: int = 0  # of the latest entry that the server has applied
 
     @property
     def host(self) -> str:

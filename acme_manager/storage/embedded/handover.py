@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 
 import structlog
@@ -9,7 +10,7 @@ import trio
 
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
 from acme_manager.storage.embedded.administration import fetch_raft_state
-from acme_manager.storage.embedded.decisions import plan_voter_changes
+from acme_manager.storage.embedded.decisions import RaftServer, plan_voter_changes
 from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
 
@@ -18,7 +19,6 @@ _log = structlog.get_logger(__name__)
 _POLL_SECONDS = 0.1
 _STEP_DOWN_TIMEOUT_SECONDS = 8.0
 _DEPARTURE_TIMEOUT_SECONDS = 20.0
-_REPLICATION_TIMEOUT_SECONDS = 2.0
 
 
 async def hand_over_storage(node: StorageNode) -> None:
@@ -68,40 +68,38 @@ async def _step_down_if_leader(admin_client: BaoAdminClient) -> None:
                 return
 
 
-async def find_reason_not_rejoined(node: StorageNode) -> str:
-    """Return why this node's storage can't take the place of another node yet, or an empty string if it can."""
-    marker = node.folder.data_marker
-    if marker is None:
-        return "this node has not joined the storage cluster yet"
-    try:
-        async with node.make_admin_client(node.keys) as admin_client:
+class RejoinCheck:
+    """Checks whether this node's storage can take the place of another node after its start."""
+
+    def __init__(self, node: StorageNode) -> None:
+        self._node = node
+        self._required_index = 0  # of a Raft entry that was written after this node's start
+
+    async def find_error(self) -> str | None:
+        """Return why this node's storage has not fully rejoined yet, or None."""
+        marker = self._node.folder.data_marker
+        if marker is None:
+            return "this node has not joined the storage cluster yet"
+        try:
+            servers = await self._fetch_servers()
+        except (VaultNoResponseError, VaultResponseError):
+            return "this node's storage has no contact with a storage leader yet"
+        server = servers.get(marker.node_id)
+        if server is None or not server.healthy:
+            return "the storage leader does not report this node as healthy yet"
+        # Health rests on heartbeats that the followers send. These succeed even while the leader still connects to a
+        # follower's previous address.
+        if server.last_index < self._required_index:
+            return "this node's storage has not received the latest writes from the storage leader yet"
+        if ("promote", server.id) in plan_voter_changes(servers.values()):
+            return "this node's storage is not a voter yet"
+        return None
+
+    async def _fetch_servers(self) -> Mapping[str, RaftServer]:
+        """Return the servers by ID. The first call also makes the write that this node has to receive."""
+        async with self._node.make_admin_client(self._node.keys) as admin_client:
             servers = (await fetch_raft_state(admin_client)).servers
-            server = servers.get(marker.node_id)
-            if server is None or not server.healthy:
-                return "the storage leader does not report this node as healthy yet"
-            if ("promote", server.id) in plan_voter_changes(servers.values()):
-                return "this node's storage is not a voter yet"
-            if not await _receives_writes(admin_client):
-                return "this node's storage does not receive writes from the storage leader yet"
-    except (VaultNoResponseError, VaultResponseError):
-        return "this node's storage has no contact with a storage leader yet"
-    return ""
-
-
-async def _receives_writes(admin_client: BaoAdminClient) -> bool:
-    """Make a write, and return True if it is replicated to this node.
-
-    The leader's health report does not prove that: it rests on heartbeats that the followers send, and they succeed
-    even while the leader still connects to a follower's previous address.
-    """
-    applied_before = await _fetch_applied_index(admin_client)
-    await admin_client.log_in()
-    with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):
-        while await _fetch_applied_index(admin_client) <= applied_before:  # noqa: ASYNC110 OpenBao can only be polled
-            await trio.sleep(_POLL_SECONDS)
-        return True
-    return False
-
-
-async def _fetch_applied_index(admin_client: BaoAdminClient) -> int:
-    return int((await admin_client.send_request("GET", "sys/leader")).get("raft_applied_index", 0))
+            if not self._required_index:
+                await admin_client.log_in()
+                self._required_index = max((server.last_index for server in servers.values()), default=0) + 1
+        return servers

@@ -581,7 +581,11 @@ class StoragePeerClient:
     def make_admin_client(self, member: str) -> BaoAdminClient:
         """Return an administrative client for the OpenBao of another member."""
         here = VaultConfig.for_embedded_storage(None, self._role.role_id, self._role.secret_id)
-        return BaoAdminClient(attrs.evolve(here, url=self._address.member_api_url(member)), tls=self.tls)
+        return BaoAdminClient(self.redirect_to_member(here, member))
+
+    def redirect_to_member(self, config: VaultConfig, member: str) -> VaultConfig:
+        """Return the settings with which a client of the local storage reaches the storage of a member instead."""
+        return attrs.evolve(config, url=self._address.member_api_url(member), socket=None, member_tls=self.tls)
 
     async def _query_peer(self, client: httpx.AsyncClient, member: str) -> StoragePeer:
         try:

@@ -19,7 +19,7 @@ from acme_manager.storage.embedded.decisions import (
     RaftMembership,
 )
 from acme_manager.storage.embedded.folder import DataMarker, describe_resource_shortage, format_error_with_filename
-from acme_manager.storage.embedded.handover import find_reason_not_rejoined, hand_over_storage
+from acme_manager.storage.embedded.handover import RejoinCheck, hand_over_storage
 from acme_manager.storage.embedded.joining import join_or_create_storage, keep_data_unless_superseded
 from acme_manager.storage.embedded.maintenance import maintain_raft_cluster
 from acme_manager.storage.embedded.metrics import EmbeddedMetrics
@@ -59,6 +59,9 @@ class OpenBaoSupervisor:
 
     _node: StorageNode
     _metrics: EmbeddedMetrics
+    _rejoin_check: RejoinCheck = attrs.field(
+        init=False, default=attrs.Factory(lambda self: RejoinCheck(self._node), takes_self=True)
+    )
     usable: trio.Event = attrs.field(factory=trio.Event, init=False)
     """Set once storage has been usable for the first time."""
 
@@ -75,7 +78,7 @@ class OpenBaoSupervisor:
         """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""
         if not self.usable.is_set():
             return self._node.problems.get(CLUSTER_COMPONENT) or "this node's embedded storage is still starting"
-        return await find_reason_not_rejoined(self._node) or None
+        return await self._rejoin_check.find_error()
 
     async def hand_over(self) -> None:
         """Prepare the storage cluster for the stop of this node. Storage stays usable."""

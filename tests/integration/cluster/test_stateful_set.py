@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 
+import pyrage
 import pytest
 import trio
 
 from acme_manager.util.concurrency import run_in_background
+from tests.parts.kubernetes_api import SERVICE
 from tests.parts.mounts import MOUNTS
 from tests.parts.stateful_set import Pods, open_pods
 
@@ -51,6 +54,38 @@ async def test_scaling_with_old_and_deleted_volumes_loses_no_request(tmp_path: P
             await scale_and_verify(pods, 3)
         assert pods.failed_requests == []
         assert {await pods.storage.identity(node) for node in pods.nodes.values()} == {cluster_id}
+
+
+async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) -> None:
+    key = pyrage.x25519.Identity.generate()
+    (tmp_path / "key").write_text(str(key))
+    (backups := tmp_path / "backups").mkdir()
+    for year in (2001, 2002):
+        (backups / f"acme-manager-{year}0101T000000Z.age").write_text("old")
+    backup = ("backup", f"-backup.recipient={key.to_public()}")
+    restore = ("restore", str(backups), f"-backup.identity-file={tmp_path / 'key'}")
+    async with open_pods(tmp_path) as pods:
+        await pods.scale(3)
+        token = await pods.nodes[0].new_token()
+
+        assert f"add -backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
+        output = await pods.run_job(*backup, "-", f"-backup.from={SERVICE}")
+        assert gzip.decompress(pyrage.decrypt(output.stdout, [key])).startswith(b'{"acme_manager_backup"')
+        output = await pods.run_job(*backup, str(backups), f"-backup.from={SERVICE}", "-backup.keep=2")
+        assert b"tokens: 1" in output.stdout
+        assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
+        assert b"the storage cluster is running" in (await pods.run_job(*restore)).stderr
+
+        await pods.scale(0)
+        assert b"data of a cluster member" in (await pods.run_job(*restore, volume=pods.volume(0))).stderr
+        for ordinal in range(3):
+            pods.delete_volume(ordinal)
+        (tmp_path / "secret").write_bytes(b"another secret of 32 bytes .....")
+        assert b"Start the StatefulSet" in (await pods.run_job(*restore, volume=pods.volume(0))).stdout
+        await pods.scale(3)
+        await pods.storage.until_whole(3, secret="other")
+        async with pods.nodes[2].client(token) as client:
+            assert (await client.get("/api/v1/certificate/metadata")).is_success
 
 
 async def scale_and_verify(pods: Pods, replicas: int) -> None:

@@ -311,7 +311,7 @@ PUBLIC = (
     *(
         Route(f"GET {path}", EVERYBODY)
         for path in (
-            *("/", "/health", "/ready", "/ring", "/ring/leader", "/memberlist", "/problems"),
+            *("/", "/health", "/ready", "/ready/rollout", "/ring", "/ring/leader", "/memberlist", "/problems"),
             *("/swagger", "/swagger/", "/swagger/index.html", "/swagger/doc.json"),
             *("/ui", "/ui/login", "/acme/directory", "/acme/new-nonce"),
         )
