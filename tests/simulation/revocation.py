@@ -151,16 +151,17 @@ async def _replace(certificates: int, rng: Random, log_progress: Callable[[str],
         client = AcmeClient(transport, CaRetryPolicy.from_config(CommonConfig()))
         ca = _Ca(transport, AcmeIssuer(config, client, None, metrics, clock, lambda _: True), rng)
         async with open_operating(ari=True, storage=storage, ca=ca, limits="letsencrypt") as operating:
-            began, cpu = trio.current_time(), time.process_time()
+            started_at = clock.now().timestamp()
+            cpu = time.process_time()
             await operating.start(ari=True)
             with trio.fail_after(10 * HOUR.total_seconds()):
                 while (status := await operating.get_status())[0] != "done":
-                    log_progress(f"{(trio.current_time() - began) / 60:.0f} minutes: {status[1].done} replaced")
+                    log_progress(
+                        f"{(clock.now().timestamp() - started_at) / 60:.0f} minutes: {status[1].done} replaced"
+                    )
                     await trio.sleep(300)
             cpu = time.process_time() - cpu
-            done = sorted(
-                certificate.issued_at / 1000 - NOW.timestamp() - began for certificate in operating.certificates
-            )
+            done = sorted(certificate.issued_at / 1000 - started_at for certificate in operating.certificates)
             assert {certificate.renewal_count for certificate in operating.certificates} == {1}
     return Outcome(done=done, refusals=ca.limits.refusals, refused=gate.refused, requests=gate.answered, cpu=cpu)
 

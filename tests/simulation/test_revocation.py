@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.simulation.revocation import main, simulate
@@ -7,7 +9,9 @@ from tests.simulation.revocation import main, simulate
 
 def test_mass_revocation_replaces_fleet_within_rate_limits(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--certificates", "100"]) == 0
-    assert "orders refused for rate limits       0" in capsys.readouterr().out
+    report = capsys.readouterr().out
+    assert "orders refused for rate limits       0" in report
+    assert re.search(r"minutes until the last was replaced +[0-4]\.\d", report)
 
 
 @pytest.mark.long

@@ -24,8 +24,7 @@ class Copy:
     reconciled: int = 0  # the term in which this node has compared the map with storage
     _last_visible_at: dict[str, float] = attrs.field(factory=dict)
     _seen_versions: dict[str, int] = attrs.field(factory=dict)  # versions that this node has read or written itself
-    _syncs: dict[int, DeltaSyncInitiator] = attrs.field(factory=dict)
-    _request_count: int = 0
+    _syncs: dict[object, DeltaSyncInitiator] = attrs.field(factory=dict)
 
     def knows(self, key: str, version: int, *, deleted: bool) -> bool:
         """Return True if the map already reflects this stored record."""
@@ -54,23 +53,23 @@ class Copy:
 
     # --- delta sync: a conversation that may break off anywhere
 
-    def start_sync(self) -> tuple[int, SyncRequest]:
-        """The first request, and its number: a connection delivers each reply once."""
+    def start_sync(self) -> tuple[object, SyncRequest]:
+        """Return the identity of the first request, and the request. A connection delivers each reply once."""
         sync = DeltaSyncInitiator()
-        return self._asks(sync, sync.start(self.map))
+        return self._register_request(sync, sync.start(self.map))
 
-    def go_on_sync(self, number: int, reply: SyncReply, now: float) -> tuple[int, SyncRequest] | None:
-        sync = self._syncs.pop(number, None)
+    def continue_sync(self, request_id: object, reply: SyncReply, now: float) -> tuple[object, SyncRequest] | None:
+        sync = self._syncs.pop(request_id, None)
         if sync is None:
             return None
         request, changes = sync.handle_reply(self.map, reply, now)
         self._changed(changes)
-        return None if request is None else self._asks(sync, request)
+        return None if request is None else self._register_request(sync, request)
 
-    def _asks(self, sync: DeltaSyncInitiator, request: SyncRequest) -> tuple[int, SyncRequest]:
-        self._request_count += 1
-        self._syncs = {self._request_count: sync}
-        return self._request_count, request
+    def _register_request(self, sync: DeltaSyncInitiator, request: SyncRequest) -> tuple[object, SyncRequest]:
+        request_id = object()  # unique across restarts: a reply to an earlier process never arrives on a new connection
+        self._syncs = {request_id: sync}
+        return request_id, request
 
     def answer_sync(self, request: SyncRequest, now: float) -> SyncReply:
         reply, changes = answer_sync_request(self.map, request, now)

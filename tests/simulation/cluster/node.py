@@ -83,13 +83,13 @@ class Digest:
 
 @attrs.frozen
 class SyncRequest:
-    number: int
+    request_id: object
     request: Request
 
 
 @attrs.frozen
 class SyncReply:
-    number: int
+    request_id: object
     reply: Reply
 
 
@@ -339,9 +339,9 @@ class Node:
                     self.network.send(self.name, source, SyncRequest(*self.copy.start_sync()))
             case SyncRequest():
                 reply = self.copy.answer_sync(message.request, self.local())
-                self.network.send(self.name, source, SyncReply(message.number, reply))
+                self.network.send(self.name, source, SyncReply(message.request_id, reply))
             case SyncReply():
-                further = self.copy.go_on_sync(message.number, message.reply, self.local())
+                further = self.copy.continue_sync(message.request_id, message.reply, self.local())
                 if further is not None:
                     self.network.send(self.name, source, SyncRequest(*further))
 
