@@ -135,6 +135,7 @@ def list_own_host_names(flags: Flags) -> list[str]:
         if listens_on_all_addresses
         else [listen_host]
     )
+    configured_names += [name.strip() for name in flags.self_signed_names.split(",")]
     return list(dict.fromkeys(name for name in (*configured_names, *listen_addresses, *_LOOPBACK_NAMES) if name))
 
 

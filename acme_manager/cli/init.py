@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import secrets
+import sys
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from shlex import quote
+from typing import NoReturn
 
 import attrs
 import trio
@@ -39,7 +42,7 @@ from acme_manager.http01.reachability import check_http01_reachability
 from acme_manager.http01.store import HTTP01
 from acme_manager.ring.settings import detect_local_address, list_remote_member_hosts
 from acme_manager.services.preflight.dns import check_challenge_addresses
-from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically
+from acme_manager.setup.files import ServerInstallationPaths, is_in_container, write_config_file_atomically
 from acme_manager.setup.host_commands import run_host_command
 from acme_manager.setup.other_node import is_node_serving_tls
 from acme_manager.setup.yaml_text import format_block_yaml, set_yaml_value
@@ -74,6 +77,18 @@ This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with
 To build a cluster, run this on this host once the server is running, with the addresses of the other nodes:
 
     acme-manager-server invite 10.0.0.2 10.0.0.3{flags}"""
+_CONTAINER_START_INSTRUCTIONS = "\nNext, start the server's container with the same volumes. Then open"
+_CONTAINER_NEXT_STEPS_TEMPLATE = """{begin} the container's published port in a browser,
+for example https://localhost:8989, and log in with the API key.
+
+Back up the configuration and its secrets. Without the storage secret, embedded storage can't be decrypted.
+
+    docker cp CONTAINER:{config_dir} acme-manager-config
+
+This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
+
+    {pin}
+"""
 _BACKUP_REMINDER = """
 Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
 
@@ -94,7 +109,21 @@ _CERTIFICATE_PENDING_NOTICE = (
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
     flags = parse_flags_or_exit(InitFlags, "acme-manager-server init", words)
-    return run_and_print_errors(lambda: _create_or_update_installation(flags))
+    places = flags.installation_paths
+    if flags.serve and places.config.exists():
+        _replace_process_with_server(places)
+    exit_code = run_and_print_errors(lambda: _create_or_update_installation(flags))
+    if flags.serve and exit_code == 0:
+        _replace_process_with_server(places)
+    return exit_code
+
+
+def _replace_process_with_server(places: ServerInstallationPaths) -> NoReturn:
+    """Run the server under this process ID, to which a container engine sends its signals."""
+    sys.stdout.flush()
+    program_word_count = len(sys.orig_argv) - len(sys.argv) + 1  # the interpreter, its options and the script
+    path_flags = [f"-config-path={places.config}", f"-env-config-path={places.env}"]
+    os.execv(sys.executable, [*sys.orig_argv[:program_word_count], *path_flags])  # noqa: S606 restarts this program
 
 
 def _create_or_update_installation(flags: InitFlags) -> int:
@@ -111,7 +140,7 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         checks_passed = writer.verify_installation(writer.create_installation(), is_new=True)
         start_answer = "yes" if flags.start else ""
         is_running = checks_passed and offer_to_start_service(places, writer.questions.dialogue, start_answer)
-        print(writer.format_next_steps(is_running=is_running))
+        print(writer.format_next_steps(is_running=is_running or (checks_passed and flags.serve)))
     elif (
         flags.requests_changes
         or flags.storage
@@ -261,6 +290,12 @@ class ServerConfigWriter:
         """Return the instructions that follow the setup. They depend on whether the server is already running."""
         config = load_config(self.places.config, self.places.read_env_variables())
         tls = config.tls
+        if is_in_container():
+            return _CONTAINER_NEXT_STEPS_TEMPLATE.format(
+                begin=_RUNNING_NOTICE if is_running else _CONTAINER_START_INSTRUCTIONS,
+                config_dir=self.places.config_dir,
+                pin=ServerIdentity(tls.secret).pin,
+            )
         return _NEXT_STEPS_TEMPLATE.format(
             begin=_RUNNING_NOTICE
             if is_running

@@ -124,6 +124,12 @@ class InitFlags(NewKeyFlags):
         "File with additional environment variables, one NAME=VALUE per line. '-' reads standard input.",
     )
     start: bool = flag("start", False, "Start the systemd service after the setup, without asking for confirmation.")
+    serve: bool = flag(
+        "serve",
+        False,
+        "For containers: run the server after the setup. If a configuration exists, run the server without changing "
+        "the configuration.",
+    )
     check: bool = flag(
         "check", True, "Test the settings against the CA, storage and the DNS provider. -check=false skips the tests."
     )

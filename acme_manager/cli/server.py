@@ -44,7 +44,7 @@ _GC_THRESHOLDS = 10_000, 3
 Python's default of 700 is too low for a busy server. With the default of 10, one pass could scan 100,000 objects while
 everything else waits.
 """
-_MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "storage"})
+_MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "kubernetes-secret", "storage"})
 """Commands that parse their flags themselves, each in a module of that name, with `_` for `-`."""
 _ROLLOVER_FLAG = "account_rollover"
 _ONE_SHOT_HANDLERS = {

@@ -142,6 +142,18 @@ SERVER = CliCommand(
             manual_page="access/tokens.md",
         ),
         CliCommand(
+            name="kubernetes-secret",
+            summary="Generate a cluster's secrets into a Kubernetes Secret.",
+            details="The Helm chart runs this command in a Job. An existing Secret is never changed. The ConfigMap "
+            "gets the nodes' CA certificate and public key pin.",
+            arguments="SECRET CONFIGMAP",
+            min_arguments=2,
+            max_arguments=2,
+            examples=("acme-manager-secrets acme-manager-ca",),
+            flags_class="acme_manager.cli.kubernetes_secret:KubernetesSecretFlags",
+            manual_page="installation/kubernetes.md",
+        ),
+        CliCommand(
             name="backup",
             summary="Write an encrypted backup of all data in storage.",
             details="If FILE is a directory, a new file is created in it; - is standard output. -backup.recipient is "

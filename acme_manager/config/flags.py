@@ -154,6 +154,12 @@ class Flags:
         "Additional address for answering TLS-ALPN-01 challenges: host:port or :port. Empty: none.",
         common=False,
     )
+    self_signed_names: str = flag(
+        "server.self-signed-names",
+        "",
+        "Comma-separated DNS names to add to the self-signed certificate, such as the name of a Kubernetes Service.",
+        common=False,
+    )
     proxy_protocol_from: str = flag(
         "server.proxy-protocol-from",
         "",

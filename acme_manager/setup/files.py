@@ -30,6 +30,15 @@ _PACKAGE_STATE_DIR = Path("/var/lib/acme-manager")
 _SYSTEMD_UNIT_DIRS = (Path("/etc/systemd/system"), Path("/usr/lib/systemd/system"))
 _SERVER_UNIT = "acme-manager.service"
 NOT_WRITABLE_MESSAGE = "can't be written to: run this as root, or mount it writable"
+_READ_ONLY_IN_POD_MESSAGE = (
+    "is read-only in a pod, so this command can't run here. Change the Helm values or the Secret instead, and add "
+    "nodes by scaling the StatefulSet"
+)
+
+
+def is_in_container() -> bool:
+    """Return True if this program runs in one of the project's container images, which set this variable."""
+    return bool(os.environ.get("ACME_MANAGER_CONTAINER"))
 
 
 @attrs.frozen
@@ -75,7 +84,8 @@ class ServerInstallationPaths:
         if not self.config_dir.is_dir():
             raise make_flag_error("-config-path", f"the directory {self.config_dir} does not exist; create it first")
         if not os.access(self.config_dir, os.W_OK):
-            raise make_flag_error("-config-path", f"{self.config_dir} {NOT_WRITABLE_MESSAGE}")
+            message = _READ_ONLY_IN_POD_MESSAGE if "KUBERNETES_SERVICE_HOST" in os.environ else NOT_WRITABLE_MESSAGE
+            raise make_flag_error("-config-path", f"{self.config_dir} {message}")
 
     def list_systemd_drop_ins(self) -> list[Path]:
         """Return the systemd drop-in files that override the server's unit."""

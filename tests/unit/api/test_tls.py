@@ -152,6 +152,13 @@ def test_built_in_certificate_covers_every_host_address(monkeypatch: pytest.Monk
                 perform_in_memory_handshake(tls.server_context, trusting, "192.0.2.1")
 
 
+def test_built_in_certificate_covers_additional_names() -> None:
+    flags = Flags(ring_instance_addr="127.0.0.1", self_signed_names="manager, manager.tools.svc")
+    tls = ServerTlsManager(flags, OWN, list_own_host_names(flags))
+    for name in ("manager", "manager.tools.svc"):
+        assert perform_in_memory_handshake(tls.server_context, client(ServerIdentity(SECRET).ca_certificate), name)
+
+
 async def test_valid_settings_apply_immediately_and_invalid_are_ignored(tmp_path: Path) -> None:
     tls = ServerTlsManager(Flags())
     config = Config(common=None, issuers={}, vault=None)  # type: ignore[arg-type]

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import os
 import re
+import sys
 from collections.abc import Callable
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -215,6 +216,36 @@ def test_new_server_always_uses_tls(run: Run) -> None:
     assert ServerIdentity(secret).pin in output
     assert re.search(r"^Then open https://[\d.]+:8989 in a browser", output, re.MULTILINE)
     assert "names" not in content()["tls"]
+
+
+def test_next_steps_in_a_container_do_not_name_its_address(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ACME_MANAGER_CONTAINER", "1")
+    code, output = run(*VAULT, "-contact=me@example.com")
+    assert code == 0, output
+    assert "https://localhost:8989" in output
+    assert "docker cp" in output
+    assert "invite" not in output
+
+
+def test_read_only_configuration_in_a_pod_points_to_the_values(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    monkeypatch.setattr("os.access", lambda *_: False)
+    code, output = run("-names=acme.example.com")
+    assert code == 1
+    assert "Change the Helm values or the Secret" in output
+
+
+def test_serve_creates_the_configuration_only_once(run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("sys.orig_argv", ["python3", "-I", "acme-manager-server", "init", "-serve"])
+    monkeypatch.setattr("sys.argv", ["acme-manager-server", "init", "-serve"])
+    monkeypatch.setattr("os.execv", lambda _program, words: sys.exit(" ".join(words)))
+    assert run("-serve", *VAULT)[0] == 1  # -contact is missing
+    server = f"python3 -I acme-manager-server -config-path={tmp_path}/config.yml -env-config-path={tmp_path}/.env"
+    for contact in ("first@example.com", "second@example.com"):
+        with pytest.raises(SystemExit) as started:
+            run("-serve", *VAULT, f"-contact={contact}")
+        assert started.value.code == server
+        assert content()["issuer"]["letsencrypt"]["contact"] == "first@example.com"
 
 
 def test_server_gets_a_certificate_for_its_name(run: Run) -> None:
