@@ -56,9 +56,11 @@ def test_index_search_for_a_limited_token_matches_a_full_scan(seed: int) -> None
             state.certificates.put(issued.key, issued)
         access = CertificateAccessFilter("alice", tuple(chance.sample(PATTERNS, chance.randint(0, 3))), ("le",))
         chosen = CertificateAccessFilter("alice", keys=tuple(f"alice/le/{name}" for name in chance.sample(NAMES, 3)))
-        for issued in (access, chosen):
-            assert state.access_index.find_accessible(issued) == [
-                candidate for candidate in state.certificates.records_of_owner("alice") if issued.covers(candidate)
+        for access_filter in (access, chosen):
+            assert state.access_index.find_accessible(access_filter) == [
+                candidate
+                for candidate in state.certificates.records_of_owner("alice")
+                if access_filter.covers(candidate)
             ]
 
 
