@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.api.request import current_services
+from acme_manager.api.views.approvals import list_visible_approval_requests
+from acme_manager.domain.approval import ApprovalStatus
+from acme_manager.domain.condition import Severity
 from acme_manager.domain.token import Scope
+from acme_manager.errors import StillStarting
 from acme_manager.web.viewer import Viewer
 
 HELP_PAGES: Mapping[str, str] = {
@@ -35,61 +41,161 @@ HELP_PAGES: Mapping[str, str] = {
 
 
 class MenuEntry(msgspec.Struct, frozen=True):
-    """A link to a page. `words` are additional search keywords."""
+    """A link to a page. `keywords` help the search to find it, and `tab` is its label in the section's tabs."""
 
     address: str
     title: str
-    words: str = ""
+    keywords: str = ""
+    tab: str = ""
 
 
-def build_navigation_menu(viewer: Viewer) -> Sequence[tuple[str, Sequence[MenuEntry]]]:
-    """Return the pages that the viewer may open, in groups with a heading each."""
-    system = [MenuEntry("cluster", "Cluster", "nodes ring leader members vault workers backup")]
-    if viewer.oversees:
-        system.append(MenuEntry("operations", "Bulk operations", "actions replace renew revoke many"))
-        system.append(MenuEntry("notifications", "Notifications", "messages email alerts channels slack webhook"))
-        report_words = "readiness auditors evidence print cyclonedx algorithms 47 days"
-        system.append(MenuEntry("readiness", "Compliance report", report_words))
-    if viewer.oversees or viewer.leads:
-        system.append(MenuEntry("teams", "Teams", "owners groups limits quota protected names"))
-    if viewer.has_scope(Scope.READ) and current_services().approvals.is_in_use():
-        system.append(MenuEntry("approvals", "Approvals", "approve deny withdraw pending requests protected names"))
-    if viewer.sees_all or viewer.leads:
-        system.append(MenuEntry("tokens", "Tokens", "api access keys"))
-    if viewer.oversees and current_services().settings.config.acme_server.approval:
-        system.append(MenuEntry("acme-clients", "ACME clients", "approve deny pending accounts"))
-    if not viewer.public:
-        system.append(MenuEntry("audit", "Audit log", "history changes who did what logins"))
-    discovery_keywords = "discovered unmanaged unknown certificates findings found elsewhere scan nmap import"
-    discovery_entries = [] if viewer.public else [MenuEntry("findings", "Discovery", discovery_keywords)]
-    return (
-        (
-            "",
-            (
-                MenuEntry("./", "Overview", "home dashboard alerts problems"),
-                MenuEntry("certificates", "Certificates"),
-                *discovery_entries,
-                MenuEntry("hosts", "Hosts", "agents servers machines"),
-                MenuEntry("inventory", "Insights", "inventory statistics weak keys"),
+class NavigationSection(msgspec.Struct, frozen=True):
+    """An entry of the sidebar. It opens its first page, and shows its pages as tabs if there are several."""
+
+    title: str
+    icon: str
+    pages: Sequence[MenuEntry]
+    count_severity: str = ""
+
+    def has_page(self, address: str) -> bool:
+        """Return True if the page is one of the section's tabs."""
+        return any(page.address == address for page in self.pages)
+
+
+class Navigation(msgspec.Struct, frozen=True):
+    """The sidebar of one viewer. `counts` has the number beside a section, by the section's title."""
+
+    sections: Sequence[NavigationSection]
+    counts: Mapping[str, int]
+
+    def find_section(self, address: str, parent_address: str) -> NavigationSection | None:
+        """Return the section that has a page, or the page that it belongs to."""
+        for section in self.sections:
+            if section.has_page(address) or section.has_page(parent_address):
+                return section
+        return None
+
+
+_SECTIONS = (
+    NavigationSection("Overview", "layout-dashboard", [MenuEntry("./", "Overview", "home dashboard alerts problems")]),
+    NavigationSection(
+        "Certificates",
+        "file-badge",
+        [
+            MenuEntry("certificates", "Certificates", "managed", tab="Managed"),
+            MenuEntry(
+                "findings",
+                "Discovered certificates",
+                "discovery unmanaged unknown findings found elsewhere scan nmap import",
+                tab="Discovered",
             ),
-        ),
-        (
-            "Issuance",
-            (
-                MenuEntry("issuers", "Issuers", "cas accounts private ca"),
-                MenuEntry("dns", "DNS providers", "plugins credentials zones"),
-                MenuEntry("ratelimits", "Rate limits"),
+            MenuEntry("operations", "Bulk operations", "actions replace renew revoke many"),
+        ],
+    ),
+    NavigationSection("Hosts", "server", [MenuEntry("hosts", "Hosts", "agents servers machines")]),
+    NavigationSection(
+        "Approvals",
+        "user-check",
+        [MenuEntry("approvals", "Approvals", "approve deny withdraw pending requests protected names")],
+        count_severity=Severity.WARN,
+    ),
+    NavigationSection(
+        "Issuers",
+        "landmark",
+        [
+            MenuEntry("issuers", "Issuers", "cas accounts private ca root"),
+            MenuEntry("ratelimits", "Rate limits"),
+            MenuEntry("dns", "DNS providers", "plugins credentials zones"),
+        ],
+    ),
+    NavigationSection(
+        "Reports",
+        "chart-column",
+        [
+            MenuEntry("inventory", "Inventory", "reports insights statistics weak keys"),
+            MenuEntry(
+                "readiness",
+                "Compliance report",
+                "reports readiness auditors evidence print cyclonedx algorithms 47 days",
+                tab="Compliance",
             ),
-        ),
-        ("System", system),
-    )
+        ],
+    ),
+    NavigationSection(
+        "Audit log", "scroll-text", [MenuEntry("audit", "Audit log", "history changes who did what logins")]
+    ),
+    NavigationSection(
+        "Settings",
+        "settings",
+        [
+            MenuEntry("teams", "Teams", "settings owners groups limits quota protected names"),
+            MenuEntry("tokens", "Tokens", "settings api access keys"),
+            MenuEntry("acme-clients", "ACME clients", "settings approve deny pending accounts"),
+            MenuEntry(
+                "notifications", "Notifications", "settings messages email alerts channels receivers slack webhook"
+            ),
+            MenuEntry("cluster", "Cluster", "settings nodes ring leader members vault workers backup"),
+        ],
+    ),
+)
+
+
+async def build_navigation(viewer: Viewer) -> Navigation:
+    """Return the sidebar of a viewer."""
+    return Navigation(list_navigation_sections(viewer), await _count_section_items(viewer))
+
+
+def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
+    """Return the sections with the pages that the viewer can use."""
+    services = current_services()
+    is_available = {
+        "findings": not viewer.public,
+        "operations": viewer.oversees,
+        "approvals": viewer.oversees or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()),
+        "readiness": viewer.oversees,
+        "audit": not viewer.public,
+        "teams": viewer.oversees or viewer.leads,
+        "tokens": viewer.sees_all or viewer.leads,
+        "acme-clients": viewer.oversees and bool(services.settings.config.acme_server.approval),
+        "notifications": viewer.oversees,
+        "cluster": viewer.sees_all,
+    }
+    sections = []
+    for section in _SECTIONS:
+        pages = [page for page in section.pages if is_available.get(page.address, True)]
+        if pages:
+            sections.append(replace(section, pages=pages))
+    return sections
+
+
+async def _count_section_items(viewer: Viewer) -> Mapping[str, int]:
+    """Return the numbers in the sidebar. Every page shows them, so they come from totals that are kept up to date."""
+    services = current_services()
+    counts = dict[str, int]()
+    with suppress(StillStarting):
+        requests = list_visible_approval_requests(viewer)
+        counts["Approvals"] = sum(request.status is ApprovalStatus.PENDING for request in requests)
+        if viewer.read_access.is_restricted:  # counting would check every certificate against the patterns
+            return counts
+        if viewer.sees_all:
+            counts["Certificates"] = services.certificates.count_all()
+        else:
+            counts["Certificates"] = services.certificates.count_for_owner(viewer.owner)
+        counts["Hosts"] = (await services.hosts.count_hosts(viewer.read_access)).total
+    return counts
 
 
 def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:
     """Return the forms that the viewer may use."""
     actions = list[MenuEntry]()
     if viewer.has_scope(Scope.CREATE):
-        actions.append(MenuEntry("certificate-request", "Request a certificate", "new order issue"))
+        actions.append(
+            MenuEntry(
+                "certificate-request",
+                "Request a certificate",
+                "new order issue server client certificate mtls wildcard",
+            )
+        )
     if viewer.can_manage_tokens():
         actions.append(MenuEntry("token-create", "New token", "create api access"))
     if viewer.admin:

@@ -33,7 +33,7 @@ from acme_manager.errors import (
 )
 from acme_manager.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.util.concurrency import flatten_exception_group
-from acme_manager.web.menu import build_navigation_menu, get_manual_link
+from acme_manager.web.menu import build_navigation, get_manual_link
 from acme_manager.web.templates import FLASH_MESSAGES, render_template
 from acme_manager.web.viewer import Viewer, get_current_viewer
 
@@ -116,7 +116,7 @@ async def render_page(
         "acme": bool(current_services().settings.config.acme_server.url),
         "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
         "help_for": get_manual_link,
-        "menu": build_navigation_menu(viewer) if viewer else (),
+        "navigation": await build_navigation(viewer) if viewer else None,
         "error": format_error_for_template(failure) if failure else None,
     }
     html = await render_template(template, common_context | context)

@@ -25,7 +25,7 @@ from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.views import correct_search_typos
 from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.web.filters import get_condition_label
-from acme_manager.web.menu import build_navigation_menu, list_permitted_actions
+from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
 from acme_manager.web.page import render_page_or_json
 from acme_manager.web.viewer import Viewer, get_current_viewer
 
@@ -117,12 +117,12 @@ async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandi
     app_services = current_services()
     is_usable_issuer = make_issuer_filter(viewer.token)
     pages = (
-        *(entry for _, entries in build_navigation_menu(viewer) for entry in entries),
+        *(page for section in list_navigation_sections(viewer) for page in section.pages),
         *list_permitted_actions(viewer),
     )
     return {
         "Pages": [
-            (f"{entry.title} {entry.words}".casefold(), SearchHit(title=entry.title, link=entry.address))
+            (f"{entry.title} {entry.keywords}".casefold(), SearchHit(title=entry.title, link=entry.address))
             for entry in pages
         ],
         "Hosts": await _collect_host_candidates(viewer, app_services.reports.all_reports().values()),

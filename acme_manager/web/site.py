@@ -16,6 +16,7 @@ from acme_manager.services.wiring import Services
 from acme_manager.web import (
     acme_clients,
     approvals,
+    assets,
     audit,
     bulk_operations,
     certificate,
@@ -39,7 +40,6 @@ from acme_manager.web import (
     private_ca,
     search,
     teams,
-    templates,
     tokens,
 )
 from acme_manager.web.page import TLS_EXTENSION, render_error_page, wants_json
@@ -58,7 +58,7 @@ SECURITY_HEADERS = {
 }
 
 UI_BLUEPRINTS: tuple[Blueprint, ...] = (
-    templates.routes,
+    assets.routes,
     live.routes,
     insights.routes,
     login.routes,

@@ -1,26 +1,21 @@
-"""Renders Jinja templates and serves static assets. Undefined names are errors, and all values are escaped."""
+"""Renders Jinja templates. Undefined names are errors, and all values are escaped."""
 
 from __future__ import annotations
 
-import functools
-import gzip
-import hashlib
 import re
 from collections.abc import Mapping
-from importlib import resources
-from typing import Any
+from typing import Any, cast
 
 import trio
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from jinja2.ext import Extension
 from markupsafe import Markup
-from quart import Blueprint, Response, abort
 
 from acme_manager import __version__
-from acme_manager.api.request import current_request
 from acme_manager.domain.sizes import truncate_text
 from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.web import filters
+from acme_manager.web.assets import get_asset_url, render_copy_button, render_icon
 
 # Control characters, and those that change the text's direction (Unicode TR 36, 3.2): they can disguise a name.
 _INVISIBLE_CHARACTERS = re.compile(
@@ -35,7 +30,6 @@ _MARKUP_PATTERN = r"""
 _MESSAGE_MARKUP = re.compile(f"({_MARKUP_PATTERN})", re.VERBOSE)
 _MESSAGE_MARKUP_WITH_LINKS = re.compile(rf"({_MARKUP_PATTERN} | https://\S*[\w/=-])", re.VERBOSE)
 _COPYABLE_COMMAND = re.compile("`(acme-manager-\\w+|systemctl|journalctl|vault) ")  # commands that users run verbatim
-_COPY_BUTTON = Markup(' <button type="button" class="copy" data-copy="{}" hidden>Copy</button>')
 _MAX_LINK_TEXT_LENGTH = 80
 
 _INDENTATION = re.compile(r"^[ \t]+", re.MULTILINE)
@@ -92,51 +86,6 @@ FLASH_MESSAGES: Mapping[str, str] = {
 IN_PROGRESS_FLASH_KEYS = frozenset(
     {"requested", "retrying", "renewing", "changing", "deleting", "replacing-key", "locked-out"}
 )
-routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
-
-_CONTENT_TYPES = {".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8", ".svg": "image/svg+xml"}
-_CACHE_FOREVER = "public, max-age=31536000, immutable"  # the URL changes with the content
-_CACHE_NEVER = "no-store"  # for a page from a node of another version, which expects other content
-
-
-class _StaticAsset:
-    def __init__(self, content: bytes, content_type: str) -> None:
-        self.content = content
-        self.compressed = gzip.compress(content, mtime=0)
-        self.content_type = content_type
-        self.digest = hashlib.sha256(content).hexdigest()[:16]
-
-
-@functools.cache
-def _load_static_assets() -> Mapping[str, _StaticAsset]:
-    assets = {}
-    for entry in resources.files("acme_manager.web").joinpath("static").iterdir():
-        content_type = _CONTENT_TYPES.get(entry.name[entry.name.rfind(".") :])
-        if content_type is not None:
-            assets[entry.name] = _StaticAsset(entry.read_bytes(), content_type)
-    return assets
-
-
-def get_asset_url(name: str) -> str:
-    """Return the URL of a file, relative to any page."""
-    return f"static/{name}?v={_load_static_assets()[name].digest}"
-
-
-@routes.get("/<name>")
-async def serve_static_asset(name: str) -> Response:
-    """Return a file of the UI. No login is required, as the login page needs it."""
-    static_asset = _load_static_assets().get(name) or abort(404)
-    cache_control = (
-        _CACHE_FOREVER if current_request().args.get("v", static_asset.digest) == static_asset.digest else _CACHE_NEVER
-    )
-    headers = {"Cache-Control": cache_control, "X-Content-Type-Options": "nosniff", "Vary": "Accept-Encoding"}
-    if "gzip" in current_request().headers.get("Accept-Encoding", ""):
-        return Response(
-            static_asset.compressed,
-            headers=headers | {"Content-Encoding": "gzip"},
-            content_type=static_asset.content_type,
-        )
-    return Response(static_asset.content, headers=headers, content_type=static_asset.content_type)
 
 
 def _replace_invisible_characters(value: object) -> object:
@@ -160,13 +109,18 @@ def _format_message_html(message: str, *, allow_links: bool = False) -> Markup:
 def _format_message_part_html(part: str) -> str:
     if part.startswith("`"):
         code = Markup("<code>{}</code>").format(part.strip("`"))
-        return code + _COPY_BUTTON.format(part.strip("`")) if _COPYABLE_COMMAND.match(part) else code
+        return code + render_copy_button(part.strip("`")) if _COPYABLE_COMMAND.match(part) else code
     if part.startswith("https:"):
         link = Markup('<a href="{}" rel="noopener noreferrer" target="_blank">{}</a>')
         return link.format(part, truncate_text(part, _MAX_LINK_TEXT_LENGTH))
     if part.startswith("'"):
         return part
     return filters.format_absolute_time(part.removesuffix(" UTC"))
+
+
+def _render_copy_button(text: str, label: str = "Copy") -> Markup:
+    """Return a copy button that copies the text as the page shows it."""
+    return render_copy_button(cast("str", _replace_invisible_characters(text)), label)
 
 
 def _allow_line_breaks_at_dots(domain: str) -> Markup:
@@ -192,7 +146,9 @@ _environment = Environment(
     extensions=[_StripIndentationExtension],
     auto_reload=False,
 )
-_environment.globals.update(asset=get_asset_url, version=__version__, **filters.GLOBALS)
+_environment.globals.update(
+    asset=get_asset_url, icon=render_icon, copy_button=_render_copy_button, version=__version__, **filters.GLOBALS
+)
 _environment.filters.update(breakable=_allow_line_breaks_at_dots, message=_format_message_html, **filters.FILTERS)
 
 

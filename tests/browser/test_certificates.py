@@ -37,7 +37,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
             [re.compile("ordered"), re.compile("challenge"), re.compile("validated")]
         )
     expect(page.locator("h1 .status")).to_have_text("Issued")
-    expect(page.locator("#said")).to_contain_text("has been issued")
+    expect(page.locator("#flash")).to_contain_text("has been issued")
     expect(page.locator("#attempts .steps li.done")).to_have_count(6)
     assert alice.stayed()
 
@@ -72,7 +72,7 @@ def test_first_certificate_goes_from_empty_form_to_host(
     page.get_by_label("Domains", exact=True).fill("https://host.example.test/, *.host.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("#said")).to_contain_text("has been issued")
+    expect(page.locator("#flash")).to_contain_text("has been issued")
     page.get_by_text("Manual installation").click()
     page.get_by_role("link", name="Create a token for first").click()
     page.get_by_role("button", name="Create token").click()

@@ -83,7 +83,7 @@ def test_certificate_is_requested_without_a_mouse(alice: Person) -> None:
     page.keyboard.type("web")
     tab_to(page, page.get_by_role("button", name="Request certificate"))
     page.keyboard.press("Enter")
-    expect(page.locator("#said .note")).to_be_visible()
+    expect(page.locator("#flash .note")).to_be_visible()
     expect(page.locator("h1 .status")).to_have_text("Issued")
 
 

@@ -141,6 +141,10 @@ class CertificateReader:
             else similar_names
         )
 
+    def count_all(self) -> int:
+        """Return how many certificates all owners have."""
+        return len(self._state.certificates)
+
     def count_for_owner(self, owner: str) -> int:
         """Return how many certificates an owner has."""
         return self._state.certificates.page_of_owner(owner, slice(0))[1]

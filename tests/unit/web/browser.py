@@ -84,7 +84,7 @@ class Page:
 
     @property
     def said(self) -> str:
-        return " ".join(element.text for element in self.root.all(class_="note"))
+        return " ".join(note.text for note in self.root.all(class_="note") if "hidden" not in note.attributes)
 
     @property
     def json(self) -> Any:
@@ -101,12 +101,13 @@ class Page:
 
     def wrong(self) -> dict[str, str]:
         """Return the validation errors by field."""
-        fields = [
-            element
-            for element in self.root.all(class_="wrong")
-            if element.attributes.get("id", "").startswith("field-")
-        ]
-        return {field["id"].removeprefix("field-"): field.one(class_="wrong-text").text for field in fields}
+        errors = {}
+        for field in self.root.all():
+            field_id = field.attributes.get("id", "")
+            if field_id.startswith("field-"):
+                for error in (*field.all(class_="field-error"), *field.all(class_="wrong-text")):
+                    errors[field_id.removeprefix("field-")] = error.text
+        return errors
 
     def form(self, action: str) -> Form:
         """Return the only form with this action."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import gzip
 import re
-from importlib import resources
 
+from acme_manager.web.assets import load_static_assets
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import Browser
-
-FILES = sorted(one.name for one in resources.files("acme_manager.web").joinpath("static").iterdir())
 
 
 async def test_asset_urls_have_content_hash_and_are_cached_forever() -> None:
@@ -41,9 +39,8 @@ async def test_asset_requested_with_another_version_is_not_cached() -> None:
 
 
 def test_assets_load_no_external_resources() -> None:
-    assert FILES == ["app.css", "app.js", "fleet.js", "icon.svg"]
-    for name in FILES:
-        text = resources.files("acme_manager.web").joinpath("static", name).read_text()
+    for name, asset in load_static_assets().items():
+        text = asset.content.decode()
         assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)|url\(|@import|<script|\bimport\b", text), name
         assert not re.findall(r"\beval\b|innerHTML|insertAdjacentHTML|document\.write|new Function", text), name
         assert len(gzip.compress(text.encode())) < 30_000

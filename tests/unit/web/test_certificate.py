@@ -152,14 +152,14 @@ async def test_flash_message_is_replaced_by_the_result() -> None:
         api.world.state.publish_certificate(KEPT)
         admin, address = await administrator(api), "certificate?owner=alice&name=web&said=renewing"
         note(api, KEPT.id.key, attempt("running", "ordered"))
-        assert "The renewal has started" in (await admin.get(address)).id("said").text
+        assert "The renewal has started" in (await admin.get(address)).id("flash").text
         note(api, KEPT.id.key, attempt("issued", "ordered"))
-        assert (await admin.get(address)).id("said").text == "The new certificate has been issued."
+        assert (await admin.get(address)).id("flash").text == "The new certificate has been issued."
         renewal_state = RenewalState(leaf=KEPT.fingerprint, failures=2, error="no such zone", cause="dns")
         api.world.state.renewals.put(KEPT.id.key, renewal_state)
         note(api, KEPT.id.key, attempt("failed", "ordered", error="no such zone"))
         page = await admin.get(address)
-        assert page.id("said").text == ""
+        assert page.id("flash").text == ""
         assert "Failed again: no such zone" in page.said
 
 

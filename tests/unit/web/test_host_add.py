@@ -196,7 +196,7 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
         }
         reply = await api.client.post("/api/v1/invitation/host", json=body)
         assert (await reply.get_json())["token"] == ""
-        admin, live = await administrator(api), page.root.one("body")["data-instead"]
+        admin, live = await administrator(api), page.root.one("body")["data-reload-url"]
         assert "web-1 no nginx <b> Fix the problem, then run" in (await admin.get(live)).id("arrivals").text
         await api.client.post("/api/v1/invitation/host", json=body | {"trouble": ""})
         assert "no nginx" not in (await admin.get(live)).text

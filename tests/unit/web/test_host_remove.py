@@ -37,7 +37,7 @@ async def works(api: Api, headers: dict[str, str]) -> bool:
 
 
 def boxes(page: Page, id: str) -> list[Element]:
-    return page.id(id).all(class_="tick")
+    return page.id(id).all(class_="check")
 
 
 async def test_only_selected_machine_is_removed_when_names_collide() -> None:
