@@ -16,7 +16,12 @@ from acme_manager.admin_cli.session import Session
 PROGRAM_NAME = "acme-manager"
 
 # Each top-level command as `module:attribute` below this package, in the order of the help.
-_COMMAND_LOCATIONS: dict[str, str] = {}
+_COMMAND_LOCATIONS: dict[str, str] = {
+    "export": "declarative.commands:export",
+    "diff": "declarative.commands:diff",
+    "apply": "declarative.commands:apply",
+    "schema": "declarative.commands:schema",
+}
 
 
 class _LazyCommands(Mapping[str, click.Command]):

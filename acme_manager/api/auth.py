@@ -111,8 +111,11 @@ def decode_utf8_header(header: str) -> str:
         return header
 
 
-def require_api_key() -> ApiKey:
-    """Return the caller's API key. Raises NotAuthenticated, and ReadOnly for a write with a read-only key."""
+def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
+    """Return the caller's API key. Raises NotAuthenticated, and ReadOnly for a write with a read-only key.
+
+    `is_dry_run` marks a POST request that changes nothing and returns no secret.
+    """
     request = current_request()
     request.challenge = API_KEY_CHALLENGE
     sent_key = request.headers.get("X-API-Key", "")
@@ -123,7 +126,7 @@ def require_api_key() -> ApiKey:
     api_key = authenticate_api_key(sent_key)
     request.purpose = api_key.purpose
     request.actor = API_KEY_ACTOR
-    if api_key.read_only and request.method not in _READ_METHODS:
+    if api_key.read_only and request.method not in _READ_METHODS and not is_dry_run:
         raise ReadOnlyRole
     return api_key
 

@@ -11,7 +11,7 @@ key hands these names to a new holder, so a restricted issuer requires a grant f
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import attrs
@@ -27,6 +27,7 @@ from acme_manager.domain.restrictions import (
     has_issuer_grant,
     list_disallowed_names,
 )
+from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token, get_creating_team_member
 from acme_manager.errors import NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
@@ -39,12 +40,14 @@ _TEAM_ADVICE = "ask an administrator to change the team's limits on the Teams pa
 class CertificateAuthorizer:
     """The rules for who may hold which names. Any node can check them; only the leader knows the orders in progress.
 
-    `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA.
+    `open_order_keys` returns the keys of the certificates that have an unfinished order at a CA. In a dry run,
+    `declared_teams` take the place of the stored teams.
     """
 
     deps: NodeDeps
     approvals: Approvals
     open_order_keys: Callable[[], Iterable[str]]
+    declared_teams: Mapping[str, Team] = attrs.field(factory=dict)
     _reservations: Counter[str] = attrs.field(factory=Counter, init=False)  # by certificate key
 
     def authorize_certificate(
@@ -56,6 +59,16 @@ class CertificateAuthorizer:
         `move_to` is the issuer that a bulk operation is to move the certificate to. With `request_approval`, an
         approval request is sent if nothing else is missing; only the leader can do that.
         """
+        issuer = self.check_limits(caller, requested, move_to=move_to)
+        if issuer:
+            ordered = replace(requested, issuer=issuer)  # approvers have to see the issuer that it was moved to
+            self.approvals.require_approval(ordered, requested_by=caller.id if request_approval else "")
+
+    def check_limits(self, caller: Token, requested: Certificate, *, move_to: str = "") -> str:
+        """Check all rules of `authorize_certificate` except protected names. Raises NameNotAllowed.
+
+        Return the issuer from which the certificate gets new names, or an empty string if it gets none.
+        """
         check_token_restrictions(caller, requested.issuer, requested.identifiers)
         existing = self.deps.state.certificates.get(requested.id.key)
         issuer, added = self._find_added_names(requested, existing)
@@ -63,11 +76,11 @@ class CertificateAuthorizer:
             self._check_issuer_allowed(caller, requested.owner, move_to or issuer)
         elif existing is not None and _certifies_another_key(requested, existing):
             self._check_restricted_issuer_grant(caller, requested.owner, issuer)
-        if added:
-            self._check_team_names(requested.owner, issuer, added)
-            self._check_certificate_quota(requested)
-            ordered = replace(requested, issuer=issuer)  # approvers have to see the issuer that it was moved to
-            self.approvals.require_approval(ordered, requested_by=caller.id if request_approval else "")
+        if not added:
+            return ""
+        self._check_team_names(requested.owner, issuer, added)
+        self._check_certificate_quota(requested)
+        return issuer
 
     def may_use_issuer(self, caller: Token, issuer: str) -> bool:
         """Return True if the caller may request new names from an issuer."""
@@ -94,6 +107,9 @@ class CertificateAuthorizer:
             if not self._reservations[key]:
                 del self._reservations[key]
 
+    def _get_team(self, owner: str) -> Team:
+        return self.declared_teams.get(owner) or self.deps.state.get_team(owner)
+
     def _find_added_names(
         self, requested: Certificate, existing: Certificate | None
     ) -> tuple[str, Sequence[Identifier]]:
@@ -107,7 +123,7 @@ class CertificateAuthorizer:
         return current_issuer, [identifier for identifier in requested.identifiers if identifier not in held]
 
     def _check_issuer_allowed(self, caller: Token, owner: str, issuer: str) -> None:
-        team = self.deps.state.get_team(owner)
+        team = self._get_team(owner)
         if not allows_issuer(team.issuers, issuer):
             message = (
                 f"'{owner}' may not use the issuer '{issuer}'. Use one of the allowed issuers "
@@ -118,7 +134,7 @@ class CertificateAuthorizer:
 
     def _check_restricted_issuer_grant(self, caller: Token, owner: str, issuer: str) -> None:
         """Raise NameNotAllowed if the issuer is restricted, and neither the token nor its team names it."""
-        team = self.deps.state.get_team(owner)
+        team = self._get_team(owner)
         config = self.deps.context.settings.issuers.get(issuer)
         if config is None or not config.restricted or has_issuer_grant(caller, team, issuer):
             return
@@ -132,7 +148,7 @@ class CertificateAuthorizer:
         )
 
     def _check_team_names(self, owner: str, issuer: str, identifiers: Sequence[Identifier]) -> None:
-        patterns = self.deps.state.get_team(owner).names
+        patterns = self._get_team(owner).names
         refused = self._filter_out_held_names(owner, issuer, list_disallowed_names(patterns, identifiers))
         if refused:
             message = (
@@ -144,7 +160,7 @@ class CertificateAuthorizer:
     def _check_certificate_quota(self, requested: Certificate) -> None:
         owner = requested.owner
         certificates = self.deps.state.certificates
-        quota = self.deps.state.get_team(owner).most_certificates
+        quota = self._get_team(owner).most_certificates
         if not quota or certificates.get(requested.id.key) is not None:
             return
         _, stored = certificates.page_of_owner(owner, slice(0))

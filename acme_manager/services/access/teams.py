@@ -83,21 +83,25 @@ class TeamStore:
 
     async def update_team(self, owner: str, transform: Callable[[Team], Team]) -> None:
         """Apply a function to a team under the write lock, and store the result. Raises the errors of `save_team`."""
-        if self.deps.ring.get_data_format() < formats.TEAMS:
-            raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
         async with self._write_lock:
-            current = self.deps.state.get_team(owner)
-            team = transform(current).normalized()
-            _validate_team(owner, team)
-            if team.max_token_days and self.deps.ring.get_data_format() < formats.TOKEN_LIFETIMES:
-                raise Conflict(
-                    "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
-                )
-            self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
-            if owner not in self.owners.list_owners():
-                self.owners.check_new_owner_name(owner, "owner")
+            team = transform(self.deps.state.get_team(owner)).normalized()
+            self.validate_team(owner, team)
             await self._records.put(team, owner)
             self.deps.state.teams.publish(owner, team)
+
+    def validate_team(self, owner: str, team: Team) -> None:
+        """Check that a normalized team can be stored for an owner. Raises InvalidRequest, Conflict."""
+        if self.deps.ring.get_data_format() < formats.TEAMS:
+            raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
+        _validate_team_settings(owner, team)
+        if team.max_token_days and self.deps.ring.get_data_format() < formats.TOKEN_LIFETIMES:
+            raise Conflict(
+                "'max_token_days' can't be set while some nodes run an older release: upgrade all nodes first"
+            )
+        current = self.deps.state.get_team(owner)
+        self._check_issuers_exist([pattern for pattern in team.issuers if pattern not in current.issuers])
+        if owner not in self.owners.list_owners():
+            self.owners.check_new_owner_name(owner, "owner")
 
     def _check_issuers_exist(self, patterns: Sequence[str]) -> None:
         configured = list(self.deps.context.settings.issuers)
@@ -117,7 +121,7 @@ class TeamStore:
             self.deps.state.teams.unpublish(owner)
 
 
-def _validate_team(owner: str, team: Team) -> None:
+def _validate_team_settings(owner: str, team: Team) -> None:
     validate_field_sizes(team)
     errors = ValidationErrorCollector()
     errors.run_and_collect(keys.reject_reserved_owner, owner, "owner")

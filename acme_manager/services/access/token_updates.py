@@ -7,7 +7,14 @@ from collections.abc import Collection
 import attrs
 
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import Token, append_creator_to_purpose, get_creating_team_member
+from acme_manager.domain.times import parse_prometheus_duration
+from acme_manager.domain.token import (
+    Token,
+    append_creator_to_purpose,
+    estimate_renewal_period,
+    get_creating_team_member,
+    get_requested_renewal_period,
+)
 
 ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
 _STORED_FIELDS = ALL_TOKEN_FIELDS & {field.name for field in attrs.fields(Token)}
@@ -30,3 +37,38 @@ def keep_member_of_named_token(purpose: str, token: Token) -> str:
     """
     member = get_creating_team_member(token)
     return append_creator_to_purpose(purpose, member) if member and token.token_name else purpose
+
+
+def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
+    """Return the settings in which a complete, normalized request differs from a token.
+
+    The order of a list and the unit of a period have no effect, so they are no difference.
+    """
+    is_equal_by_field = {
+        "purpose": token.purpose in {params.purpose, keep_member_of_named_token(params.purpose, token)},
+        "scope": set(token.scope) == set(params.scope),
+        "domains": set(token.domains) == set(params.domains),
+        "issuers": set(token.issuers) == set(params.issuers),
+        "duration": _is_same_period(token.duration, params.duration),
+        "renewable_for": _has_renewal_period(token, params.renewable_for),
+        "rate_limit_window": token.rate_limit_window == params.rate_limit_window,
+        "rate_limit_max_requests": token.rate_limit_max_requests == params.rate_limit_max_requests,
+    }
+    return [field for field, is_equal in is_equal_by_field.items() if not is_equal]
+
+
+def _has_renewal_period(token: Token, period: str) -> bool:
+    """Return True if a token is renewable for this period. If its period was not stored, any period matches."""
+    requested_period = get_requested_renewal_period(token)
+    if requested_period:
+        return _is_same_period(requested_period, period)
+    if period:
+        return token.renewal is not None and bool(token.renewal.until) and not token.renewal.period
+    return not estimate_renewal_period(token)
+
+
+def _is_same_period(first: str, second: str) -> bool:
+    try:
+        return parse_prometheus_duration(first) == parse_prometheus_duration(second)
+    except ValueError:
+        return first == second

@@ -154,6 +154,12 @@ class CertificateService(CertificateReader):
         )
 
     def _build_request_work(self, caller: Token, params: CertificateParams) -> CertificateJobSpec[StoredCertificate]:
+        requested = self.validate_request_params(caller, params)
+        self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        return self.build_order_work(caller, requested)
+
+    def validate_request_params(self, caller: Token, params: CertificateParams) -> Certificate:
+        """Validate the request for a new certificate, and return the certificate. Team limits are not checked."""
         self._state.require_loaded()
         requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._base.issuers)
         self._check_cluster_supports_settings(requested)
@@ -164,8 +170,7 @@ class CertificateService(CertificateReader):
             raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
         self.validate_csr_key(requested.csr)
         self._reject_confusable_name(caller, requested)
-        self.authorization.authorize_certificate(caller, requested, request_approval=True)
-        return self.build_order_work(caller, requested)
+        return requested
 
     def _check_cluster_supports_settings(self, requested: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
@@ -235,7 +240,7 @@ class CertificateService(CertificateReader):
         versions: Container[str] | None,
         on_changes: Callable[[str], None],
     ) -> CertificateJobSpec[StoredCertificate]:
-        requested = self._validate_update_params(caller, params)
+        requested = self.validate_update_params(caller, params)
         current = self.get_for_change(requested.id, caller)
         reason = parse_revocation_reason(params.reason)
         on_changes(changes.describe_update(current, requested))
@@ -274,10 +279,10 @@ class CertificateService(CertificateReader):
 
         Raises InvalidRequest, NameNotAllowed, CertificateNotFound.
         """
-        requested = self._validate_update_params(caller, params)
+        requested = self.validate_update_params(caller, params)
         return changes.fields_requiring_reissue(self.get_for_change(requested.id, caller), requested)
 
-    def _validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
+    def validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate an update, and return the certificate that it requests."""
         self._state.require_loaded()
         id = self.resolve_id(_certificate_id_from_params(caller, params))

@@ -1,0 +1,195 @@
+"""Applies a plan through the API."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.plan import Change
+from acme_manager.admin_cli.declarative.server_state import build_request_body
+from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, NoAccess
+from acme_manager.admin_cli.output import print_note
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count
+
+Status = Literal["applied", "failed", "pending", "skipped"]
+
+_MAX_CONCURRENT_ORDERS = 4
+
+
+class Outcome(NamedTuple):
+    """The result of a change. A new token has either `secret_file` or `secret`."""
+
+    change: Change
+    status: Status
+    message: str = ""
+    exit_code: int = ExitCode.SUCCESS
+    secret: str = ""
+    secret_file: Path | None = None
+
+
+class PlanExecutor:
+    """Applies changes, and passes each outcome to `report` as soon as it is known.
+
+    A failed change doesn't stop the changes that don't depend on it. The order is: teams, whose limits must apply
+    first; certificates; tokens, whose secrets must not wait in memory for slow orders; deletions.
+    """
+
+    def __init__(self, session: Session, token_directory: TokenDirectory, report: Callable[[Outcome], None]) -> None:
+        self._session = session
+        self._token_directory = token_directory
+        self._report = report
+        self._failed_teams: set[str] = set()
+        self._has_failures = False
+        self._has_lost_access = False
+
+    def apply_changes(self, changes: Sequence[Change]) -> None:
+        """Apply all changes, or report why a change was not applied."""
+
+        def select(kind: Kind) -> list[Change]:
+            return [change for change in changes if change.kind is kind and change.action != "delete"]
+
+        self._apply_in_order(select(TEAM))
+        self._apply_concurrently(select(CERTIFICATE))
+        self._apply_in_order(select(TOKEN))
+        self._apply_in_order([change for change in changes if change.action == "delete"])
+
+    def _apply_in_order(self, changes: Sequence[Change]) -> None:
+        for change in changes:
+            self._record(self._try_change(self._session.admin_client, change))
+
+    def _apply_concurrently(self, changes: Sequence[Change]) -> None:
+        """Apply changes in threads. These are daemons, so that Ctrl-C doesn't wait for the orders in progress."""
+        waiting = queue.SimpleQueue[Change]()
+        finished = queue.SimpleQueue[Outcome | Exception]()
+        for change in changes:
+            waiting.put(change)
+
+        def work(client: ApiClient) -> None:
+            try:
+                while True:
+                    finished.put(self._try_change(client, waiting.get_nowait()))
+            except queue.Empty:
+                return
+            except Exception as error:  # noqa: BLE001 raised again below
+                finished.put(error)
+
+        if changes:
+            print_note(f"Waiting for {format_count(len(changes), 'certificate')} …")
+        for _ in changes[:_MAX_CONCURRENT_ORDERS]:
+            client = self._session.create_client(self._session.admin_client.context)
+            threading.Thread(target=work, args=(client,), daemon=True).start()
+        for _ in changes:
+            outcome = finished.get()  # every request has a timeout
+            if isinstance(outcome, Exception):
+                raise outcome
+            self._record(outcome)
+
+    def _record(self, outcome: Outcome) -> None:
+        if outcome.status != "applied":
+            self._has_failures = True
+            if outcome.change.kind is TEAM:
+                self._failed_teams.add(outcome.change.name)
+        self._report(outcome)
+
+    def _try_change(self, client: ApiClient, change: Change) -> Outcome:
+        reason = self._find_reason_to_skip(change)
+        if reason:
+            return Outcome(change, "skipped", reason)
+        try:
+            return self._send_change(client, change)
+        except CliError as error:
+            if error.exit_code == ExitCode.NO_ACCESS:
+                self._has_lost_access = True
+            status: Status = "pending" if error.exit_code == ExitCode.APPROVAL_PENDING else "failed"
+            return Outcome(change, status, _describe_failure(change, error), error.exit_code)
+
+    def _find_reason_to_skip(self, change: Change) -> str:
+        if self._has_lost_access:
+            return "the server is no longer accessible"
+        if change.action == "delete" and self._has_failures:
+            return "nothing is deleted until all other changes have been applied"
+        if change.settings["owner"] in self._failed_teams:
+            return "the owner's team could not be saved"
+        return ""
+
+    def _send_change(self, client: ApiClient, change: Change) -> Outcome:
+        if change.creates_secret:
+            with self._token_directory.prepare_writer(change.settings) as write_secret:
+                secret = _issue_token_secret(client, change)
+                file = write_secret(secret)
+            return Outcome(change, "applied", secret="" if file else secret, secret_file=file)
+        if change.kind is TEAM:
+            _change_team(client, change)
+        elif change.kind is TOKEN:
+            _change_token(client, change)
+        else:
+            _change_certificate(client, change)
+        return Outcome(change, "applied")
+
+
+def _describe_failure(change: Change, error: CliError) -> str:
+    advice = error.advice
+    is_outcome_unknown = isinstance(error, NoAccess) or (isinstance(error, ApiError) and error.status >= 500)
+    if change.creates_secret and is_outcome_unknown:
+        advice = (
+            "If 'acme-manager diff' no longer lists this token, its secret was lost with the response. Get another "
+            f"secret with: acme-manager token rotate {change.name}"
+        )
+    elif isinstance(error, ApiError) and error.status == 412:
+        advice = "The certificate has changed since the plan was computed. Run the command again."
+    return "\n".join(filter(None, (error.message, advice)))
+
+
+def _change_team(client: ApiClient, change: Change) -> None:
+    path = build_path("team", change.name)
+    if change.action == "delete":
+        client.delete(path)
+        return
+    body = build_request_body(TEAM, change.settings)
+    del body["owner"]
+    client.put(path, body)
+
+
+def _issue_token_secret(client: ApiClient, change: Change) -> str:
+    body = build_request_body(TOKEN, change.settings)
+    if change.existing is None:
+        return str(client.post("/token", body)["token"])
+    return str(client.put("/token", {"id": change.existing.record["id"], **body})["token"])
+
+
+def _change_token(client: ApiClient, change: Change) -> None:
+    """Revoke a token, or update it and keep its secret."""
+    assert change.existing is not None
+    token_id = change.existing.record["id"]
+    if change.action == "delete":
+        client.delete(build_path("token", token_id))
+        return
+    changed = {key: change.settings[key] for key in change.changed_keys if key != "renewable_for"}
+    if changed:
+        client.put("/token", {"id": token_id, "keep_secret": True, **build_request_body(TOKEN, changed)})
+    if "renewable_for" in change.changed_keys:
+        client.put(build_path("token", token_id, "renewal"), {"renewable_for": change.settings["renewable_for"]})
+
+
+def _change_certificate(client: ApiClient, change: Change) -> None:
+    """Create, update or delete a certificate, unless it has changed since the plan: an agent may have taken it over."""
+    body = build_request_body(CERTIFICATE, change.settings)
+    query = {"owner": body.pop("owner")}
+    if change.existing is None:
+        client.request("POST", "/certificate", query=query, body=body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+        return
+    headers = {"If-Match": f'"{change.existing.record.get("updated_at", 0)}"'}
+    if change.action == "delete":
+        segments = [body["name"]] if body["name"] else [body["issuer"], body["domain"]]
+        client.request("DELETE", build_path("certificate", *segments), query=query, headers=headers)
+        return
+    client.request(
+        "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
+    )

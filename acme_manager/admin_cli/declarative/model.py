@@ -1,0 +1,149 @@
+"""The file format. The parser, the export, the plan and the JSON Schema all follow these tables."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+FORMAT_VERSION = 1
+EXTENSION_PREFIX = "x-"  # top-level keys that are ignored, as a place for YAML anchors
+MAX_NUMBER = 2**31 - 1  # of the API
+
+Settings = Mapping[str, Any]
+"""The value of every field of a resource, by key."""
+
+
+class ValueType(enum.Enum):
+    """The type of a field. Its value is the Python type, whose instance without arguments is the default."""
+
+    TEXT = str
+    NUMBER = int
+    BOOLEAN = bool
+    LIST = list
+    LABELS = dict
+
+
+class Field(NamedTuple):
+    """A key of a resource. `schema` has further JSON Schema keywords for editors; the server validates the values."""
+
+    key: str
+    type: ValueType
+    description: str
+    required: bool = False
+    api_name: str = ""  # if it is not `key`
+    schema: Mapping[str, Any] = {}
+
+    @property
+    def api_key(self) -> str:
+        """The name of the field in the API."""
+        return self.api_name or self.key
+
+
+class Kind(NamedTuple):
+    """A kind of resource, and the section of the file that lists the resources of this kind."""
+
+    noun: str
+    section: str
+    description: str
+    fields: tuple[Field, ...]
+
+    def get_key(self, api_key: str) -> str:
+        """Return the key of the field that has this name in the API, or an empty string."""
+        return next((field.key for field in self.fields if field.api_key == api_key), "")
+
+    def format_name(self, settings: Settings) -> str:
+        """Return the name that identifies a resource: `OWNER`, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`."""
+        keys = ("owner", "name") if settings.get("name") else ("owner", "issuer", "domain")
+        return "/".join(settings[key] for key in keys if key in settings)
+
+
+_DURATION = {"pattern": "^([0-9]+(y|w|d|h|m|s|ms))*$"}
+
+TEAM = Kind(
+    "team",
+    "teams",
+    "Teams: owners with members and limits.",
+    (
+        Field("owner", ValueType.TEXT, "The name of the team, which owns its tokens and certificates.", required=True),
+        Field("groups", ValueType.LIST, "The single sign-on groups whose members act for the team."),
+        Field("contact", ValueType.TEXT, "How to reach the team, such as an email address."),
+        Field("names", ValueType.LIST, "Patterns of the names that the team may request. Empty: all names."),
+        Field("issuers", ValueType.LIST, "Patterns of the issuers that the team may use. Empty: all issuers."),
+        Field("max_certificates", ValueType.NUMBER, "The certificate quota. 0: no limit."),
+        Field("max_orders_per_week", ValueType.NUMBER, "The weekly order limit. 0: no limit."),
+        Field("max_token_days", ValueType.NUMBER, "The maximum lifetime of new tokens, with renewals. 0: no limit."),
+        Field("protected_names", ValueType.LIST, "Patterns of names for which other owners need this team's approval."),
+        Field("approved_names", ValueType.LIST, "Names for which this team needs no approval from other teams."),
+    ),
+)
+
+TOKEN = Kind(
+    "token",
+    "tokens",
+    "API tokens with a name.",
+    (
+        Field("owner", ValueType.TEXT, "The owner whose certificates the token manages.", True, api_name="username"),
+        Field(
+            "name",
+            ValueType.TEXT,
+            "A name that is unique among the owner's tokens.",
+            required=True,
+            api_name="token_name",
+            schema={"pattern": "^[a-z0-9][a-z0-9._-]{0,62}$"},
+        ),
+        Field("purpose", ValueType.TEXT, "A description, which the audit log shows with every action of the token."),
+        Field(
+            "scope",
+            ValueType.LIST,
+            "The permissions: create, read, update, delete or report.",
+            required=True,
+            schema={"items": {"enum": ["create", "read", "update", "delete", "report"]}},
+        ),
+        Field("domains", ValueType.LIST, "Patterns of the names that the token may use. Empty: all names."),
+        Field("issuers", ValueType.LIST, "Patterns of the issuers that the token may use. Empty: all issuers."),
+        Field(
+            "duration",
+            ValueType.TEXT,
+            "The lifetime, such as 90d. Empty: the token never expires. A change replaces the secret.",
+            schema=_DURATION,
+        ),
+        Field(
+            "renewable_for",
+            ValueType.TEXT,
+            "The period in which the token can renew itself, such as 1y.",
+            schema=_DURATION,
+        ),
+        Field("rate_limit_window", ValueType.TEXT, "Overrides the period of the order rate limit, such as 1h."),
+        Field("rate_limit_max_requests", ValueType.NUMBER, "Overrides the number of orders in that period."),
+    ),
+)
+
+CERTIFICATE = Kind(
+    "certificate",
+    "certificates",
+    "Certificates whose private key the server generates.",
+    (
+        Field("owner", ValueType.TEXT, "The owner, whose tokens can download the certificate and key.", required=True),
+        Field("name", ValueType.TEXT, "Identifies the certificate, so that its issuer and domain can change."),
+        Field("issuer", ValueType.TEXT, "The name of an issuer in the server's config.yml.", required=True),
+        Field("domain", ValueType.TEXT, "The primary name: a DNS name, a wildcard or an IP address.", required=True),
+        Field("san", ValueType.LIST, "Additional names."),
+        Field("key_type", ValueType.TEXT, "ec256, ec384, rsa2048, rsa3072 or rsa4096. Empty: ec256."),
+        Field("reuse_key", ValueType.BOOLEAN, "Keep the private key at renewals."),
+        Field("bundle", ValueType.BOOLEAN, "Include the chain in the certificate file."),
+        Field("days", ValueType.NUMBER, "The lifetime to request, if the CA offers a choice. 0: the issuer's default."),
+        Field(
+            "renewal_days",
+            ValueType.TEXT,
+            "How many days before expiry to renew: N or MIN-MAX.",
+            schema={"type": ["string", "integer"]},
+        ),
+        Field("profile", ValueType.TEXT, "One of the CA's certificate profiles."),
+        Field("dns_challenge", ValueType.TEXT, "Overrides the issuer's DNS provider or credentials."),
+        Field("http_challenge", ValueType.TEXT, "Overrides the issuer's HTTP challenge."),
+        Field("labels", ValueType.LABELS, "Labels for searches and metrics, as name: value."),
+    ),
+)
+
+KINDS = (TEAM, TOKEN, CERTIFICATE)

@@ -1,0 +1,102 @@
+"""Reads the server's resources as the file format describes them, and converts settings to API requests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.declarative.model import (
+    CERTIFICATE,
+    FORMAT_VERSION,
+    KINDS,
+    TEAM,
+    TOKEN,
+    Field,
+    Kind,
+    Settings,
+    ValueType,
+)
+
+_LIST_PATH_BY_SECTION = {TEAM.section: "/team", TOKEN.section: "/token", CERTIFICATE.section: "/certificate/metadata"}
+_SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
+_DISPLAY_NAME_BY_HTTP_CHALLENGE = {"kvring": "builtin"}
+
+
+class ExistingResource(NamedTuple):
+    """A resource on the server. `record` is the API's representation."""
+
+    name: str
+    settings: Settings
+    record: JsonObject
+
+
+class ExistingResources(NamedTuple):
+    """The resources of one kind: those that the file format can describe, and the records of all others."""
+
+    described: Sequence[ExistingResource]
+    others: Sequence[JsonObject]
+
+
+def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:
+    """Return the server's resources of a kind, sorted by name."""
+    described = []
+    others = []
+    for record in client.get_all(_LIST_PATH_BY_SECTION[kind.section]):
+        if _can_describe(kind, record):
+            settings = {field.key: _read_api_value(field, record.get(field.api_key)) for field in kind.fields}
+            described.append(ExistingResource(kind.format_name(settings), settings, record))
+        else:
+            others.append(record)
+    return ExistingResources(sorted(described, key=lambda resource: resource.name), others)
+
+
+def _can_describe(kind: Kind, record: JsonObject) -> bool:
+    """Return False for unnamed tokens, tokens of hosts, and certificates whose key or renewal is not the server's."""
+    if kind is TOKEN:
+        return bool(record.get("token_name")) and not record.get("certificates")
+    if kind is CERTIFICATE:
+        return not record.get("csr") and not record.get("acme_account") and record["owner"] != _SERVER_OWNER
+    return True
+
+
+def _read_api_value(field: Field, value: Any) -> Any:
+    if not value:
+        return field.type.value()
+    if field.type is ValueType.LABELS:
+        pairs = (part.split("=") for part in value.split(",") if part.count("=") == 1)
+        return {name.strip(): text.strip() for name, text in pairs}
+    if field.key == "san":
+        return [name.strip() for name in value.split(",") if name.strip()]
+    if field.key == "http_challenge":
+        return _DISPLAY_NAME_BY_HTTP_CHALLENGE.get(value, value)
+    return value
+
+
+def build_request_body(kind: Kind, settings: Settings) -> JsonObject:
+    """Return these settings with the field names and the types of the API."""
+    body = {}
+    for field in kind.fields:
+        if field.key not in settings:
+            continue
+        value = settings[field.key]
+        if field.type is ValueType.LABELS:
+            value = ",".join(f"{name}={text}" for name, text in value.items())
+        elif field.key == "san":
+            value = ",".join(value)
+        body[field.api_key] = value
+    return body
+
+
+def omit_defaults(settings: Settings) -> dict[str, Any]:
+    """Return the settings that differ from their default, which is empty for every field."""
+    return {key: value for key, value in settings.items() if value}
+
+
+def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingResource]]) -> dict[str, Any]:
+    """Return the content of a file that describes these resources."""
+    sections = {
+        kind.section: [omit_defaults(resource.settings) for resource in resources_by_section[kind.section]]
+        for kind in KINDS
+    }
+    return {"version": FORMAT_VERSION, **sections}

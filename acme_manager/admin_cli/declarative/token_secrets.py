@@ -1,0 +1,59 @@
+"""Hands the secret of a new token to the user. The server returns a secret only once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import quote
+
+from acme_manager.admin_cli.declarative.model import Settings
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.files import prepare_file
+from acme_manager.admin_cli.output import print_note
+
+SecretWriter = Callable[[str], Path | None]
+"""Writes a secret and returns its file. Returns None if the secret is not in a file, and has to be printed."""
+
+
+class TokenDirectory:
+    """The directory of `--token-dir`, with a file `OWNER/NAME` for each new secret.
+
+    Without a path, nothing is saved.
+    """
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path
+
+    def check_writable(self, tokens: Iterable[Settings]) -> None:
+        """Create the directories for these tokens. Raises InvalidInput if a token's file can't be created."""
+        for token in tokens:
+            with self.prepare_writer(token):
+                continue
+
+    @contextmanager
+    def prepare_writer(self, token: Settings) -> Iterator[SecretWriter]:
+        """Yield the writer for a token's secret. Raises InvalidInput at once if the file can't be created."""
+        if self._path is None:
+            yield lambda _secret: None
+            return
+        owner_directory = self._path / quote(token["owner"], safe="@ ")
+        try:
+            self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            owner_directory.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            raise InvalidInput(
+                f"can't create the directory {error.filename}: {error.strerror}", "Choose another --token-dir."
+            ) from None
+        file = owner_directory / token["name"]
+        with prepare_file(file, private=True) as write:
+
+            def write_secret(secret: str) -> Path | None:
+                try:
+                    write(f"{secret}\n".encode())
+                except CliError as error:
+                    print_note(f"Warning: {error.message}. The secret is printed instead.", "yellow")
+                    return None
+                return file
+
+            yield write_secret

@@ -1,0 +1,114 @@
+"""Parses YAML into nodes, which keep each value's line and spelling, and writes YAML that reads back unchanged."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import yaml
+
+from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
+
+TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"
+MAX_DEPTH = 20
+
+_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # ten times as fast, but not built on every platform
+_FORBIDDEN_CHARACTER = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028\u2029\ufffe\uffff]")
+_LINE_BREAK = re.compile(r"\r\n?|\n")
+_UNICODE_SPACE = re.compile("^[ -]*(?:[\\w-]+:)?[\xa0\u3000]")
+_HINT_BY_LINE_PATTERN = {
+    r"^(<{7}|={7}|>{7})": "Resolve the merge conflict",
+    r"^\s*```": "Remove the ``` lines of the pasted code block",
+    r"^[ -]*\t": "Indent with spaces, not with tabs",
+    r"[\s\[,]\*[.,\]]|\s\*$": 'Put a value that begins with * in quotes, like "*.example.com"',
+    r"^---": "Keep all resources in one YAML document",
+    r"\w: .*: ": "Put a value that contains ': ' in quotes",
+}
+_NUMBER_IN_OTHER_PARSERS = re.compile(r"[-+]?[0-9.][0-9._]*([eE][-+]?[0-9]+)?|0o[0-7]+|[yYnN]")
+_MAX_INLINE_LIST_CHARACTERS = 80
+_UNLIMITED_LINE_WIDTH = 1 << 30
+
+
+def parse_yaml_nodes(text: str, file_name: str) -> yaml.Node | None:
+    """Return the root node, or None if there is no content. Aliases are not expanded. Raises InvalidFile."""
+    lines = _LINE_BREAK.split(text)
+    mistakes = [
+        Mistake(number, "", message) for number, line in enumerate(lines, 1) if (message := _check_characters(line))
+    ]
+    if mistakes:
+        raise InvalidFile(file_name, mistakes)
+    try:
+        _check_depth(text, file_name)
+        root: yaml.Node | None = yaml.compose(text, _Loader)
+    except yaml.MarkedYAMLError as error:
+        raise InvalidFile(file_name, [_describe_syntax_error(error, lines)]) from None
+    return root
+
+
+def _check_characters(line: str) -> str:
+    """Return a message about a character that the parser would refuse without a line number, or misread."""
+    forbidden = _FORBIDDEN_CHARACTER.search(line)
+    if forbidden:
+        return f"has the control character U+{ord(forbidden[0]):04X}: remove it, and save the file as UTF-8"
+    if _UNICODE_SPACE.match(line):
+        return "has a no-break or wide space where YAML needs a normal space: type the spaces again"
+    return ""
+
+
+def _check_depth(text: str, file_name: str) -> None:
+    """Raise InvalidFile for deep nesting, which would overflow the stack of the parser."""
+    depth = 0
+    for event in yaml.parse(text, _Loader):
+        depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        if depth > MAX_DEPTH:
+            message = "is nested too deeply: check the indentation and the brackets"
+            raise InvalidFile(file_name, [Mistake(event.start_mark.line + 1, "", message)])
+
+
+def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str]) -> Mistake:
+    mark = error.problem_mark or error.context_mark
+    index = min(mark.line, len(lines) - 1) if mark else 0
+    message = f"is not valid YAML: {error.problem}"
+    start_index = index
+    if error.context and error.context_mark:
+        start_index = min(error.context_mark.line, index)
+        message += f" ({error.context}, from line {start_index + 1})"
+    for pattern, hint in _HINT_BY_LINE_PATTERN.items():
+        if any(re.search(pattern, lines[candidate][:1000]) for candidate in (index, start_index)):
+            return Mistake(index + 1, "", f"{message}. {hint}")
+    return Mistake(index + 1, "", message)
+
+
+class _Dumper(yaml.SafeDumper):
+    """Writes lists indented, and short lists on one line."""
+
+    def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: ARG002
+        super().increase_indent(flow, indentless=False)
+
+    def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002
+        return True
+
+    def represent_text(self, text: str) -> yaml.Node:
+        needs_quotes = (
+            not text.isprintable()
+            or text.startswith(("*", *TYPOGRAPHIC_QUOTES))
+            or _NUMBER_IN_OTHER_PARSERS.fullmatch(text)
+        )
+        return self.represent_scalar("tag:yaml.org,2002:str", text, '"' if needs_quotes else None)
+
+    def represent_items(self, items: list[Any]) -> yaml.Node:
+        is_short = all(isinstance(item, str) for item in items) and len(", ".join(items)) <= _MAX_INLINE_LIST_CHARACTERS
+        return self.represent_sequence("tag:yaml.org,2002:seq", items, flow_style=is_short)
+
+
+_Dumper.add_representer(str, _Dumper.represent_text)
+_Dumper.add_representer(list, _Dumper.represent_items)
+
+
+def format_yaml(document: Mapping[str, Any]) -> str:
+    """Return a document as YAML, with an empty line between its top-level keys."""
+    return "\n".join(
+        yaml.dump({key: value}, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=_UNLIMITED_LINE_WIDTH)
+        for key, value in document.items()
+    )

@@ -1,0 +1,154 @@
+"""`/api/v1/declarations`: the dry run behind `acme-manager diff` and `acme-manager apply`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.api.auth import require_api_key
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.openapi import API_KEY_SCHEME, describe_route
+from acme_manager.api.request import current_services
+from acme_manager.api.responses import json_response
+from acme_manager.api.teams import API_FIELD_NAMES
+from acme_manager.domain.certificate import CertificateParams
+from acme_manager.domain.request import TokenParams
+from acme_manager.domain.team import Team
+from acme_manager.errors import InvalidRequest
+from acme_manager.services.certificates.declarations import DeclarationChecker, DeclarationResult
+
+routes = Blueprint("declarations", __name__, url_prefix="/api/v1/declarations")
+
+_MAX_DECLARATIONS_PER_LIST = 5000
+
+
+@attrs.frozen(kw_only=True)
+class TeamDeclaration:
+    """All settings of a team, as in PUT `/api/v1/team/{owner}`. An omitted field is empty."""
+
+    owner: str = ""
+    groups: tuple[str, ...] = ()
+    contact: str = ""
+    names: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
+    max_certificates: int = 0
+    max_orders_per_week: int = 0
+    max_token_days: int = 0
+    protected_names: tuple[str, ...] = ()
+    approved_names: tuple[str, ...] = ()
+
+    def to_team(self) -> Team:
+        """Return the settings as a team."""
+        return Team(**{field: getattr(self, API_FIELD_NAMES.get(field, field)) for field in attrs.fields_dict(Team)})
+
+
+@attrs.frozen(kw_only=True)
+class CertificateDeclaration(CertificateParams):
+    """All settings of an owner's certificate whose key the server generates. An omitted field is empty."""
+
+    owner: str = ""
+    reuse_key: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class DeclarationsParams:
+    """The body of POST `/api/v1/declarations/check`. Each token needs `username` and `token_name`."""
+
+    teams: tuple[TeamDeclaration, ...] = ()
+    tokens: tuple[TokenParams, ...] = ()
+    certificates: tuple[CertificateDeclaration, ...] = ()
+
+
+class DeclarationErrorResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A reason for which the server would refuse a declaration. `field` is empty if no single field is the cause."""
+
+    field: str
+    detail: str
+
+
+class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """What applying a declaration would do.
+
+    - `id`: the owner of a team, the ID of an existing token, or the ID of a certificate.
+    - `changed_fields`: the fields that differ from the existing object. Another spelling of a value is no difference.
+    - `replaces`: the existing certificate would be reissued, or the existing token would need a new secret.
+    """
+
+    id: str
+    exists: bool
+    changed_fields: list[str]
+    replaces: bool
+    errors: list[DeclarationErrorResponse]
+
+
+class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """One result for each declaration, in the order of the request."""
+
+    teams: list[DeclarationResultResponse]
+    tokens: list[DeclarationResultResponse]
+    certificates: list[DeclarationResultResponse]
+
+
+@routes.post("/check")
+@describe_route(
+    {200: DeclarationsCheckResponse},
+    body=DeclarationsParams,
+    security=API_KEY_SCHEME,
+    problems=(400, 401, 408, 409, 413, 503),
+)
+async def check_declarations() -> Response:
+    """Compare teams, named tokens and certificates with the server's state (dry run).
+
+    Returns what would change, and why the server would refuse a change. Tokens and certificates are checked against the
+    limits of the teams in the request. Approvals and domain validation are not checked. Nothing is changed, so a
+    read-only API key is enough. Each list can have up to 5,000 entries.
+    """
+    require_api_key(is_dry_run=True)
+    params = await read_json_body(DeclarationsParams, strict=True)
+    for field, declarations in attrs.asdict(params, recurse=False).items():
+        if len(declarations) > _MAX_DECLARATIONS_PER_LIST:
+            raise InvalidRequest(
+                f"'{field}' has more than {_MAX_DECLARATIONS_PER_LIST} entries: send several requests", field
+            )
+    services = current_services()
+    checker = DeclarationChecker(services.teams, services.tokens, services.certificates)
+    teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
+    tokens = await checker.check_tokens(params.tokens)
+    certificates = await checker.check_certificates((declared.owner, declared) for declared in params.certificates)
+    return json_response(
+        DeclarationsCheckResponse(
+            teams=_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
+            tokens=_build_results(params.tokens, tokens, {"owner": "username"}),
+            certificates=_build_results(params.certificates, certificates, {"username": "owner"}),
+        )
+    )
+
+
+def _build_results(
+    declarations: Sequence[Any], results: Sequence[DeclarationResult], field_names: Mapping[str, str]
+) -> list[DeclarationResultResponse]:
+    """Return the results with the field names of the request, and with errors for secrets in the declarations."""
+    responses = []
+    for declaration, result in zip(declarations, results, strict=True):
+        with result.collect_errors():
+            for field, value in attrs.asdict(declaration, recurse=False).items():
+                current_services().tokens.reject_embedded_credentials(value, field)
+        errors = []
+        for error in result.errors:
+            field = field_names.get(error.where, error.where)
+            detail = error.message.replace(f"'{error.where}'", f"'{field}'")
+            errors.append(DeclarationErrorResponse(field=field, detail=detail))
+        responses.append(
+            DeclarationResultResponse(
+                id=result.id,
+                exists=result.exists,
+                changed_fields=[field_names.get(field, field) for field in result.changed_fields],
+                replaces=result.replaces,
+                errors=errors,
+            )
+        )
+    return responses

@@ -1,0 +1,238 @@
+"""Compares declared teams, tokens and certificates with the server's state, and validates the differences.
+
+Nothing is written. Tokens and certificates are checked against the declared teams, which would be applied first.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+
+import attrs
+import trio
+
+from acme_manager.domain.certificate import (
+    METADATA_ONLY_FIELDS,
+    REQUEST_FIELDS,
+    RESERVED_OWNER_MESSAGE,
+    SERVER_OWNER,
+    Certificate,
+    CertificateId,
+    CertificateParams,
+)
+from acme_manager.domain.confusables import normalize_confusable_name
+from acme_manager.domain.labels import split_labels
+from acme_manager.domain.request import TokenParams
+from acme_manager.domain.restrictions import build_administrator_token
+from acme_manager.domain.team import Team
+from acme_manager.domain.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
+from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.access.token_lifetime import check_token_lifetime
+from acme_manager.services.access.token_updates import list_changed_token_fields
+from acme_manager.services.access.token_validation import normalize_token_params
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.orders import changes
+from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
+from acme_manager.storage import keys
+
+
+@attrs.define
+class DeclarationResult:
+    """What applying one declaration would do. `replaces` means that a new certificate or secret would be issued."""
+
+    id: str = ""
+    exists: bool = False
+    changed_fields: Sequence[str] = ()
+    replaces: bool = False
+    errors: list[ValidationError] = attrs.field(factory=list)
+
+    @contextmanager
+    def collect_errors(self) -> Iterator[None]:
+        """Record the error with which the server would refuse the declaration, instead of raising it."""
+        try:
+            yield
+        except InvalidRequest as error:
+            self.errors += error.validation_errors
+        except (InputRejected, AccessDenied, Conflict) as error:
+            self.errors.append(ValidationError("", str(error)))
+
+
+class DeclarationChecker:
+    """Checks the declarations of one request, on any node. Check the teams first.
+
+    Approvals are not checked, because they are requested when the certificate is ordered.
+    """
+
+    def __init__(self, teams: TeamStore, tokens: Tokens, certificates: CertificateService) -> None:
+        self._deps = teams.deps
+        self._teams = teams
+        self._tokens = tokens
+        self._certificates = certificates
+        self._declared_teams: dict[str, Team] = {}
+        self._existing_owners = teams.owners.list_owners()
+        self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
+        self._issuer_metadata: dict[str, IssuerMetadataCache] = {}
+
+    async def check_teams(self, declarations: Iterable[tuple[str, Team]]) -> list[DeclarationResult]:
+        """Return a result for each owner and team. Raises StillStarting."""
+        existing_teams = self._teams.list_teams()
+        results = []
+        for owner, declared in declarations:
+            await trio.lowlevel.checkpoint()
+            team = declared.normalized()
+            result = DeclarationResult(id=owner, exists=owner in existing_teams)
+            if result.exists:
+                result.changed_fields = _list_changed_team_fields(existing_teams[owner], team)
+            if result.changed_fields or not result.exists:
+                with result.collect_errors():
+                    self._check_owner(owner)
+                    self._teams.validate_team(owner, team)
+            if not result.errors:
+                self._declared_teams[owner] = team
+            results.append(result)
+        return results
+
+    async def check_tokens(self, declarations: Sequence[TokenParams]) -> list[DeclarationResult]:
+        """Return a result for each named token. Raises StillStarting, and Conflict if a node can't store names."""
+        await self._tokens.wait_for_field_support(name=bool(declarations))
+        tokens_by_name = defaultdict[tuple[str, str], list[Token]](list)
+        for token in self._tokens.list_tokens():
+            tokens_by_name[token.username, token.token_name].append(token)
+        results = []
+        for params in declarations:
+            await trio.lowlevel.checkpoint()
+            result = DeclarationResult()
+            with result.collect_errors():
+                if not params.token_name:
+                    raise InvalidRequest("a declared token needs a name", "token_name")
+                await self._check_token(params, tokens_by_name[params.username, params.token_name], result)
+            results.append(result)
+        return results
+
+    async def _check_token(self, params: TokenParams, namesakes: Sequence[Token], result: DeclarationResult) -> None:
+        params = normalize_token_params(params)
+        now = self._deps.clock.now()
+        old = _select_declarable_token(namesakes)
+        if old is not None:
+            result.id = old.id
+            result.exists = True
+            result.changed_fields = list_changed_token_fields(old, params)
+            result.replaces = "duration" in result.changed_fields or has_token_expired(old, now)
+            if not result.changed_fields and not result.replaces:
+                return
+        self._check_owner(params.username)
+        validity = await self._tokens.validate_params(params, old)
+        if old is None or result.replaces:
+            expires = format_token_expiry(None if validity.lifetime is None else now + validity.lifetime)
+            token = Token(id=result.id, token_hash="", username=params.username, expires=expires)
+        elif "renewable_for" in result.changed_fields and validity.renewable is not None:
+            token = old
+        else:
+            return
+        token = set_token_renewal_period(token, None if validity.renewable is None else now + validity.renewable)
+        team = self._declared_teams.get(params.username, self._deps.state.get_team(params.username))
+        check_token_lifetime(team, token, now)
+
+    async def check_certificates(
+        self, declarations: Iterable[tuple[str, CertificateParams]]
+    ) -> list[DeclarationResult]:
+        """Return a result for each owner and certificate. Raises StillStarting."""
+        authorizer = attrs.evolve(self._certificates.authorization, declared_teams=self._declared_teams)
+        results = []
+        with ExitStack() as reservations:  # the new certificates count towards their owner's quota together
+            for owner, params in declarations:
+                await trio.lowlevel.checkpoint()
+                result = DeclarationResult()
+                with result.collect_errors():
+                    ordered = self._compare_certificate(owner, params, result)
+                    if ordered is not None:
+                        authorizer.check_limits(build_administrator_token(owner), ordered)
+                        reservations.enter_context(authorizer.reserve_quota(ordered))
+                        await self._check_profile(owner, params, ordered.next_issuer)
+                results.append(result)
+        return results
+
+    def _compare_certificate(
+        self, owner: str, params: CertificateParams, result: DeclarationResult
+    ) -> Certificate | None:
+        """Validate a certificate and fill in the result. Return the certificate if it would have to be ordered."""
+        if owner == SERVER_OWNER:
+            raise InvalidRequest(f"the owner '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "owner")
+        self._check_owner(owner)
+        if params.csr:
+            raise InvalidRequest("a declared certificate can't have a CSR: the server generates its key", "csr")
+        caller = build_administrator_token(owner)
+        result.id = self._certificates.resolve_id(CertificateId(owner, params.issuer, params.domain, params.name)).key
+        current = self._deps.state.certificates.get(result.id)
+        if current is None:
+            requested = self._certificates.validate_request_params(caller, params)
+            result.id = requested.key
+            return requested
+        result.exists = True
+        if current.csr or current.acme_account:
+            raise Conflict(
+                f"the certificate {current.key} exists, and an agent, an ACME client or a script has its key. Give "
+                "the declared certificate a different 'name', or delete the existing certificate first"
+            )
+        if all(getattr(params, field) == getattr(current, field) for field in REQUEST_FIELDS):
+            return None  # an unchanged certificate may have settings that are no longer valid
+        requested = self._certificates.validate_update_params(caller, params)
+        reissue_fields = changes.fields_requiring_reissue(current, requested)
+        result.changed_fields = [*reissue_fields, *_list_changed_metadata_fields(current, requested)]
+        result.replaces = bool(reissue_fields)
+        return requested if reissue_fields else None
+
+    async def _check_profile(self, owner: str, params: CertificateParams, issuer: str) -> None:
+        """Raise InvalidRequest if the CA is known to refuse the profile. A CA that is down is no error in the file."""
+        if not params.profile:
+            return
+        metadata = self._issuer_metadata.setdefault(issuer, IssuerMetadataCache(self._deps.issuers, issuer))
+        with suppress(Unavailable):
+            for finding in await check_profile(
+                PreflightRequest.from_params(build_administrator_token(owner), params), metadata
+            ):
+                if finding.ok is False:
+                    raise InvalidRequest(f"{finding.detail}: {finding.remedy}", "profile")
+
+    def _check_owner(self, owner: str) -> None:
+        """Raise InvalidRequest if a new owner's name is invalid, or resembles an existing or another declared name."""
+        if owner in self._existing_owners:
+            return
+        keys.build_token_path("", owner, "id")
+        keys.reject_reserved_owner(owner, "owner")
+        normalized = normalize_confusable_name(owner)
+        if normalized not in self._new_owners:
+            self._teams.owners.check_new_owner_name(owner, "owner")
+        similar = self._new_owners.setdefault(normalized, owner)
+        if similar != owner:
+            raise InvalidRequest(f"'{owner}' is too similar to the owner '{similar}': use the same spelling", "owner")
+
+
+def _list_changed_team_fields(current: Team, declared: Team) -> list[str]:
+    current_values = _to_comparable_values(current)
+    return [field for field, value in _to_comparable_values(declared).items() if value != current_values[field]]
+
+
+def _to_comparable_values(team: Team) -> Mapping[str, object]:
+    """Return a team's settings, with sets for the lists, whose order has no effect."""
+    values = attrs.asdict(team, recurse=False)
+    return {field: set(value) if isinstance(value, tuple) else value for field, value in values.items()}
+
+
+def _list_changed_metadata_fields(current: Certificate, requested: Certificate) -> list[str]:
+    has_same_labels = split_labels(current.labels) == split_labels(requested.labels)
+    changed = [field for field in METADATA_ONLY_FIELDS if getattr(current, field) != getattr(requested, field)]
+    return [field for field in changed if field != "labels" or not has_same_labels]
+
+
+def _select_declarable_token(namesakes: Sequence[Token]) -> Token | None:
+    """Return the existing token with a declared name, if any. Raises Conflict if a declaration can't describe it."""
+    if len(namesakes) > 1:  # for example, after a restore into storage that had other tokens
+        ids = ", ".join(token.id for token in namesakes)
+        raise Conflict(f"several tokens have this name ({ids}): rename or revoke all but one of them")
+    if namesakes and namesakes[0].certificates:
+        raise Conflict(f"the token {namesakes[0].id} has this name, and belongs to a host: choose another name")
+    return namesakes[0] if namesakes else None
