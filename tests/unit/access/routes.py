@@ -233,6 +233,7 @@ ACCESS_API = (
         changes=False,
     ),
     Route("GET /api/v1/team", OVERSEERS),
+    Route("POST /api/v1/declarations/check", OVERSEERS, json={"teams": [{"owner": "shop"}]}, changes=False),
     Route("GET /api/v1/team/<owner>", OVERSEERS, path="/api/v1/team/shop", shows="shop-staff"),
     Route("PUT /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop", json={"contact": "a@shop.example"}),
     Route("DELETE /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop"),
