@@ -257,9 +257,9 @@ async def test_record_target_and_responsible_zone_are_shown(
 
 
 async def test_zone_visible_only_to_the_provider_is_inconclusive() -> None:
-    async with open_preflight() as look:
-        look.lookup.zones = ("test",)
-        result = await look.only("dns-01", domain="auth.test", dns_challenge="zoned")
+    async with open_preflight() as setup:
+        setup.lookup.zones = ("test",)
+        result = await setup.only("dns-01", domain="auth.test", dns_challenge="zoned")
         assert result.ok is None
         assert "would write to its zone auth.test" in result.detail
 
@@ -425,16 +425,16 @@ async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_set
 async def test_hanging_or_crashing_check_is_inconclusive_and_hides_no_results(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with open_preflight() as look:
-        look.lookup.silent.add("example.com")
+    async with open_preflight() as setup:
+        setup.lookup.silent.add("example.com")
 
         async def defect(_until: float) -> IssuerMetadata:
             await trio.lowlevel.checkpoint()
             raise RuntimeError("a defect")
 
-        monkeypatch.setattr(look.ca, "fetch_metadata", defect)
+        monkeypatch.setattr(setup.ca, "fetch_metadata", defect)
         began = trio.current_time()
-        results = {result.check: result for result in await look.run_checks()}
+        results = {result.check: result for result in await setup.run_checks()}
         assert trio.current_time() - began < 10
         assert results["challenge"].ok is None
         assert "within" in results["challenge"].detail
@@ -470,9 +470,9 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
 
 
 async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
-    async with open_preflight() as look:
-        world = look.world
-        ahead = SkippedChallengeMonitor(deps=look.ready.deps, attempts=world.services.attempts, dns=look.dns)
+    async with open_preflight() as setup:
+        world = setup.world
+        ahead = SkippedChallengeMonitor(deps=setup.ready.deps, attempts=world.services.attempts, dns=setup.dns)
         for domain, provider, steps in (
             ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
             (
@@ -497,7 +497,7 @@ async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation(
         assert warning["key"] == "alice/test/example.com"
         assert "name server 192.0.2.53:53 is not authoritative" in warning["reason"]
 
-        look.ca.said = IssuerMetadata(account="https://ca.test/acct/1")  # domains may be validated in its portal
+        setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1")  # domains may be validated in its portal
         assert await ahead.check_skipped_challenges() == {"checked": 0, "failing": 0}
 
 
@@ -510,11 +510,11 @@ PRIVATE = {
 
 
 async def test_addresses_unreachable_for_a_public_ca_are_reported() -> None:
-    async with open_preflight() as look:
-        look.lookup.records_of |= PRIVATE
+    async with open_preflight() as setup:
+        setup.lookup.records_of |= PRIVATE
         names = {"domain": "inside.test", "san": "both.test,outside.test,nowhere.test,10.2.0.46,192.0.2.7"}
         private_results = [
-            (result.ok, result.detail) for result in await look.about("http-01", **names) if "private" in result.detail
+            (result.ok, result.detail) for result in await setup.about("http-01", **names) if "private" in result.detail
         ]
         assert private_results == [
             (
@@ -528,17 +528,17 @@ async def test_addresses_unreachable_for_a_public_ca_are_reported() -> None:
             ),
             (False, "10.2.0.46: public CAs do not issue certificates for private IP addresses"),
         ]
-        over_tls = await look.about("tls-alpn-01", **names, http_challenge="tls-alpn-01")
+        over_tls = await setup.about("tls-alpn-01", **names, http_challenge="tls-alpn-01")
         assert [result.detail for result in over_tls if "private" in result.detail] == [
             detail for _, detail in private_results
         ]
         assert not [
             result
-            for result in await look.run_checks(**names, dns_challenge="plain")
+            for result in await setup.run_checks(**names, dns_challenge="plain")
             if "private addresses" in result.detail
         ]
-        look.ca.said = IssuerMetadata()  # a private CA
-        assert not [result for result in await look.run_checks(**names) if "private addresses" in result.detail]
+        setup.ca.said = IssuerMetadata()  # a private CA
+        assert not [result for result in await setup.run_checks(**names) if "private addresses" in result.detail]
 
 
 async def test_wildcard_gets_no_http_challenge_advice(preflight_setup):
