@@ -7,6 +7,7 @@ import json
 import re
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -22,6 +23,7 @@ DEFAULT_TIMEOUT_SECONDS = 60.0
 ORDER_TIMEOUT_SECONDS = 900.0  # for requests that wait for a CA, and for DNS records to propagate
 _PAGE_SIZE = 500
 _MAX_RESPONSE_BYTES = 256 * 1024 * 1024
+_CHUNK_BYTES = 256 * 1024
 _MAX_ATTEMPTS = 4
 _MAX_RETRY_DELAY_SECONDS = 5
 _UNPROCESSED_PROBLEM_TYPES = frozenset({"not-leader", "no-quorum", "ring-not-ready", "busy"})  # safe to repeat
@@ -120,29 +122,34 @@ class ApiClient:
         """
         target = API_PATH + path + _encode_query(query or {})
         content = None if body is None else json.dumps(body).encode()
-        all_headers = {
-            "Accept": "application/json",
-            "User-Agent": f"acme-manager/{__version__}",
-            **({} if content is None else {"Content-Type": "application/json"}),
-            **self._build_authentication_header(),
-            **(headers or {}),
-        }
+        all_headers = {**self._build_headers(has_body=content is not None), **(headers or {})}
+        timeout = self._timeout_seconds or timeout_seconds
         attempt = 1
         while True:
             connection = self._get_connection()
-            response = _exchange(
-                connection, method, target, all_headers, content, self._timeout_seconds or timeout_seconds
-            )
+            with _open_response(connection, method, target, all_headers, content, timeout) as opened:
+                response = _read_response(opened)
             if response.status < 300:
                 return response
             error = _build_response_error(response, connection.url)
-            is_unprocessed = isinstance(error, ApiError) and error.problem_type in _UNPROCESSED_PROBLEM_TYPES
-            if not is_unprocessed or attempt == _MAX_ATTEMPTS:
+            if not isinstance(error, ApiError):
                 raise error
-            assert isinstance(error, ApiError)
+            if error.problem_type not in _UNPROCESSED_PROBLEM_TYPES or attempt == _MAX_ATTEMPTS:
+                raise error
             time.sleep(min(error.retry_after_seconds or 1, _MAX_RETRY_DELAY_SECONDS))
             self._prefer_other_nodes(connection.url)
             attempt += 1
+
+    def stream(self, path: str, query: Query | None = None) -> Iterator[bytes]:
+        """Yield a file of any size in chunks. Raises NoAccess if the file is incomplete."""
+        target = API_PATH + path + _encode_query(query or {})
+        headers = self._build_headers(has_body=False)
+        timeout = self._timeout_seconds or DEFAULT_TIMEOUT_SECONDS
+        connection = self._get_connection()
+        with _open_response(connection, "GET", target, headers, None, timeout) as opened:
+            if opened.status >= 300:
+                raise _build_response_error(_read_response(opened), connection.url)
+            yield from _read_chunks(opened)
 
     def close(self) -> None:
         """Close the connection, if there is one."""
@@ -150,7 +157,7 @@ class ApiClient:
             self._connection.close()
             self._connection = None
 
-    def _build_authentication_header(self) -> dict[str, str]:
+    def _build_headers(self, *, has_body: bool) -> dict[str, str]:
         secret = self.context.api_key or self.context.token
         if not secret:
             raise NoAccess(
@@ -159,7 +166,12 @@ class ApiClient:
             )
         if not secret.isprintable():
             raise InvalidInput("the API key or token contains a line break or an invisible character", "Copy it again.")
-        return {"X-API-Key": secret} if self.is_admin else {"Authorization": f"Bearer {secret}"}
+        headers = {"X-API-Key": secret} if self.is_admin else {"Authorization": f"Bearer {secret}"}
+        headers["Accept"] = "application/json"
+        headers["User-Agent"] = f"acme-manager/{__version__}"
+        if has_body:
+            headers["Content-Type"] = "application/json"
+        return headers
 
     def _get_connection(self) -> Connection:
         if self._connection is not None and self._connection.is_reusable():
@@ -192,16 +204,14 @@ def _encode_query(query: Query) -> str:
     return f"?{encoded}" if encoded else ""
 
 
-def _exchange(
+@contextmanager
+def _open_response(
     connection: Connection, method: str, target: str, headers: dict[str, str], body: bytes | None, timeout: float
-) -> Response:
+) -> Iterator[http.client.HTTPResponse]:
+    """Send a request, and yield its response. Network errors, also while the block reads, become NoAccess."""
     try:
         with connection.send(method, target, headers, body, timeout) as response:
-            content = response.read(_MAX_RESPONSE_BYTES + 1)
-            if len(content) > _MAX_RESPONSE_BYTES:
-                raise http.client.HTTPException(f"the response is larger than {_MAX_RESPONSE_BYTES // 2**20} MiB")
-            if response.length:
-                raise http.client.HTTPException("the connection was closed in the middle of the response")
+            yield response
     except (OSError, http.client.HTTPException) as error:
         connection.close()
         advice = ["Try again." if method == "GET" else "Check whether the change was made before you try again."]
@@ -212,7 +222,23 @@ def _exchange(
         raise NoAccess(
             f"no response from {connection.url}: {describe_network_error(error)}", " ".join(advice)
         ) from None
-    return Response(response.status, {name.lower(): value for name, value in response.getheaders()}, content)
+
+
+def _read_response(response: http.client.HTTPResponse) -> Response:
+    content = bytearray()
+    for chunk in _read_chunks(response):
+        content += chunk
+        if len(content) > _MAX_RESPONSE_BYTES:
+            raise http.client.HTTPException(f"the response is larger than {_MAX_RESPONSE_BYTES // 2**20} MiB")
+    headers = {name.lower(): value for name, value in response.getheaders()}
+    return Response(response.status, headers, bytes(content))
+
+
+def _read_chunks(response: http.client.HTTPResponse) -> Iterator[bytes]:
+    while chunk := response.read(_CHUNK_BYTES):
+        yield chunk
+    if response.length:
+        raise http.client.IncompleteRead(b"", response.length)
 
 
 def _build_response_error(response: Response, server_url: str) -> CliError:

@@ -15,7 +15,6 @@ from acme_manager.admin_cli.session import Session
 _MAX_TIMEOUT_SECONDS = 86400
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
-limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List at most N items.")
 
 
 class GlobalOption(click.Option):
@@ -79,11 +78,21 @@ class Group(Command, click.Group):
 
     command_class = Command
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
+        """List the commands with their whole summaries, which Click would cut off at the end of the line."""
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, get_summary(command)) for name, command in self.commands.items()])
+
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
 
 
-def command(name: str, *, examples: str) -> Callable[[Callable[..., None]], Command]:
-    """Return a decorator that makes a function a top-level command."""
+def get_summary(command: click.Command) -> str:
+    """Return the first line of a command's help."""
+    return (command.help or "").strip().partition("\n")[0]
+
+
+def command(name: str, *, examples: str) -> Callable[[Callable[..., int | None]], Command]:
+    """Return a decorator that makes a function a command."""
     return click.command(name, cls=Command, examples=examples)

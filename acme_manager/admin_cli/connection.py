@@ -10,6 +10,7 @@ import http.client
 import os
 import ssl
 import sys
+from contextlib import suppress
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from acme_manager.admin_cli.contexts import PIN_PREFIX, Context
@@ -116,6 +117,8 @@ def describe_network_error(error: Exception) -> str:
         return "timed out"
     if isinstance(error, ssl.SSLError) and error.reason:
         return f"TLS failed ({error.reason.replace('_', ' ').lower()})"
+    if isinstance(error, http.client.IncompleteRead):
+        return "the connection was closed in the middle of the response"
     if isinstance(error, http.client.BadStatusLine) and not isinstance(error, ConnectionError):
         return "the response is not HTTP"
     return str(getattr(error, "strerror", None) or error)
@@ -199,17 +202,14 @@ def _select_proxy(server: SplitResult) -> SplitResult | None:
     proxy_url = proxies.get(server.scheme) or proxies.get("all")
     if not proxy_url or urllib.request.proxy_bypass(server.netloc):
         return None
-    try:
+    with suppress(ValueError):
         proxy = urlsplit(proxy_url if "://" in proxy_url else f"http://{proxy_url}")
-        is_usable = proxy.scheme == "http" and proxy.hostname and proxy.port != 0
-    except ValueError:
-        is_usable = False
-    if not is_usable:
-        raise InvalidInput(
-            f"the proxy in {server.scheme}_proxy or all_proxy is not a valid http:// URL",
-            f"Specify an HTTP proxy, such as http://proxy.example.com:3128, or list {server.hostname} in no_proxy.",
-        )
-    return proxy
+        if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
+            return proxy
+    raise InvalidInput(
+        f"the proxy in {server.scheme}_proxy or all_proxy is not a valid http:// URL",
+        f"Specify an HTTP proxy, such as http://proxy.example.com:3128, or list {server.hostname} in no_proxy.",
+    )
 
 
 def _build_proxy_headers(proxy: SplitResult) -> dict[str, str]:

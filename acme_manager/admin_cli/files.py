@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -49,7 +49,7 @@ def read_secret_file(name: str) -> str:
 
 
 @contextmanager
-def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes], None]]:
+def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes | Iterable[bytes]], None]]:
     """Yield a function that replaces a file atomically. Raises InvalidInput at once if the file can't be created.
 
     Enter this block before a request whose response can't be fetched again, such as a new token. Only the user can read
@@ -63,16 +63,16 @@ def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes], Non
     mode = 0o600 if private else 0o666
     try:
         if is_device_or_pipe:
-            file = path.open("wb", buffering=0)
+            file = path.open("wb")
         else:
             file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
     except OSError as error:
         raise InvalidInput(f"can't write {path}: {error.strerror}") from None
 
-    def write(content: bytes) -> None:
+    def write(content: bytes | Iterable[bytes]) -> None:
         try:
             with file:
-                file.write(content)
+                file.writelines([content] if isinstance(content, bytes) else content)
                 file.flush()
                 if not is_device_or_pipe:
                     os.fsync(file.fileno())
@@ -89,7 +89,7 @@ def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes], Non
             temporary.unlink(missing_ok=True)
 
 
-def write_file(path: Path, content: bytes, *, private: bool) -> None:
+def write_file(path: Path, content: bytes | Iterable[bytes], *, private: bool) -> None:
     """Replace a file atomically. See `prepare_file`."""
     with prepare_file(path, private=private) as write:
         write(content)

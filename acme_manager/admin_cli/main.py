@@ -16,11 +16,32 @@ from acme_manager.admin_cli.session import Session
 PROGRAM_NAME = "acme-manager"
 
 # Each top-level command as `module:attribute` below this package, in the order of the help.
-_COMMAND_LOCATIONS: dict[str, str] = {
+_COMMAND_LOCATIONS = {
+    "login": "commands.login:login",
+    "logout": "commands.login:logout",
+    "context": "commands.context:group",
+    "status": "commands.status:status",
+    "alert": "commands.alert:group",
+    "certificate": "commands.certificate:group",
+    "operation": "commands.operation:group",
+    "host": "commands.host:group",
+    "discovery": "commands.discovery:group",
+    "issuer": "commands.issuer:group",
+    "dns": "commands.dns:group",
+    "token": "commands.token:group",
+    "team": "commands.team:group",
+    "approval": "commands.approval:group",
+    "acme-client": "commands.acme_client:group",
+    "receiver": "commands.receiver:group",
+    "audit": "commands.audit:group",
+    "report": "commands.report:group",
+    "cluster": "commands.cluster:group",
     "export": "declarative.commands:export",
     "diff": "declarative.commands:diff",
     "apply": "declarative.commands:apply",
     "schema": "declarative.commands:schema",
+    "completion": "commands.shell:completion",
+    "help": "commands.shell:show_help",
 }
 
 
@@ -42,11 +63,20 @@ class _LazyCommands(Mapping[str, click.Command]):
 root = Group(
     PROGRAM_NAME,
     commands=_LazyCommands(),
-    help="Manage certificates, tokens, teams and hosts on an ACME Manager server.",
+    help="""Manage certificates, tokens, teams and hosts on an ACME Manager server.
+
+        Run 'acme-manager login' once. In a CI job, set ACME_MANAGER_URL, and ACME_MANAGER_API_KEY or
+        ACME_MANAGER_TOKEN. For a server without a trusted certificate, also set ACME_MANAGER_PINNED_KEY or
+        ACME_MANAGER_CA_FILE.
+
+        Exit codes: 0 success, 1 failed, 2 invalid command line or file, 3 no server or invalid credentials, 4 needs
+        attention, 5 waiting for approval.
+        """,
     examples="""
         acme-manager login https://acme.example.com:8989
         acme-manager status
         acme-manager certificate list
+        acme-manager certificate request --help
         """,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )

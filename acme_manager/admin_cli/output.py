@@ -8,18 +8,22 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Literal, NamedTuple, TextIO
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, TextIO
 
 import click
 
 from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.files import STANDARD_STREAM, read_secret_file, write_file
 from acme_manager.admin_cli.text import escape_control_characters, format_value
 
 Color = Literal["green", "yellow", "red"]
 ProgressUpdate = Callable[[str, int, int], None]  # description, completed steps, total steps (0 if unknown)
+Columns = Mapping[str, str | Callable[[Any], object]]  # by heading: a field's name, or a function of the item
 
+_COLOR_BY_SEVERITY: Mapping[str, Color] = {"critical": "red", "warning": "yellow", "ok": "green"}
 _COLUMN_GAP = "  "
 _EMPTY_CELL = "-"
 _MAX_RICH_TABLE_ROWS = 200  # Rich needs about a millisecond for each row
@@ -79,6 +83,38 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, em
     click.echo("\n".join(lines))
 
 
+def print_items(items: Iterable[Mapping[str, Any]], columns: Columns, *, empty: str = "") -> None:
+    """Print JSON objects as a table. See `Columns`."""
+    rows = (
+        [item.get(source) if isinstance(source, str) else source(item) for source in columns.values()] for item in items
+    )
+    print_table(list(columns), rows, empty=empty)
+
+
+def print_section(heading: str, items: Sequence[Mapping[str, Any]], columns: Columns) -> None:
+    """Print a table below a heading, or nothing if there are no items."""
+    if items:
+        print_heading(heading)
+        print_items(items, columns)
+
+
+def print_or_save(chunks: Iterable[bytes], file_name: str) -> None:
+    """Write a text file from the server to a file, or to standard output if the name is `-`."""
+    if file_name != STANDARD_STREAM:
+        write_file(Path(file_name), chunks, private=False)
+        print_note(f"Wrote {file_name}.")
+    elif is_terminal(sys.stdout):
+        print_line(b"".join(chunks).decode("utf-8-sig", errors="replace").replace("\r\n", "\n").rstrip("\n"))
+    else:
+        for chunk in chunks:
+            click.echo(chunk, nl=False)
+
+
+def color_by_severity(value: object, severity: str) -> Colored:
+    """Return a value in the color of one of the API's severities."""
+    return Colored(value, _COLOR_BY_SEVERITY.get(severity))
+
+
 def print_fields(fields: Iterable[tuple[str, object]]) -> None:
     """Print one line for each label and value, and leave out empty values."""
     formatted = [(escape_control_characters(label), *_format_cell(value, empty="")) for label, value in fields]
@@ -104,6 +140,18 @@ def confirm(question: str, *, yes: bool) -> None:
         )
     if not click.confirm(escape_control_characters(question, keep_line_breaks=True), err=True):
         raise CliError("canceled. Nothing was changed")
+
+
+def read_secret(label: str, file_name: str | None, option: str, *, repeat: bool = False) -> str:
+    """Return a secret from the file that `option` names, or else from a hidden prompt or standard input."""
+    if file_name is not None:
+        return read_secret_file(file_name)
+    if can_prompt():
+        return str(click.prompt(label, hide_input=True, confirmation_prompt=repeat, err=True)).strip()
+    try:
+        return read_secret_file(STANDARD_STREAM)
+    except InvalidInput as error:
+        raise InvalidInput(error.message, f"{label}: pipe the value to this command, or use {option} FILE.") from None
 
 
 @contextmanager

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cached_property
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.contexts import Context, select_context
 from acme_manager.admin_cli.errors import NoAccess
+from acme_manager.admin_cli.output import Columns, print_items, print_json, print_line
 
 
 class Session:
@@ -44,6 +46,20 @@ class Session:
         if self.context.token and self.context.api_key:
             return self.create_client(self.context._replace(api_key=""))
         return self.client
+
+    def print_result(self, document: object, message: str) -> None:
+        """Print the result of a change: the document with `--json`, and otherwise the message."""
+        if self.json:
+            print_json(document)
+        else:
+            print_line(message)
+
+    def print_list(self, items: Sequence[JsonObject], columns: Columns, *, empty: str) -> None:
+        """Print a list: the items with `--json`, and otherwise a table."""
+        if self.json:
+            print_json(items)
+        else:
+            print_items(items, columns, empty=empty)
 
     def create_client(self, context: Context) -> ApiClient:
         """Return a client with its own connection, which is closed at the end of the run."""

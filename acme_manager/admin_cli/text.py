@@ -32,18 +32,30 @@ def format_value(value: object) -> str:
     return escape_control_characters(str(value))
 
 
+def format_command(*arguments: str) -> str:
+    """Return a command line of this program that is safe to paste into a shell, whatever the server sent."""
+    import shlex
+
+    return shlex.join(["acme-manager", *arguments])
+
+
 def format_count(count: int, noun: str) -> str:
     """Return a number with a regular noun: `1 host`, `2 hosts`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def get_current_time() -> datetime:
+    """Return the current time in UTC."""
+    return datetime.now(UTC)  # noqa: TID251 this program has no clock port
 
 
 def parse_time(text: str | None) -> datetime | None:
     """Parse a time of the API, in RFC 3339 or as `2027-01-22 08:45:36 +0000 UTC`. Return None for any other text."""
     try:
         time = datetime.fromisoformat((text or "").replace(" +0000 UTC", "Z"))
-    except ValueError:
+        return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
         return None
-    return time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
 
 
 def format_time(text: str | None) -> str:
@@ -57,12 +69,18 @@ def format_relative_time(text: str | None) -> str:
     time = parse_time(text)
     if time is None:
         return text or ""
-    seconds = (time - datetime.now(UTC)).total_seconds()  # noqa: TID251 this program has no clock port
+    seconds = (time - get_current_time()).total_seconds()
+    if abs(seconds) < 2:
+        return "now"
+    return f"in {format_duration(seconds)}" if seconds > 0 else f"{format_duration(-seconds)} ago"
+
+
+def format_duration(seconds: float) -> str:
+    """Return a duration in the largest unit that gives at least 2, rounded down: `36 hours`, `2 days`."""
     for unit, unit_seconds in _SECONDS_BY_UNIT:
-        if abs(seconds) >= 2 * unit_seconds:
-            duration = format_count(int(abs(seconds) // unit_seconds), unit)
-            return f"in {duration}" if seconds > 0 else f"{duration} ago"
-    return "now"
+        if seconds >= 2 * unit_seconds:
+            return format_count(int(seconds // unit_seconds), unit)
+    return "1 second"
 
 
 def format_time_with_distance(text: str | None) -> str:

@@ -1,0 +1,103 @@
+"""`acme-manager acme-client`: access to the server's own ACME directory, for clients such as certbot."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.token import find_token
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_relative_time
+
+group = Group(
+    "acme-client",
+    help="Give ACME clients such as certbot and Caddy access to this server.",
+    examples="""
+    acme-manager acme-client eab shop-ci
+    acme-manager acme-client pending
+    """,
+)
+_token_argument = click.argument("token", required=False)
+_account_argument = click.argument("account")
+
+
+def _select_token(session: Session, reference: str | None) -> tuple[ApiClient, str]:
+    """Return the client and the token ID for a request about a token, or about the caller's own token."""
+    if reference is not None:
+        return session.admin_client, find_token(session.admin_client, reference)["id"]
+    if not session.context.token:
+        raise InvalidInput("TOKEN is missing, and you are not logged in with an API token")
+    return session.token_client, "self"
+
+
+@group.command("eab", examples="acme-manager acme-client eab shop-ci")
+@_token_argument
+@click.pass_obj
+def show_eab_credentials(session: Session, token: str | None) -> None:
+    """Print the External Account Binding (EAB) credentials of a token, or of your own token.
+
+    ACME clients that register with these credentials get the token's permissions. The token needs the scope create and
+    a list of domains.
+    """
+    client, token_id = _select_token(session, token)
+    credentials = client.post(build_path("token", token_id, "acme-key"))
+    if session.json:
+        print_json(credentials)
+        return
+    print_fields(
+        [("Directory", credentials["directory"]), ("Key ID", credentials["kid"]), ("HMAC key", credentials["hmac_key"])]
+    )
+
+
+@group.command("list", examples="acme-manager acme-client list shop-ci")
+@_token_argument
+@click.pass_obj
+def list_accounts(session: Session, token: str | None) -> None:
+    """List the ACME accounts that use a token, or your own token."""
+    client, token_id = _select_token(session, token)
+    columns: Columns = {
+        "Account": "account",
+        "Certificates": lambda account: [certificate["id"] for certificate in account["certificates"]],
+        "Last download": lambda account: format_relative_time(account["last_download_at"]),
+    }
+    accounts = client.get_all(build_path("token", token_id, "acme-accounts"))
+    session.print_list(accounts, columns, empty="No ACME accounts.")
+
+
+@group.command("pending", examples="acme-manager acme-client pending")
+@click.pass_obj
+def list_pending_accounts(session: Session) -> None:
+    """List the ACME clients without EAB credentials that wait for approval."""
+    columns: Columns = {
+        "Account": "id",
+        "Address": "address",
+        "Client": "client",
+        "Contact": "contact",
+        "Registered": lambda account: format_relative_time(account["created"]),
+    }
+    session.print_list(session.admin_client.get("/acme-account/pending"), columns, empty="No clients are waiting.")
+
+
+@group.command("approve", examples="acme-manager acme-client approve 5d41402abc4b --token shop-ci")
+@_account_argument
+@click.option("--token", required=True, metavar="TOKEN", help="The ID or name of the token whose permissions apply.")
+@click.pass_obj
+def approve_account(session: Session, account: str, token: str) -> None:
+    """Approve a waiting ACME client."""
+    body = {"account": account, "token": find_token(session.admin_client, token)["id"]}
+    session.admin_client.post("/acme-account/approve", body)
+    session.print_result(body, f"Approved the ACME account {account}.")
+
+
+@group.command("deny", examples="acme-manager acme-client deny 5d41402abc4b")
+@_account_argument
+@yes_option
+@click.pass_obj
+def deny_account(session: Session, account: str, yes: bool) -> None:
+    """Deny a waiting ACME client."""
+    confirm(f"Refuse the requests of the ACME account {account} for 30 days?", yes=yes)
+    session.admin_client.post("/acme-account/refuse", {"account": account})
+    session.print_result({"account": account}, f"Denied the ACME account {account}.")

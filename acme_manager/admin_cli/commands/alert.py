@@ -1,0 +1,106 @@
+"""`acme-manager alert`: active alerts."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject, build_path
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.options import limit_option, search_argument
+from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time_with_distance
+
+_MAX_SUMMARIZED_CERTIFICATES = 3
+_COLUMNS: Columns = {
+    "ID": "id",
+    "Severity": lambda alert: color_by_severity(alert["severity"], alert["severity"]),
+    "Since": lambda alert: format_relative_time(alert["since"]),
+    "Alert": "title",
+}
+
+group = Group(
+    "alert",
+    help="List active alerts, and see how to fix them. To send alerts to Slack or by email, see 'receiver'.",
+    examples="""
+    acme-manager alert list
+    acme-manager alert show 3f2a9c41d07e
+    """,
+)
+_id_argument = click.argument("alert_id", metavar="ID")
+
+
+def print_alert(alert: JsonObject) -> None:
+    """Print an alert with its fix, and the commands that follow it up."""
+    print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
+    lines = [alert["detail"]]
+    if alert["remedy"]:
+        lines.append(f"Fix: {alert['remedy']}")
+    certificate_ids = [certificate["id"] for certificate in alert["certificates"][:_MAX_SUMMARIZED_CERTIFICATES]]
+    lines += [f"Details: {format_command('certificate', 'show', id)}" for id in certificate_ids]
+    if alert["certificate_count"] > _MAX_SUMMARIZED_CERTIFICATES:
+        lines.append(f"All {alert['certificate_count']} certificates: acme-manager alert show {alert['id']}")
+    for action in alert["actions"]:
+        if action["name"] in {"retry", "dismiss"}:
+            lines.append(f"{action['label']}: {format_command('alert', action['name'], alert['id'])}")
+        elif action["name"] in {"renew", "restore"} and certificate_ids:
+            lines.append(f"{action['label']}: {format_command('certificate', action['name'], certificate_ids[0])}")
+    for line in filter(None, lines):
+        print_line("  " + line.replace("\n", "\n  "))
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager alert list
+    acme-manager alert list --severity critical --json
+    """,
+)
+@search_argument
+@click.option("--severity", type=click.Choice(["critical", "warning"]), help="Only alerts with this severity.")
+@limit_option
+@click.pass_obj
+def list_alerts(session: Session, words: tuple[str, ...], severity: str | None, limit: int | None) -> None:
+    """List active alerts, most urgent first."""
+    alerts = session.client.get_all("/alerts", {"q": " ".join(words), "severity": severity}, limit=limit)
+    session.print_list(alerts, _COLUMNS, empty="No alerts.")
+
+
+@group.command("show", examples="acme-manager alert show 3f2a9c41d07e")
+@_id_argument
+@click.pass_obj
+def show_alert(session: Session, alert_id: str) -> None:
+    """Show an alert with its cause, its fix and the affected certificates."""
+    alert = session.client.get(build_path("alerts", alert_id))
+    if session.json:
+        print_json(alert)
+        return
+    print_alert(alert)
+    print_line()
+    print_fields(
+        [
+            ("Since", format_time_with_distance(alert["since"])),
+            ("Outage", format_time_with_distance(alert["outage_at"])),
+            ("Next attempt", format_time_with_distance(alert["next_attempt_at"])),
+            ("Certificates", [certificate["id"] for certificate in alert["certificates"]]),
+            ("Runbook", alert["runbook"] and f"{session.context.urls[0]}/{alert['runbook'].lstrip('/')}"),
+        ]
+    )
+
+
+@group.command("retry", examples="acme-manager alert retry 3f2a9c41d07e")
+@_id_argument
+@click.pass_obj
+def retry_alert(session: Session, alert_id: str) -> None:
+    """Retry the failed renewals of an alert now, after you have fixed the cause."""
+    result = session.client.post(build_path("alerts", alert_id, "retry"))
+    session.print_result(result, f"Retrying {format_count(result['certificates'], 'certificate')}.")
+
+
+@group.command("dismiss", examples="acme-manager alert dismiss 3f2a9c41d07e")
+@_id_argument
+@click.pass_obj
+def dismiss_alert(session: Session, alert_id: str) -> None:
+    """Dismiss an alert about failed requests for certificates that you no longer want."""
+    result = session.client.post(build_path("alerts", alert_id, "dismiss"))
+    session.print_result(result, f"Dismissed {format_count(result['certificates'], 'failed request')}.")

@@ -1,0 +1,137 @@
+"""`acme-manager approval`: approval requests for names that a team protects."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.certificate_lookup import parse_certificate_id
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.options import limit_option
+from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json, print_section
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_time, format_time_with_distance
+
+_COLUMNS: Columns = {
+    "ID": "id",
+    "Name": "name",
+    "Requested by": "owner",
+    "Approvers": "teams",
+    "Status": "status",
+    "Purpose": "purpose",
+}
+
+group = Group(
+    "approval",
+    help="""Approve or deny requests for names that a team protects.
+
+    To ask for another team's name, run 'acme-manager certificate request' with --purpose.
+    """,
+    examples="""
+    acme-manager approval list --status pending
+    acme-manager approval approve 9b2f61c07a4d
+    """,
+)
+_ids_argument = click.argument("request_ids", nargs=-1, required=True, metavar="ID...")
+
+
+@group.command("list", examples="acme-manager approval list --status pending")
+@click.option(
+    "--status",
+    type=click.Choice(["pending", "approved", "denied", "withdrawn", "not_required"]),
+    help="Only requests with this status.",
+)
+@limit_option
+@click.pass_obj
+def list_requests(session: Session, status: str | None, limit: int | None) -> None:
+    """List the approval requests that you have sent or can decide."""
+    requests = session.client.get_all("/approvals", {"status": status}, limit=limit)
+    session.print_list(requests, _COLUMNS, empty="No approval requests.")
+
+
+@group.command("show", examples="acme-manager approval show 9b2f61c07a4d")
+@click.argument("request_id", metavar="ID")
+@click.pass_obj
+def show_request(session: Session, request_id: str) -> None:
+    """Show an approval request with each team's decision."""
+    request = session.client.get(build_path("approvals", request_id))
+    if session.json:
+        print_json(request)
+        return
+    print_fields(
+        [
+            ("Name", request["name"]),
+            ("Issuer", request["issuer"] or "all"),
+            ("Status", request["status"]),
+            ("Owner", request["owner"]),
+            ("Requester", request["requester"]),
+            ("Requested", format_time_with_distance(request["requested_at"])),
+            ("Purpose", request["purpose"]),
+            ("Approvers", request["teams"]),
+        ]
+    )
+    columns: Columns = {"Team": "team", "Status": "status", "By": "by", "At": lambda entry: format_time(entry["at"])}
+    print_section("Decisions", request["decisions"], columns)
+
+
+@group.command("approve", examples="acme-manager approval approve 9b2f61c07a4d")
+@_ids_argument
+@click.pass_obj
+def approve(session: Session, request_ids: tuple[str, ...]) -> None:
+    """Approve requests. Certificates that wait for the approval are then issued automatically."""
+    _decide(session, request_ids, "approve")
+
+
+@group.command("deny", examples="acme-manager approval deny 9b2f61c07a4d")
+@_ids_argument
+@yes_option
+@click.pass_obj
+def deny(session: Session, request_ids: tuple[str, ...], yes: bool) -> None:
+    """Deny requests."""
+    confirm(f"Deny {', '.join(request_ids)}? The requester can't ask again for 30 days.", yes=yes)
+    _decide(session, request_ids, "deny")
+
+
+@group.command("withdraw", examples="acme-manager approval withdraw 9b2f61c07a4d")
+@_ids_argument
+@yes_option
+@click.pass_obj
+def withdraw(session: Session, request_ids: tuple[str, ...], yes: bool) -> None:
+    """Withdraw your own pending request, or your team's approval. Issued certificates stay valid."""
+    confirm(f"Withdraw {', '.join(request_ids)}?", yes=yes)
+    _decide(session, request_ids, "withdraw")
+
+
+def _decide(session: Session, request_ids: tuple[str, ...], action: str) -> None:
+    requests = [session.client.post(build_path("approvals", request_id, action)) for request_id in request_ids]
+    lines = [
+        f"The request of '{request['owner']}' for {request['name']} is {request['status']}." for request in requests
+    ]
+    session.print_result(requests, "\n".join(lines))
+
+
+@group.command("queue", examples="acme-manager approval queue")
+@click.pass_obj
+def list_queued_certificates(session: Session) -> None:
+    """List the certificates that wait for an approval, or could not be issued after it."""
+    columns: Columns = {
+        "Certificate": lambda queued: queued["certificate"]["id"],
+        "Approval requests": "approval_ids",
+        "Error": "error",
+    }
+    session.print_list(session.client.get_all("/approvals/queued"), columns, empty="No certificates are waiting.")
+
+
+@group.command("cancel", examples="acme-manager approval cancel checkout/letsencrypt/api.pay.example.com")
+@click.argument("certificate_id", metavar="CERTIFICATE_ID")
+@yes_option
+@click.pass_obj
+def cancel_queued_certificate(session: Session, certificate_id: str, yes: bool) -> None:
+    """Remove a waiting certificate from the queue, so that it is not issued after the approval."""
+    reference = parse_certificate_id(certificate_id)
+    if reference is None:
+        raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", "Run 'acme-manager approval queue'.")
+    confirm(f"Cancel the request for {reference.id}?", yes=yes)
+    session.client.delete("/approvals/queued", reference.query)
+    session.print_result({"id": reference.id}, f"Canceled the request for {reference.id}.")

@@ -1,0 +1,118 @@
+"""`acme-manager audit`: the audit log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.options import combine_options, output_option, parse_time_option, search_argument
+from acme_manager.admin_cli.output import Colored, Columns, print_note, print_or_save, show_progress
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_time
+
+_MAX_PAGE_ENTRIES = 1000
+
+group = Group(
+    "audit",
+    help="Find out who did what, and export or verify the audit log.",
+    examples="""
+    # Who deleted staging.example.com?
+    acme-manager audit list staging --action certificate
+    acme-manager audit export --since 2026-10-01 --until 2027-01-01 --format csv -o audit.csv
+    """,
+)
+_filter_options = combine_options(
+    search_argument,
+    click.option("--action", metavar="ACTION", help="Only an action such as certificate.delete, or a group: token."),
+    click.option("--actor", metavar="TEXT", help="Only entries whose user, token or API key contains this text."),
+    click.option("--object", metavar="TEXT", help="Only entries whose certificate or other object contains this text."),
+    click.option(
+        "--since", metavar="TIME", callback=parse_time_option, help="From this date, time or age, such as 7d."
+    ),
+    click.option(
+        "--until", metavar="TIME", callback=parse_time_option, help="Up to this time. A date means 00:00 UTC."
+    ),
+)
+
+
+def _describe_actor(entry: JsonObject) -> str:
+    actor = entry.get("actor", "")
+    return f"{actor} ({entry['purpose']})" if entry.get("purpose") else str(actor)
+
+
+def _describe_result(entry: JsonObject) -> Colored:
+    if entry.get("error"):
+        return Colored(f"failed: {entry['error']}", "red")
+    return Colored(entry.get("detail") or "ok", None)
+
+
+_COLUMNS: Columns = {
+    "Time": lambda entry: format_time(entry["at"]),
+    "Action": "action",
+    "Object": "object",
+    "Actor": _describe_actor,
+    "Result": _describe_result,
+}
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager audit list staging --action certificate.delete
+    acme-manager audit list --actor anna --since 7d --json
+    """,
+)
+@_filter_options
+@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, metavar="N", help="At most N.")
+@click.pass_obj
+def list_entries(session: Session, /, words: tuple[str, ...], limit: int, **filters: Any) -> int:
+    """Search the audit log, newest entry first. A token sees only its owner's entries."""
+    query = {**filters, "q": " ".join(words)}
+    entries: list[JsonObject] = []
+    page: JsonObject = {"complete": False}
+    with show_progress("Searching the audit log"):
+        while not page["complete"] and not page.get("trouble") and len(entries) < limit:
+            page_size = min(limit - len(entries), _MAX_PAGE_ENTRIES)
+            page = session.client.get("/audit", {**query, "limit": page_size, "cursor": page.get("cursor")})
+            entries += page["entries"]
+    session.print_list(entries, _COLUMNS, empty="No entries.")
+    if page.get("trouble"):
+        print_note(f"Warning: older entries could not be read: {page['trouble']}", "yellow")
+        return ExitCode.NEEDS_ATTENTION
+    if not page["complete"]:
+        print_note("There may be older entries. To see them, raise --limit.")
+    return ExitCode.SUCCESS
+
+
+@group.command("export", examples="acme-manager audit export --since 2026-10-01 --until 2027-01-01 -o audit.jsonl")
+@_filter_options
+@click.option("--format", type=click.Choice(["jsonl", "csv"]), default="jsonl", show_default=True, help="File format.")
+@output_option
+@click.pass_obj
+def export_entries(session: Session, /, words: tuple[str, ...], output: str, **filters: Any) -> None:
+    """Export all matching entries. A file is written only if the export is complete."""
+    print_or_save(session.client.stream("/audit/export", {**filters, "q": " ".join(words)}), output)
+
+
+@group.command("verify", examples="acme-manager audit verify")
+@click.pass_obj
+def verify_log(session: Session) -> int:
+    """Verify the audit log's hash chain. The exit code is 4 if the log was altered."""
+    with show_progress("Verifying the audit log") as update:
+        result = session.admin_client.get("/audit/verify")
+        while result["next"]:
+            update("Verifying the audit log", result["next"], result["last"])
+            part = session.admin_client.get("/audit/verify", {"begin": result["next"]})
+            totals = {field: result[field] + part[field] for field in ("segments", "entries", "breaks")}
+            result = {**part, **totals, "ok": result["ok"] and part["ok"]}
+    lines = [f"Altered at segment {change['segment']}: {change['words']}" for change in result["breaks"]]
+    if result["ok"]:
+        lines.append(f"The audit log is intact: checked {format_count(result['segments'], 'segment')}.")
+    if result["digest"]:
+        lines.append(f"Digest of the newest segment: {result['digest']}")
+    session.print_result(result, "\n".join(lines))
+    return ExitCode.SUCCESS if result["ok"] else ExitCode.NEEDS_ATTENTION

@@ -1,0 +1,192 @@
+"""`acme-manager certificate`: the group, and the commands that list and show certificates."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.commands import certificate_download, certificate_order, certificate_revocation
+from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.files import STANDARD_STREAM
+from acme_manager.admin_cli.options import csv_option, limit_option, list_option, normalize_key_type, search_argument
+from acme_manager.admin_cli.output import (
+    Columns,
+    color_by_severity,
+    print_fields,
+    print_heading,
+    print_items,
+    print_json,
+    print_line,
+    print_note,
+    print_or_save,
+    print_section,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_relative_time, format_time, format_time_with_distance
+
+_COLUMNS: Columns = {
+    "Certificate": lambda certificate: certificate["name"] or certificate["domain"],
+    "Owner": "owner",
+    "Issuer": "issuer",
+    "Key": "key_type",
+    "Expires": lambda certificate: format_relative_time(certificate["expires_at"]),
+    "Status": lambda certificate: color_by_severity(certificate["status_label"], certificate["severity"]),
+}
+DEPLOYMENT_COLUMNS: Columns = {
+    "Status": lambda deployment: color_by_severity(deployment["status_label"], deployment["severity"]),
+    "Endpoint": "endpoint",
+    "Served serial": "served_serial",
+    "Served expires": lambda deployment: format_relative_time(deployment["served_expires_at"]),
+    "Deploy by": lambda deployment: format_time(deployment["deadline"]),
+    "Error": "error",
+}
+_VERSION_COLUMNS: Columns = {
+    "Version": "version",
+    "Serial": "serial",
+    "Created": lambda version: format_time(version["created"]),
+    "Valid": lambda version: version.get("valid", False),
+    "Note": lambda version: version.get("unrevoked") or version.get("error"),
+}
+
+group = Group(
+    "certificate",
+    help="""Request, inspect, download, renew and revoke certificates.
+
+    CERTIFICATE is a certificate's primary domain, its name, or its ID: OWNER/ISSUER/DOMAIN or OWNER/NAME. An admin API
+    key works on the certificates of all owners, but never gets a private key.
+    """,
+    examples="""
+    acme-manager certificate list
+    acme-manager certificate request www.example.com example.com
+    acme-manager certificate show www.example.com
+    # After a key has leaked
+    acme-manager certificate replace-key www.example.com
+    """,
+)
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager certificate list
+    acme-manager certificate list shop --expires-within 14
+    # Find all RSA-2048 certificates, managed and discovered
+    acme-manager certificate list --key-type rsa2048
+    acme-manager discovery list --key-type rsa2048
+    acme-manager certificate list --csv > certificates.csv
+    """,
+)
+@search_argument
+@click.option("--owner", metavar="OWNER", help="Only certificates of this owner.")
+@click.option("--issuer", metavar="ISSUER", help="Only certificates from this issuer.")
+@list_option("--status", metavar="CODE", help="Only with this status, such as expired, failing or old_served.")
+@click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
+@list_option("--label", metavar="KEY[=VALUE]", help="Only with this label.")
+@click.option("--expires-within", type=click.IntRange(min=0), metavar="DAYS", help="Only those that expire this soon.")
+@click.option("--serial", metavar="HEX", help="Only the certificate with this serial number.")
+@click.option("--sort", metavar="FIELD", help="Sort by status, domain, owner, issued or expires. -FIELD reverses.")
+@limit_option
+@csv_option
+@click.pass_obj
+def list_certificates(
+    session: Session, /, words: tuple[str, ...], limit: int | None, as_csv: bool, **filters: Any
+) -> None:
+    """List certificates: of all owners with an admin API key, or of the token's owner."""
+    query = {**filters, "q": " ".join(words)}
+    if as_csv:
+        print_or_save(
+            session.client.stream("/certificates", {**query, "limit": limit, "format": "csv"}), STANDARD_STREAM
+        )
+        return
+    session.print_list(session.client.get_all("/certificates", query, limit=limit), _COLUMNS, empty="No certificates.")
+    key_type = filters["key_type"]
+    if key_type and session.client.get_all("/discovery", {"key_type": key_type}, limit=1):
+        discovery_command = format_command("discovery", "list", "--key-type", key_type)
+        print_note(f"Discovered certificates have this key type too. Run: {discovery_command}")
+
+
+@group.command(
+    "show",
+    examples="""
+    # Why does a site show an old certificate? See the status, the fix and the hosts
+    acme-manager certificate show www.example.com
+    acme-manager certificate show web/letsencrypt/www.example.com --json
+    """,
+)
+@certificate_argument
+@click.pass_obj
+def show_certificate(session: Session, /, **selection: Any) -> None:
+    """Show a certificate: its status, what each host serves, its orders and its versions."""
+    reference = find_certificate(session.client, **selection)
+    details = session.client.get("/certificates/details", reference.query)
+    if session.json:
+        print_json(details)
+        return
+    _print_summary(details)
+    print_section("Hosts", details["deployments"], {"Host": "host", **DEPLOYMENT_COLUMNS})
+    for attempt in details["attempts"][:1]:
+        _print_attempt(attempt)
+    print_section("Versions", details["versions"], _VERSION_COLUMNS)
+
+
+def _print_summary(details: JsonObject) -> None:
+    renewal = details["renewal"] or {}
+    leaf: JsonObject = next(iter(details["chain"]), {})
+    print_fields(
+        [
+            ("ID", details["id"]),
+            ("Names", details["names"]),
+            ("Status", color_by_severity(details["status_label"], details["severity"])),
+            ("Message", details["message"]),
+            ("Fix", details["remedy"]),
+            ("Issuer", details["issuer"]),
+            ("Issued by", leaf.get("issuer")),
+            ("Usage", leaf.get("usages")),
+            ("Key", details["key_type"] and f"{details['key_type']}, generated by the {details['key_source']}"),
+            ("Serial", details["serial"]),
+            ("SHA-256", details["sha256"]),
+            ("Issued", format_time_with_distance(details["issued_at"])),
+            ("Expires", format_time_with_distance(details["expires_at"])),
+            ("Renewal", format_time_with_distance(details["renews_at"])),
+            ("Renewal reason", renewal.get("reason")),
+            ("Renewal error", renewal.get("last_error")),
+            ("Challenge", details["challenge"]),
+            ("ACME client", details["acme_client"]),
+            ("Labels", details["labels"]),
+            ("Storage error", details["storage_error"]),
+        ]
+    )
+
+
+def _print_attempt(attempt: JsonObject) -> None:
+    print_heading("Latest order")
+    print_fields(
+        [
+            ("Started", format_time_with_distance(attempt["began"])),
+            ("Outcome", attempt["outcome"]),
+            ("Steps", [step["step"] for step in attempt["steps"]]),
+            ("DNS records", sorted({record["name"] for record in attempt["records"]})),
+            ("Error", attempt.get("error")),
+            ("Cause", attempt.get("cause")),
+        ]
+    )
+    responses = [{**server, "record": record["name"]} for record in attempt["records"] for server in record["servers"]]
+    if responses and attempt["outcome"] != "issued":
+        print_line()
+        print_items(responses, {"Record": "record", "Name server": "server", "Response": "words"})
+
+
+for _command in (
+    certificate_order.request_certificate,
+    certificate_download.download_certificate,
+    certificate_order.update_certificate,
+    certificate_order.renew_certificate,
+    certificate_revocation.replace_key,
+    certificate_revocation.revoke_certificate,
+    certificate_revocation.delete_certificate,
+    certificate_revocation.restore_certificate,
+):
+    group.add_command(_command)

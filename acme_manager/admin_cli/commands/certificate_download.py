@@ -1,0 +1,153 @@
+"""`acme-manager certificate download`: PEM and PKCS#12 files."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.errors import CliError, InvalidInput, NoAccess
+from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
+from acme_manager.admin_cli.output import confirm, is_terminal, print_json, print_note, print_or_save, read_secret
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command
+
+_SECRET_PARTS = frozenset({"key", "pkcs12"})
+
+
+@command(
+    "download",
+    examples="""
+    # Writes www.example.com.crt and www.example.com.key
+    acme-manager certificate download www.example.com
+    # A .pfx file for Windows, IIS or Java; asks for a password
+    acme-manager certificate download www.example.com --part pkcs12 -o www.pfx
+    acme-manager certificate download www.example.com --part leaf | openssl x509 -noout -text
+    """,
+)
+@certificate_argument
+@click.option(
+    "--part",
+    type=click.Choice(["leaf", "chain", "fullchain", "key", "pkcs12"]),
+    help="Get only this file. pkcs12 (.pfx, .p12) has the key, the certificate and the chain.",
+)
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(readable=False),
+    metavar="PATH",
+    help="The folder for both files, or with --part, the file. The default is this folder, or standard output.",
+)
+@click.option("--password-file", type=click.Path(readable=False), metavar="FILE", help="The password for pkcs12.")
+@click.option("--legacy", is_flag=True, help="Encrypt pkcs12 for Windows Server 2016 and older, and for old devices.")
+@yes_option
+@click.pass_obj
+def download_certificate(
+    session: Session, /, part: str | None, output: str | None, password_file: str | None, legacy: bool, **options: Any
+) -> None:
+    """Download a certificate and its private key, as PEM files or as PKCS#12 (PFX).
+
+    Without --part, the command writes NAME.crt with the full chain, and NAME.key, which only you can read. The private
+    key needs an API token of the certificate's owner. Renewals don't update downloaded files: to keep a host up to
+    date, use 'acme-manager host add'.
+    """
+    if part != "pkcs12" and (password_file or legacy):
+        raise InvalidInput("--password-file and --legacy need --part pkcs12")
+    to_standard_output = output == STANDARD_STREAM or (output is None and part is not None)
+    if to_standard_output and part is None:
+        raise InvalidInput("two files can't be written to standard output", "Add --part to select one file.")
+    if to_standard_output and part == "pkcs12" and (session.json or is_terminal(sys.stdout)):
+        raise InvalidInput("a PKCS#12 file is binary", "Add --output FILE, such as --output certificate.pfx.")
+    reference = find_certificate(session.client, options["certificate"], options["owner"], options["issuer"])
+    if part is None:
+        _save_pem_files(session, reference, Path(output or ""), yes=options["yes"])
+        return
+    if not to_standard_output:
+        _confirm_overwrite([Path(output or "")], yes=options["yes"])
+    if part == "pkcs12":
+        content = _fetch_pkcs12(session, reference, password_file, legacy=legacy)
+    elif part == "key":
+        content = _fetch_private_key(session, reference)
+    else:
+        content = _fetch_public_part(session.client, reference, part)
+    if not to_standard_output:
+        write_file(Path(output or ""), content, private=part in _SECRET_PARTS)
+        session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
+    elif session.json:
+        print_json({"id": reference.id, part: content.decode()})
+    else:
+        print_or_save([content], STANDARD_STREAM)
+
+
+def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *, yes: bool) -> None:
+    if not folder.is_dir():
+        raise InvalidInput(f"{folder} is not a folder", "Create the folder, or add --part to write a single file.")
+    stem = re.sub(r"^[.-]|[^A-Za-z0-9._-]", "_", reference.name or reference.domain)
+    certificate_path = folder / f"{stem}.crt"
+    key_path = folder / f"{stem}.key"
+    files = {}
+    if _has_token_of_owner(session, reference):
+        # One response has both parts, so a renewal can't come between the certificate and its key.
+        record = session.token_client.get(reference.path, reference.query)
+        chain = "" if record["ca_issuer"].strip() in record["cert"] else record["ca_issuer"]
+        files[certificate_path] = f"{record['cert'].rstrip()}\n{chain}".encode()
+        if record.get("private_key"):
+            files[key_path] = record["private_key"].encode()
+    else:
+        files[certificate_path] = _fetch_public_part(session.client, reference, "fullchain")
+        print_note(f"The private key is not included. {_format_token_advice(reference)}")
+    _confirm_overwrite(files, yes=yes)
+    for path, content in files.items():
+        write_file(path, content, private=path == key_path)
+    names = list(map(str, files))
+    session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
+
+
+def _confirm_overwrite(paths: Iterable[Path], *, yes: bool) -> None:
+    existing = [str(path) for path in paths if path.is_file()]
+    if existing:
+        confirm(f"Overwrite {' and '.join(existing)}?", yes=yes)
+
+
+def _has_token_of_owner(session: Session, reference: CertificateRef) -> bool:
+    if not session.client.is_admin:
+        return True  # the server refuses the request if the token belongs to another owner
+    return bool(session.context.token) and session.token_client.get("/whoami")["owner"] == reference.owner
+
+
+def _require_token_of_owner(session: Session, reference: CertificateRef) -> ApiClient:
+    if not _has_token_of_owner(session, reference):
+        raise NoAccess("an admin API key never gets private keys", _format_token_advice(reference))
+    return session.token_client
+
+
+def _format_token_advice(reference: CertificateRef) -> str:
+    create = format_command("token", "create", "--owner", reference.owner, "--scope", "read", "--duration", "1h")
+    return f"Log in with an API token of '{reference.owner}', or set ACME_MANAGER_TOKEN. To get a token, run: {create}"
+
+
+def _fetch_public_part(client: ApiClient, reference: CertificateRef, part: str) -> bytes:
+    return client.request("GET", "/certificates/download", query={**reference.query, "part": part}).content
+
+
+def _fetch_private_key(session: Session, reference: CertificateRef) -> bytes:
+    key = _require_token_of_owner(session, reference).get(reference.path, reference.query).get("private_key")
+    if not key:
+        raise CliError(
+            f"the server has no private key for {reference.id}", "The key is on the host that created the CSR."
+        )
+    return str(key).encode()
+
+
+def _fetch_pkcs12(session: Session, reference: CertificateRef, password_file: str | None, *, legacy: bool) -> bytes:
+    client = _require_token_of_owner(session, reference)
+    password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
+    body = {**reference.body, "password": password, "legacy": legacy}
+    return client.request("POST", "/certificates/pkcs12", query={"owner": reference.owner}, body=body).content

@@ -1,0 +1,314 @@
+"""`acme-manager certificate request`, `update` and `renew`: the commands that wait for a CA."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
+from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.files import read_input_file
+from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
+from acme_manager.admin_cli.output import (
+    Colored,
+    Columns,
+    confirm,
+    is_terminal,
+    print_items,
+    print_json,
+    print_line,
+    print_note,
+    show_progress,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_time
+
+_PROGRESS_INTERVAL_SECONDS = 0.5
+_SETTING_FIELDS = (
+    *("domain", "san", "issuer", "name", "csr", "key_type", "reuse_key", "bundle", "days", "profile"),
+    *("renewal_days", "dns_challenge", "http_challenge", "labels"),
+)
+_CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")
+_CHECK_RESULTS = {True: Colored("ok", "green"), False: Colored("failed", "red"), None: Colored("unknown", "yellow")}
+
+_setting_options = combine_options(
+    click.option("--key-type", type=normalize_key_type, metavar="TYPE", help=f"One of {', '.join(KEY_TYPES)}."),
+    click.option(
+        "--csr",
+        type=click.Path(readable=False),
+        metavar="FILE",
+        help="Your own certificate signing request, with exactly these names. The server then has no private key.",
+    ),
+    click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'."),
+    click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'."),
+    click.option("--days", type=click.IntRange(min=1), metavar="N", help="The lifetime, if the CA offers a choice."),
+    click.option("--profile", metavar="PROFILE", help="One of the CA's certificate profiles."),
+    click.option("--renewal-days", metavar="N|MIN-MAX", help="Renew this many days before expiry."),
+    click.option("--reuse-key/--no-reuse-key", default=None, help="Keep the private key at renewals."),
+    click.option("--bundle/--no-bundle", default=None, help="Include the chain in the file that agents install."),
+    list_option("--label", "labels", metavar="KEY=VALUE", help="Labels for searches and bulk operations."),
+    click.option("--purpose", metavar="TEXT", help="Why you need the names, if another team must approve them."),
+)
+
+
+@command(
+    "request",
+    examples="""
+    acme-manager certificate request www.example.com example.com
+    # A wildcard, which needs DNS-01. Check the request first
+    acme-manager certificate request '*.example.com' example.com --name wildcard --dry-run
+    acme-manager certificate request '*.example.com' example.com --name wildcard
+    # A client certificate (mutual TLS) from the private CA; 'issuer list' shows the issuers
+    acme-manager certificate request payments-worker --issuer private-client
+    # As an administrator, for a team, with your own key
+    acme-manager certificate request shop.example.com --owner shop --csr shop.csr
+    # A name that another team protects
+    acme-manager certificate request api.pay.example.com --purpose 'New checkout'
+    """,
+)
+@click.argument("domains", nargs=-1, required=True, metavar="DOMAIN...")
+@click.option("--issuer", metavar="ISSUER", help="The CA. Required if you can use more than one.")
+@click.option("--owner", metavar="OWNER", help="The team or service that owns the certificate. For administrators.")
+@click.option("--name", metavar="NAME", help="An identifier that lets you change the issuer and domain later.")
+@_setting_options
+@click.option("--dry-run", is_flag=True, help="Check the names, DNS, CAA records and rate limits, and order nothing.")
+@click.pass_obj
+def request_certificate(
+    session: Session,
+    /,
+    domains: tuple[str, ...],
+    owner: str | None,
+    purpose: str | None,
+    dry_run: bool,
+    **settings: Any,
+) -> int:
+    """Request a server, wildcard or client certificate, and wait until it is issued.
+
+    The server generates the private key unless you give a CSR, and renews the certificate automatically. Get the files
+    with 'acme-manager certificate download'.
+
+    If another team protects a name, an approval request is sent, and the exit code is 5. The server issues the
+    certificate as soon as that team approves.
+    """
+    client = session.client if owner else session.token_client
+    if client.is_admin and not owner:
+        raise InvalidInput(
+            "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
+        )
+    body = {**_encode_names(domains), **_encode_settings(settings)}
+    _add_default_issuer_and_challenge(client, owner, body)
+    if dry_run:
+        return _check_request(session, client, owner, body)
+    query = {"owner": owner, "queue": True, "purpose": purpose}
+    reference = CertificateRef.from_json({**body, "owner": owner or ""})
+    with _follow_order(session, client, reference):
+        response = client.request("POST", "/certificate", query=query, body=body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    return _print_order_result(session, response, "Issued")
+
+
+@command(
+    "update",
+    examples="""
+    acme-manager certificate update www.example.com --domain www.example.com,example.com,shop.example.com
+    acme-manager certificate update www.example.com --key-type ec384 --revoke-old
+    acme-manager certificate update www.example.com --clear labels
+    """,
+)
+@certificate_argument
+@list_option("--domain", "domains", metavar="DOMAIN", help="The complete new list of names, the primary name first.")
+@click.option("--new-issuer", metavar="ISSUER", help="Order from another CA. Only for a certificate with a name.")
+@_setting_options
+@click.option("--clear", multiple=True, type=click.Choice(_CLEARABLE_SETTINGS), help="Reset a setting to its default.")
+@click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
+@yes_option
+@click.pass_obj
+def update_certificate(
+    session: Session, /, certificate: str, owner: str | None, issuer: str | None, purpose: str | None, **options: Any
+) -> int:
+    """Change the names or settings of a certificate.
+
+    Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
+    settings change.
+    """
+    client = session.client
+    reference = find_certificate(client, certificate, owner, issuer)
+    stored = client.get("/certificate/metadata", reference.query)
+    if not stored:
+        raise CliError(f"the certificate {reference.id} does not exist")
+    changes = _encode_settings({**options, "issuer": options["new_issuer"]})
+    if options["domains"]:
+        changes.update(_encode_names(options["domains"]))
+    cleared = {name.replace("-", "_") for name in options["clear"]}
+    if not changes and not cleared:
+        raise InvalidInput("no change was given", "Run 'acme-manager certificate update --help' to see the settings.")
+    if not reference.name and CertificateRef.from_json({**stored[0], **changes}) != reference:
+        raise InvalidInput(
+            f"{reference.id} has no name, so its issuer and primary domain can't change",
+            f"Keep {reference.domain} as the first domain, or request a new certificate.",
+        )
+    if "dns_challenge" in changes or "http_challenge" in changes:
+        cleared |= {"dns_challenge", "http_challenge"}
+    if "csr" in changes:
+        cleared |= {"key_type", "reuse_key"}
+    kept = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
+    if options["revoke_old"]:
+        confirm(f"Revoke the earlier versions of {reference.id}? This can't be undone.", yes=options["yes"])
+    with _follow_order(session, client, reference):
+        response = client.request(
+            "PUT",
+            "/certificate",
+            query={"owner": reference.owner, "queue": True, "purpose": purpose},
+            body={**kept, **changes, "revoke": options["revoke_old"]},
+            headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
+            timeout_seconds=ORDER_TIMEOUT_SECONDS,
+        )
+    return _print_order_result(session, response, "Updated")
+
+
+@command("renew", examples="acme-manager certificate renew www.example.com")
+@certificate_argument
+@click.pass_obj
+def renew_certificate(session: Session, /, **selection: Any) -> int:
+    """Renew a certificate now.
+
+    The old certificate stays valid. If the key has leaked, use 'replace-key' instead. To renew many certificates, use
+    'acme-manager operation renew'.
+    """
+    client = session.client
+    reference = find_certificate(client, **selection)
+    with _follow_order(session, client, reference):
+        response = client.request(
+            "POST",
+            "/certificate/renew",
+            query={"owner": reference.owner},
+            body=reference.body,
+            timeout_seconds=ORDER_TIMEOUT_SECONDS,
+        )
+    return _print_order_result(session, response, "Renewed")
+
+
+def _encode_names(domains: tuple[str, ...]) -> JsonObject:
+    primary, *others = (name.strip() for text in domains for name in text.split(","))
+    return {"domain": primary, "san": ",".join(others)}
+
+
+def _encode_settings(options: dict[str, Any]) -> JsonObject:
+    """Return the request fields for the settings that the command line has."""
+    fields = {name: value for name, value in omit_unset(options).items() if name in _SETTING_FIELDS}
+    if "labels" in fields:
+        fields["labels"] = ",".join(fields["labels"])
+    if "csr" in fields:
+        fields["csr"] = _read_csr(fields["csr"])
+    return fields
+
+
+def _read_csr(file_name: str) -> str:
+    """Return a CSR file in base64. A file with a private key is refused, so that the key never leaves this host."""
+    import base64
+
+    from cryptography import x509
+
+    content = read_input_file(file_name)
+    if b"PRIVATE KEY" in content:
+        raise InvalidInput(f"{file_name} contains a private key", "Nothing was sent. Give a file with only the CSR.")
+    try:
+        if b"-----BEGIN" in content:
+            x509.load_pem_x509_csr(content)
+        else:
+            x509.load_der_x509_csr(content)
+    except (ValueError, x509.InvalidVersion):
+        raise InvalidInput(f"{file_name} is not a certificate signing request in PEM or DER format") from None
+    return base64.b64encode(content).decode()
+
+
+def _add_default_issuer_and_challenge(client: ApiClient, owner: str | None, body: JsonObject) -> None:
+    """Choose the only issuer, and for a wildcard at an issuer that uses HTTP-01, the only DNS provider."""
+    needs_dns = "*" in body["domain"] + body["san"] and not body.keys() & {"dns_challenge", "http_challenge"}
+    if "issuer" in body and not needs_dns:
+        return
+    options = client.get("/certificates/options", {"owner": owner})
+    issuers = {issuer["name"]: issuer for issuer in options["issuers"]}
+    if "issuer" not in body:
+        if len(issuers) != 1:
+            lines = [f"--issuer {name}: {issuer['description']}" for name, issuer in issuers.items()]
+            advice = "\n  ".join(["Add one of these options:", *lines])
+            raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
+        (body["issuer"],) = issuers
+    uses_http = issuers.get(body["issuer"], {}).get("challenge") in options["http_challenges"]
+    providers = options["dns_credentials"] or options["dns_providers"]
+    if needs_dns and uses_http and len(providers) == 1:
+        body["dns_challenge"] = providers[0]
+        print_note(f"A wildcard needs DNS-01: using --dns-challenge {providers[0]}.")
+
+
+def _check_request(session: Session, client: ApiClient, owner: str | None, body: JsonObject) -> int:
+    with show_progress("Checking the request"):
+        report = client.request("POST", "/certificate/check", query={"owner": owner}, body=body).json()
+    if session.json:
+        print_json(report)
+    else:
+        columns: Columns = {
+            "Check": "check",
+            "Result": lambda finding: _CHECK_RESULTS[finding["ok"]],
+            "Detail": "detail",
+        }
+        print_items(report["findings"], columns)
+        for finding in report["findings"]:
+            if finding.get("remedy"):
+                print_line(f"Fix for {finding['check']}: {finding['remedy']}")
+            if finding.get("record"):
+                print_line(f"  {finding['record']}")
+        print_line("No check failed. Nothing was ordered." if report["ok"] else "The request would fail.")
+    return ExitCode.SUCCESS if report["ok"] else ExitCode.NEEDS_ATTENTION
+
+
+@contextmanager
+def _follow_order(session: Session, client: ApiClient, reference: CertificateRef) -> Iterator[None]:
+    """Show the steps of a certificate's order on a terminal, while the block waits for the response."""
+    if not is_terminal(sys.stderr):
+        yield
+        return
+    description = f"Ordering {reference.name or reference.domain}"
+    finished = threading.Event()
+    observer = session.create_client(client.context)
+
+    def observe() -> None:
+        while not finished.wait(_PROGRESS_INTERVAL_SECONDS):
+            with suppress(CliError):  # the order has not started, or the token can't read
+                attempts = observer.get("/certificate/attempts", reference.query)
+                if attempts and attempts[0]["outcome"] == "running" and attempts[0]["steps"]:
+                    update(f"{description}: {attempts[0]['steps'][-1]['step']}", 0, 0)
+
+    with show_progress(description) as update:
+        threading.Thread(target=observe, daemon=True).start()
+        try:
+            yield
+        finally:
+            finished.set()
+
+
+def _print_order_result(session: Session, response: Response, verb: str) -> int:
+    record = response.json()
+    if response.status == 202:
+        approvals = format_command("approval", "approve", *record["approval_ids"])
+        session.print_result(
+            record,
+            f"Pending approval: another team protects a name of {record['certificate']['id']}.\n"
+            f"The certificate is issued automatically once that team or an administrator runs: {approvals}",
+        )
+        return ExitCode.APPROVAL_PENDING
+    record.pop("private_key", None)  # only `download` outputs keys, so that none ends up in the log of a CI job
+    certificate_id = CertificateRef.from_json(record).id
+    session.print_result(
+        {"id": certificate_id, **record}, f"{verb} {certificate_id}, valid until {format_time(record['expires'])}."
+    )
+    if "lifetime_notice" in record:
+        print_note(record["lifetime_notice"])
+    return ExitCode.SUCCESS

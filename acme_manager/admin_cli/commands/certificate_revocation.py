@@ -1,0 +1,181 @@
+"""`acme-manager certificate replace-key`, `revoke`, `delete` and `restore`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
+from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.commands.certificate_lookup import (
+    CertificateRef,
+    certificate_argument,
+    find_certificate,
+    parse_certificate_id,
+)
+from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
+from acme_manager.admin_cli.output import confirm, print_note, show_progress
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.waiting import poll
+
+_NEXT_STEP_BY_KEY_SOURCE = {
+    "server": "The server generates the new key.",
+    "host": "The host's agent generates the new key. Without an agent, run 'acme-manager certificate update --csr'.",
+    "acme_client": "The ACME client has to renew with a new key.",
+}
+
+
+@command(
+    "replace-key",
+    examples="""
+    acme-manager certificate replace-key www.example.com
+    # If a token has leaked together with the key
+    acme-manager certificate replace-key www.example.com --revoke-token 6f1c0a52-7d3e-4b8a-9c41-2e5d8f7a1b30
+    """,
+)
+@certificate_argument
+@reason_option(default="keyCompromise")
+@list_option("--revoke-token", "token_ids", metavar="ID", help="First revoke this token. For administrators.")
+@no_wait_option
+@yes_option
+@click.pass_obj
+def replace_key(
+    session: Session, /, reason: str, token_ids: list[str], no_wait: bool, yes: bool, **selection: Any
+) -> None:
+    """Replace a leaked private key, and revoke the old certificate.
+
+    The server first issues a certificate with a new key, so the service keeps running. Agents install the new
+    certificate. Files that you have downloaded must be downloaded again.
+    """
+    client = session.client
+    reference = find_certificate(client, **selection)
+    confirm(f"Replace the key of {reference.id}, and revoke the old certificate? This can't be undone.", yes=yes)
+    earlier_attempts = client.get("/certificate/attempts", reference.query)
+    result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
+    for token in result.get("readers", ()):
+        print_note(f"The token {token['id']} ({token['purpose'] or token['owner']}) can read the new key.")
+    if no_wait or result["key_generated_by"] != "server":
+        session.print_result(
+            result,
+            f"Started to replace the key of {reference.id}. {_NEXT_STEP_BY_KEY_SOURCE[result['key_generated_by']]}\n"
+            "The old certificate stays valid until the new certificate is issued.",
+        )
+        return
+    serial = _wait_for_key_replacement(session, reference, result["old_serial"], earlier_attempts)
+    session.print_result(
+        {**result, "new_serial": serial},
+        f"Replaced the key of {reference.id}, and revoked the old certificate {result['old_serial']}.",
+    )
+
+
+def _wait_for_key_replacement(
+    session: Session, reference: CertificateRef, old_serial: str, earlier_attempts: list[JsonObject]
+) -> str:
+    """Return the new serial number once the old one is revoked. Polls the certificate, which a token can read too."""
+    known_attempts = {attempt["began"] for attempt in earlier_attempts}
+    reason = "the timeout has passed"
+    with show_progress(f"Replacing the key of {reference.id}"):
+        for _ in poll(session.timeout_seconds or ORDER_TIMEOUT_SECONDS):
+            details = session.client.get("/certificates/details", reference.query)
+            old_versions = [version for version in details["versions"] if version.get("serial") == old_serial]
+            is_revoked = not details["storage_error"] and not any(version.get("valid") for version in old_versions)
+            if details["serial"] != old_serial and is_revoked:
+                return str(details["serial"])
+            errors = [attempt.get("error") for attempt in details["attempts"] if attempt["began"] not in known_attempts]
+            errors += [version.get("unrevoked") for version in old_versions]
+            if any(errors):
+                reason = next(filter(None, errors))
+                break
+    raise CliError(
+        f"the old certificate of {reference.id} is still valid: {reason}",
+        f"The server keeps trying. To see the state, run: {format_command('certificate', 'show', reference.id)}",
+        exit_code=ExitCode.NEEDS_ATTENTION,
+    )
+
+
+@command(
+    "revoke",
+    examples="""
+    acme-manager certificate revoke old.example.com --reason cessationOfOperation
+    acme-manager certificate revoke www.example.com --earlier-versions
+    """,
+)
+@certificate_argument
+@reason_option()
+@click.option("--earlier-versions", is_flag=True, help="Revoke only the replaced versions, and keep the certificate.")
+@yes_option
+@click.pass_obj
+def revoke_certificate(
+    session: Session, /, reason: str | None, earlier_versions: bool, yes: bool, **selection: Any
+) -> None:
+    """Revoke a certificate at its CA, and delete it.
+
+    If the key has leaked and the service must keep running, use 'replace-key' instead. An agent with a valid token
+    requests a new certificate: to prevent that, use 'acme-manager host lock-out'. To revoke a certificate that is
+    already deleted, give its ID.
+    """
+    if earlier_versions and reason:
+        raise InvalidInput("--earlier-versions takes no --reason", "For a leaked key, use 'replace-key'.")
+    client = session.client
+    reference = find_certificate(client, **selection)
+    if earlier_versions:
+        confirm(f"Revoke the earlier versions of {reference.id}? This can't be undone.", yes=yes)
+        client.request(
+            "POST",
+            "/certificate/revoke-earlier",
+            query={"owner": reference.owner},
+            body=reference.body,
+            timeout_seconds=ORDER_TIMEOUT_SECONDS,
+        )
+        session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.id}.")
+        return
+    confirm(f"Revoke and delete {reference.id}? This can't be undone.", yes=yes)
+    query = {**reference.query, "revoke": True, "reason": reason}
+    response = client.request("DELETE", reference.path, query=query, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    still_valid = response.headers.get("still-valid", "")
+    session.print_result({"id": reference.id, "still_valid": still_valid}, f"Revoked and deleted {reference.id}.")
+    if still_valid:
+        print_note(f"Warning: {still_valid}.", "yellow")
+
+
+@command("delete", examples="acme-manager certificate delete old.example.com")
+@certificate_argument
+@yes_option
+@click.pass_obj
+def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None:
+    """Delete a certificate, so that it is no longer renewed. The certificate is not revoked."""
+    reference = find_certificate(session.client, **selection)
+    confirm(f"Delete {reference.id}, and stop renewing it?", yes=yes)
+    response = session.client.request("DELETE", reference.path, query=reference.query)
+    session.print_result(
+        {"id": reference.id, "still_valid": response.headers.get("still-valid", "")},
+        f"Deleted {reference.id}. To undo this, run: {format_command('certificate', 'restore', reference.id)}",
+    )
+
+
+@command(
+    "restore",
+    examples="""
+    # The column OBJECT has the ID
+    acme-manager audit list --action certificate.delete
+    acme-manager certificate restore web/letsencrypt/www.example.com
+    """,
+)
+@click.argument("certificate_id", metavar="ID")
+@click.pass_obj
+def restore_certificate(session: Session, certificate_id: str) -> None:
+    """Restore a deleted certificate with its private key.
+
+    ID is OWNER/ISSUER/DOMAIN or OWNER/NAME. A revoked certificate can't be restored.
+    """
+    reference = parse_certificate_id(certificate_id)
+    if reference is None:
+        search = format_command("audit", "list", "--action", "certificate.delete", certificate_id)
+        raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", f"To find the ID, run: {search}")
+    query = {"owner": reference.owner}
+    record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()
+    record.pop("private_key", None)
+    session.print_result({"id": reference.id, **record}, f"Restored {reference.id}.")

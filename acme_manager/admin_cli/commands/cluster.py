@@ -1,0 +1,114 @@
+"""`acme-manager cluster`: the nodes and their storage."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.status import describe_cluster_health
+from acme_manager.admin_cli.output import (
+    Colored,
+    confirm,
+    print_fields,
+    print_json,
+    print_note,
+    print_section,
+    show_progress,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_time_with_distance
+
+_STORAGE_SCAN_TIMEOUT_SECONDS = 300.0
+_NODE_COLUMNS = {
+    "Node": "name",
+    "State": "state",
+    "Voter": "voter",
+    "Leader": "leader",
+    "Version": "version",
+    "URL": "url",
+}
+
+group = Group(
+    "cluster",
+    help="Show the cluster's nodes, and maintain the cluster and its storage.",
+    examples="""
+    acme-manager cluster show
+    acme-manager cluster remove-node node3
+    """,
+)
+
+
+@group.command("show", examples="acme-manager cluster show")
+@click.pass_obj
+def show_cluster(session: Session) -> None:
+    """Show all nodes, as the node that responds sees them."""
+    cluster = session.client.get("/cluster")
+    if session.json:
+        print_json(cluster)
+        return
+    failed_checks = {part: error for part, error in cluster["checks"].items() if error not in {"", "ok"}}
+    print_fields(
+        [
+            ("Cluster", describe_cluster_health(cluster)),
+            ("Responding node", cluster["node"]),
+            ("Leader since", format_time_with_distance(cluster["leader_since"])),
+            ("Configuration", Colored("differs between nodes" if cluster["configurations_differ"] else None, "yellow")),
+            *((part, Colored(error, "red")) for part, error in failed_checks.items()),
+        ]
+    )
+    print_section("Nodes", cluster["nodes"], _NODE_COLUMNS)
+
+
+@group.command("remove-node", examples="acme-manager cluster remove-node node3")
+@click.argument("name", metavar="NODE")
+@yes_option
+@click.pass_obj
+def remove_node(session: Session, name: str, yes: bool) -> None:
+    """Remove a stopped node that will not come back, so that it no longer counts as a voter."""
+    confirm(f"Remove the node {name} from the cluster?", yes=yes)
+    session.admin_client.delete(build_path("cluster", "nodes", name))
+    session.print_result({"name": name}, f"Removed the node {name}.")
+
+
+@group.command("resync", examples="acme-manager cluster resync")
+@click.pass_obj
+def resync(session: Session) -> None:
+    """Make the nodes reread storage, after a manual change in Vault or OpenBao."""
+    with show_progress("Reading storage"):
+        result = session.admin_client.post("/operations/resync", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS)
+    lines = [
+        f"Read {format_count(result[f'{noun}s'], noun)}: {result[f'{noun}s_changed']['count']} changed, "
+        f"{result[f'{noun}s_gone']['count']} gone."
+        for noun in ("certificate", "token")
+    ]
+    session.print_result(result, "\n".join(lines))
+
+
+@group.command("accept-storage", examples="acme-manager cluster accept-storage")
+@yes_option
+@click.pass_obj
+def accept_storage(session: Session, yes: bool) -> None:
+    """Make the cluster use the storage of the responding node, after an intended change of storage."""
+    confirm("Accept this node's storage? The cluster loses every certificate and token that is not there.", yes=yes)
+    result = session.admin_client.post("/operations/accept-storage", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS)
+    session.print_result(result, "The cluster now uses this node's storage.")
+
+
+@group.command("preview-cleanup", examples="acme-manager cluster preview-cleanup")
+@click.pass_obj
+def preview_cleanup(session: Session) -> None:
+    """Show which old certificate versions the storage cleanup would revoke or destroy."""
+    with show_progress("Reading storage"):
+        response = session.admin_client.request(
+            "GET", "/operations/cleanup", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS
+        )
+    preview = response.json()
+    if session.json:
+        print_json(preview)
+        return
+    print_fields([("Cleanup enabled", preview["enabled"]), ("Versions", preview["totals"])])
+    columns = {"Action": "action", "Secret": "secret", "Version": "version", "Reason": "reason"}
+    print_section("Actions", preview["actions"], columns)
+    if not preview["complete"]:
+        print_note("The list of actions is truncated. The totals are complete.")

@@ -1,0 +1,148 @@
+"""`acme-manager discovery`: certificates from any issuer that were found on hosts or imported."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import build_path
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
+from acme_manager.admin_cli.options import csv_option, limit_option, normalize_key_type, search_argument
+from acme_manager.admin_cli.output import (
+    Columns,
+    color_by_severity,
+    print_fields,
+    print_json,
+    print_or_save,
+    print_section,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_relative_time, format_time, format_time_with_distance
+
+_COLUMNS: Columns = {
+    "ID": "id",
+    "Names": "names",
+    "Key": "key_type",
+    "Expires": lambda entry: format_relative_time(entry["not_after"]),
+    "Status": lambda entry: color_by_severity(entry["status"], entry["severity"]),
+}
+_LOCATION_COLUMNS: Columns = {
+    "Location": lambda location: location["endpoint"] or location["file"],
+    "Program": "program",
+    "Source": "source",
+    "Owner": "owner",
+    "Last seen": lambda location: format_relative_time(location["last_seen_at"]),
+}
+
+group = Group(
+    "discovery",
+    help="""List and import discovered certificates, which this server may not manage.
+
+    To take over a discovered certificate, request a certificate with its names. If an ID starts with '-', put '--'
+    before the ID.
+    """,
+    examples="""
+    acme-manager discovery list --status unmanaged
+    acme-manager discovery import scan.xml
+    """,
+)
+_id_argument = click.argument("entry_id", metavar="ID")
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager discovery list --key-type rsa2048
+    acme-manager discovery list --csv > discovered.csv
+    """,
+)
+@search_argument
+@click.option(
+    "--status",
+    type=click.Choice(["unmanaged", "ignored", "managed", "replaced", "outdated"]),
+    help="Only certificates with this status.",
+)
+@click.option("--key-type", type=normalize_key_type, metavar="TYPE", help="Only this key type, such as rsa2048.")
+@click.option("--weakness", type=click.Choice(["short_rsa", "long_life"]), help="Only weak keys, or long lifetimes.")
+@limit_option
+@csv_option
+@click.pass_obj
+def list_entries(session: Session, /, words: tuple[str, ...], limit: int | None, as_csv: bool, **filters: Any) -> None:
+    """List discovered certificates."""
+    query = {**filters, "q": " ".join(words)}
+    if as_csv:
+        print_or_save(session.client.stream("/discovery", {**query, "limit": limit, "format": "csv"}), STANDARD_STREAM)
+        return
+    entries = session.client.get_all("/discovery", query, limit=limit)
+    session.print_list(entries, _COLUMNS, empty="No discovered certificates.")
+
+
+@group.command("show", examples="acme-manager discovery show kX3v9QpL2mZa")
+@_id_argument
+@click.pass_obj
+def show_entry(session: Session, entry_id: str) -> None:
+    """Show a discovered certificate, and where it was found."""
+    entry = session.client.get(build_path("discovery", entry_id))
+    if session.json:
+        print_json(entry)
+        return
+    ignored = entry["ignored"]
+    print_fields(
+        [
+            ("Names", entry["names"]),
+            ("Status", color_by_severity(entry["status"], entry["severity"])),
+            ("Managed as", entry["managed_certificate"] and entry["managed_certificate"]["id"]),
+            ("Ignored", ignored and f"by {ignored['by']} until {format_time(ignored['until'])}: {ignored['reason']}"),
+            ("Issuer", entry["issuer"]),
+            ("Serial", entry["serial"]),
+            ("Key", entry["key_type"]),
+            ("Weaknesses", entry["weaknesses"]),
+            ("Issued", format_time_with_distance(entry["not_before"])),
+            ("Expires", format_time_with_distance(entry["not_after"])),
+        ]
+    )
+    print_section("Locations", entry["locations"], _LOCATION_COLUMNS)
+
+
+@group.command("ignore", examples="acme-manager discovery ignore kX3v9QpL2mZa --reason 'Renewed by the vendor'")
+@_id_argument
+@click.option("--reason", required=True, metavar="TEXT", help="Why the certificate needs no attention.")
+@click.option("--until", metavar="DATE", help="When alerts resume, such as 2027-12-31. The default is in one year.")
+@click.pass_obj
+def ignore_entry(session: Session, entry_id: str, reason: str, until: str | None) -> None:
+    """Stop alerts about a discovered certificate."""
+    entry = session.client.post(build_path("discovery", entry_id, "ignore"), {"reason": reason, "until": until or ""})
+    session.print_result(entry, f"Ignoring {', '.join(entry['names'])} until {format_time(entry['ignored']['until'])}.")
+
+
+@group.command(
+    "import",
+    examples="""
+    acme-manager discovery import printer.pem
+    nmap -p 443 --script ssl-cert -oX - 192.0.2.0/24 | acme-manager discovery import -
+    """,
+)
+@click.argument("file_name", type=click.Path(readable=False), metavar="FILE")
+@click.pass_obj
+def import_file(session: Session, file_name: str) -> None:
+    """Import certificates from a PEM, DER or PKCS#7 file, or from an nmap scan (XML).
+
+    For folders, PKCS#12 files and files with private keys, use 'acme-manager-client report'.
+    """
+    content = read_input_file(file_name)
+    if b"PRIVATE KEY" in content or (content.startswith(b"\x30") and not _is_der_certificate_file(content)):
+        raise InvalidInput(
+            f"{file_name} may contain a private key", "Nothing was sent. Give a file that has only certificates."
+        )
+    result = session.client.post("/discovery/import", {"base64": base64.b64encode(content).decode()})
+    session.print_result(result, f"Imported {format_count(result['certificates'], 'certificate')}.")
+
+
+def _is_der_certificate_file(content: bytes) -> bool:
+    """Return whether a DER sequence is a certificate or PKCS#7. Keys and PKCS#12 start with a version number."""
+    length_bytes = content[1] - 0x80 if len(content) > 1 and content[1] > 0x80 else 0
+    return content[2 + length_bytes :].startswith((b"\x30", b"\x06"))  # a sequence, or an object identifier

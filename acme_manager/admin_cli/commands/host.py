@@ -1,0 +1,240 @@
+"""`acme-manager host`: hosts that run the agent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.certificate import DEPLOYMENT_COLUMNS
+from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
+from acme_manager.admin_cli.output import (
+    Columns,
+    color_by_severity,
+    confirm,
+    print_fields,
+    print_json,
+    print_note,
+    print_section,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import (
+    format_command,
+    format_count,
+    format_relative_time,
+    format_time,
+    format_time_with_distance,
+)
+
+_COLUMNS: Columns = {
+    "Host": "name",
+    "Owner": "owner",
+    "Status": lambda host: color_by_severity(host["status"], host["severity"]),
+    "Certificates": lambda host: len(host["deployments"]),
+    "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
+    "Reported": lambda host: format_relative_time(host["reported_at"]),
+}
+
+group = Group(
+    "host",
+    help="Add hosts, and see which certificates they serve.",
+    examples="""
+    acme-manager host list
+    acme-manager host show web-3
+    acme-manager host add www.example.com
+    """,
+)
+_host_argument = combine_options(
+    click.argument("name", metavar="HOST"),
+    click.option("--owner", metavar="OWNER", help="The owner, if several owners have a host with this name."),
+)
+
+
+def _find_host(client: ApiClient, name: str, owner: str | None) -> JsonObject:
+    """Return the only host with this name. Raises CliError."""
+    hosts = [host for host in client.get_all("/hosts", {"q": name, "owner": owner}) if host["name"] == name]
+    if not hosts:
+        raise CliError(f"there is no host '{name}'", "Run 'acme-manager host list' to see the hosts.")
+    if len(hosts) > 1:
+        owners = ", ".join(host["owner"] for host in hosts)
+        raise InvalidInput(f"several owners have a host '{name}'", f"Add --owner with one of: {owners}.")
+    return hosts[0]
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager host list
+    acme-manager host list offline --owner shop
+    """,
+)
+@search_argument
+@click.option("--owner", metavar="OWNER", help="Only hosts of this owner.")
+@click.option("--unreported", is_flag=True, help="List enrolled hosts that have never reported. For administrators.")
+@limit_option
+@click.pass_obj
+def list_hosts(
+    session: Session, words: tuple[str, ...], owner: str | None, unreported: bool, limit: int | None
+) -> None:
+    """List hosts, most urgent first."""
+    if unreported:
+        hosts = [
+            host
+            for host in session.admin_client.get_all("/hosts/unreported")
+            if owner in {None, host["owner"]} and all(word in host["name"] for word in words)
+        ]
+        columns = {"Host": "name", "Owner": "owner", "Token": "token_id"}
+        session.print_list(hosts[:limit], columns, empty="No enrolled host is missing.")
+        return
+    hosts = session.client.get_all("/hosts", {"q": " ".join(words), "owner": owner}, limit=limit)
+    session.print_list(hosts, _COLUMNS, empty="No hosts. To add one, run 'acme-manager host add CERTIFICATE'.")
+
+
+@group.command("show", examples="acme-manager host show web-3")
+@_host_argument
+@click.pass_obj
+def show_host(session: Session, name: str, owner: str | None) -> None:
+    """Show a host, the certificates that it serves, and how to fix its problems."""
+    host = _find_host(session.client, name, owner)
+    if session.json:
+        print_json(host)
+        return
+    print_fields(
+        [
+            ("Host", host["name"]),
+            ("Owner", host["owner"]),
+            ("Status", color_by_severity(host["status"], host["severity"])),
+            ("Fix", host["remedy"]),
+            ("Agent", host["agent_version"]),
+            ("Reported", format_time_with_distance(host["reported_at"])),
+            ("Tokens", host["token_ids"]),
+            *(("Manual step", step) for step in host["manual_steps"]),
+        ]
+    )
+    certificate_column = {"Certificate": lambda deployment: deployment["certificate"]["id"]}
+    print_section("Certificates", host["deployments"], {**certificate_column, **DEPLOYMENT_COLUMNS})
+    print_section(
+        "Unmanaged certificates",
+        host["unmanaged_certificates"],
+        {"Names": "names", "Service": "service", "Expires": lambda found: format_relative_time(found["not_after"])},
+    )
+    print_section("CRLs", host["crls"], {"Issuer": "issuer", "Expires": lambda crl: format_time(crl["expires_at"])})
+
+
+@group.command(
+    "add",
+    examples="""
+    acme-manager host add www.example.com
+    acme-manager host add www.example.com --unattended | ssh root@web-3 sh
+    """,
+)
+@certificate_argument
+@click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
+@click.pass_obj
+def add_host(session: Session, /, unattended: bool, **selection: Any) -> None:
+    """Print the install command that sets up the agent and a certificate on a new host.
+
+    The command contains an enrollment token, which works once. The server must have generated the certificate's key.
+    """
+    client = session.admin_client
+    reference = find_certificate(client, **selection)
+    enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=reference.body).json()
+    print_note(f"Run this command on the host. It works once, until {format_time(enrollment['expires_at'])}:")
+    session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
+
+
+@group.command("redeploy", examples="acme-manager host redeploy web-3")
+@_host_argument
+@click.pass_obj
+def redeploy_host(session: Session, name: str, owner: str | None) -> None:
+    """Make a host's agent install its certificates and reload its services again."""
+    host = _find_host(session.client, name, owner)
+    session.client.post(build_path("hosts", host["owner"], name, "redeploy"))
+    session.print_result({"owner": host["owner"], "name": name}, f"Asked the agent on {name} to deploy again.")
+
+
+@group.command("upgrade", examples="acme-manager host upgrade")
+@click.pass_obj
+def print_upgrade_command(session: Session) -> None:
+    """Print the command that upgrades the agent on a host."""
+    upgrade = session.client.get("/hosts/upgrade")
+    if not upgrade["command"]:
+        raise CliError(
+            "the server offers no agent packages", "Install the package acme-manager-client-packages on all nodes."
+        )
+    print_note(f"Run this command on each host to install version {upgrade['version']}:")
+    session.print_result(upgrade, upgrade["command"])
+
+
+@group.command("remove", examples="acme-manager host remove web-3 --revoke-tokens")
+@_host_argument
+@click.option("--revoke-tokens", is_flag=True, help="Also revoke the token that the host got at its enrollment.")
+@yes_option
+@click.pass_obj
+def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
+    """Remove a host that no longer exists. Its certificates stay."""
+    client = session.admin_client if revoke_tokens else session.client
+    host = _find_host(client, name, owner)
+    consequence = ", and revoke its tokens" if revoke_tokens else ""
+    confirm(f"Remove the host {name} of '{host['owner']}'{consequence}?", yes=yes)
+    client.delete(build_path("hosts", host["owner"], name), {"revoke_tokens": revoke_tokens})
+    session.print_result({"owner": host["owner"], "name": name}, f"Removed the host {name}.")
+
+
+@group.command("prune", examples="acme-manager host prune")
+@yes_option
+@click.pass_obj
+def prune_hosts(session: Session, yes: bool) -> None:
+    """Remove all offline hosts from the list. A host reappears with its next report."""
+    confirm("Remove all offline hosts from the list?", yes=yes)
+    result = session.client.post("/hosts/dismiss-offline")
+    session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}.")
+
+
+@group.command(
+    "lock-out",
+    examples="""
+    acme-manager host lock-out worker-1 --dry-run
+    acme-manager host lock-out worker-1
+    """,
+)
+@_host_argument
+@reason_option(default="keyCompromise")
+@click.option("--revoke-shared-tokens", is_flag=True, help="Also revoke tokens that other hosts use.")
+@click.option("--dry-run", is_flag=True, help="Show what would be revoked, and change nothing.")
+@yes_option
+@click.pass_obj
+def lock_out_host(session: Session, /, name: str, owner: str | None, dry_run: bool, yes: bool, **options: Any) -> None:
+    """Lock out a compromised host: revoke its tokens and its certificates."""
+    client = session.admin_client
+    body = {"owner": _find_host(client, name, owner)["owner"], "host": name, **options}
+    plan = client.post("/hosts/lock-out", {**body, "preview": True})
+    if dry_run:
+        session.print_result(plan, f"{_describe_lock_out(plan)}\nNothing was changed.")
+        return
+    print_note(_describe_lock_out(plan))
+    if any(token["shared_with"] for token in plan["tokens"]) and not options["revoke_shared_tokens"]:
+        raise InvalidInput(
+            f"other hosts share a token with {name}, and would lose access too",
+            "Nothing was changed. Add --revoke-shared-tokens, and then give the other hosts a new token.",
+        )
+    confirm(f"Lock out {name}? This can't be undone.", yes=yes)
+    result = client.post("/hosts/lock-out", body)
+    lines = [f"Revoked {format_count(len(result['tokens']), 'token')} of {name}."]
+    lines += [
+        f"To follow the revocation of its certificates, run: {format_command('operation', 'wait', operation_id)}"
+        for operation_id in result["operations"]
+    ]
+    session.print_result(result, "\n".join(lines))
+
+
+def _describe_lock_out(plan: JsonObject) -> str:
+    steps = [(f"Revoke the token {token['id']}", token["shared_with"]) for token in plan["tokens"]]
+    for certificate in plan["certificates"]:
+        action = "Replace the key of" if certificate["action"] == "replace" else "Revoke and delete"
+        steps.append((f"{action} {certificate['key']}", certificate["shared_with"]))
+    return "\n".join(f"{step}, which {', '.join(hosts)} also use" if hosts else step for step, hosts in steps)

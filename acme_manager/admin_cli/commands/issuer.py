@@ -1,0 +1,202 @@
+"""`acme-manager issuer`: the configured CAs, and the administration of a private CA."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.files import read_text_file
+from acme_manager.admin_cli.options import limit_option, output_option, search_argument
+from acme_manager.admin_cli.output import (
+    Colored,
+    Columns,
+    confirm,
+    print_fields,
+    print_json,
+    print_or_save,
+    print_section,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
+
+_ROOT_COLUMNS: Columns = {
+    "Fingerprint": "fingerprint",
+    "Subject": "subject",
+    "Expires": lambda root: format_time(root["not_after"]),
+    "Signs": "signs",
+    "Retired": "retired",
+}
+
+group = Group(
+    "issuer",
+    help="List the configured CAs, and manage a private CA. Issuers are defined in the server's config.yml.",
+    examples="""
+    acme-manager issuer list
+    acme-manager issuer download private-client -o CA.pem
+    """,
+)
+_issuer_argument = click.argument("name", metavar="ISSUER")
+
+
+def _describe_health(issuer: JsonObject) -> Colored:
+    health = issuer.get("health")
+    if health is None:
+        return Colored("not checked yet", None)
+    if not health["ok"]:
+        return Colored("failing", "red")
+    return Colored("warning", "yellow") if health.get("warning") or issuer["paused"] else Colored("healthy", "green")
+
+
+def _describe_type(issuer: JsonObject) -> str:
+    return "ACME" if issuer["ca_dir_url"].startswith("http") else "private CA"
+
+
+@group.command("list", examples="acme-manager issuer list")
+@click.pass_obj
+def list_issuers(session: Session) -> None:
+    """List the issuers with their health."""
+    columns: Columns = {"Issuer": "name", "Type": _describe_type, "Health": _describe_health, "CA": "ca_dir_url"}
+    session.print_list(session.client.get("/issuers"), columns, empty="No issuers.")
+
+
+@group.command("show", examples="acme-manager issuer show letsencrypt")
+@_issuer_argument
+@click.pass_obj
+def show_issuer(session: Session, name: str) -> None:
+    """Show an issuer with its errors and the remaining capacity of its rate limits."""
+    issuer = next((issuer for issuer in session.client.get("/issuers") if issuer["name"] == name), None)
+    if issuer is None:
+        raise CliError(f"there is no issuer '{name}'", "Run 'acme-manager issuer list' to see the issuers.")
+    if session.json:
+        print_json(issuer)
+        return
+    print_fields(
+        [
+            ("Issuer", name),
+            ("Type", _describe_type(issuer)),
+            ("CA", issuer["ca_dir_url"]),
+            ("Account", issuer.get("account")),
+            ("Health", _describe_health(issuer)),
+            ("Error", issuer.get("health", {}).get("error")),
+            ("Warning", issuer.get("health", {}).get("warning")),
+            ("Restricted", issuer.get("restricted", False)),
+            ("Fallback", issuer.get("fallback")),
+        ]
+    )
+    print_section("Rate limits", issuer["budget"], {"Limit": "limit", "For": "about", "Left": "left", "Of": "count"})
+    print_section("Paused", issuer["paused"], {"For": "about", "Until": lambda pause: format_time(pause["until"])})
+
+
+@group.command("rate-limits", examples="acme-manager issuer rate-limits example.com")
+@search_argument
+@limit_option
+@click.pass_obj
+def list_rate_limits(session: Session, words: tuple[str, ...], limit: int | None) -> None:
+    """List the usage of this server's own order rate limit, by certificate."""
+    columns: Columns = {
+        "Certificate": lambda usage: usage["certificate"]["id"],
+        "Orders": lambda usage: f"{usage['orders']}/{usage['max_orders']}",
+        "Resets": lambda usage: format_relative_time(usage["window_end"]),
+    }
+    usages = session.client.get_all("/rate-limits", {"q": " ".join(words)}, limit=limit)
+    session.print_list(usages, columns, empty="No orders count against the rate limit.")
+
+
+@group.command(
+    "download",
+    examples="""
+    acme-manager issuer download private-client -o CA.pem
+    acme-manager issuer download private-client --crl -o CA.crl
+    """,
+)
+@_issuer_argument
+@click.option("--crl", is_flag=True, help="Get the certificate revocation lists instead of the roots.")
+@output_option
+@click.pass_obj
+def download_trust(session: Session, name: str, crl: bool, output: str) -> None:
+    """Download the root certificates or the CRLs of a private CA, in PEM."""
+    bundle = session.client.get(build_path("issuers", name, "trust"))
+    if session.json and output == "-":
+        print_json(bundle)
+    else:
+        print_or_save([bundle["revoked" if crl else "roots"].encode()], output)
+
+
+@group.command(
+    "revoke",
+    examples="""
+    acme-manager issuer revoke private-client --file contractor.crt
+    acme-manager issuer revoke private-client --serial 3b:9f:0c:6e
+    """,
+)
+@_issuer_argument
+@click.option("--file", "file_name", type=click.Path(readable=False), metavar="FILE", help="The certificate, in PEM.")
+@click.option("--serial", metavar="HEX", help="The certificate's serial number.")
+@click.option("--force", is_flag=True, help="Revoke a serial number that neither the server nor the CA knows.")
+@yes_option
+@click.pass_obj
+def revoke(session: Session, name: str, file_name: str | None, serial: str | None, force: bool, yes: bool) -> None:
+    """Revoke any certificate of a private CA, even if the server has no record of it."""
+    if bool(file_name) == bool(serial):
+        raise InvalidInput("give either --file or --serial")
+    body = {"certificate": _read_pem_blocks(file_name, "CERTIFICATE")[0]} if file_name else {"serial": serial}
+    confirm(f"Revoke the certificate {file_name or serial} of {name}? This can't be undone.", yes=yes)
+    result = session.admin_client.post(build_path("issuers", name, "revocations"), {**body, "force": force})
+    verb = "Already revoked:" if result["already_revoked"] else "Revoked"
+    session.print_result(result, f"{verb} {result['subject'] or 'the certificate'}, serial {result['serial']}.")
+
+
+@group.command("restore-revocations", examples="acme-manager issuer restore-revocations private-client CA.crl")
+@_issuer_argument
+@click.argument("file_name", type=click.Path(readable=False), metavar="FILE")
+@click.pass_obj
+def restore_revocations(session: Session, name: str, file_name: str) -> None:
+    """Restore revocations that were lost with a backup, from a host's CRL file."""
+    path = build_path("issuers", name, "revocations", "restore")
+    results = [session.client.post(path, {"crl": crl}) for crl in _read_pem_blocks(file_name, "X509 CRL")]
+    restored = sum(result["restored"] for result in results)
+    session.print_result({"restored": restored}, f"Restored {format_count(restored, 'revocation')}.")
+
+
+def _read_pem_blocks(file_name: str, label: str) -> list[str]:
+    """Return the PEM blocks with this label. Anything else in the file, such as a private key, is never sent."""
+    blocks = re.findall(f"-----BEGIN {label}-----[^-]+-----END {label}-----", read_text_file(file_name))
+    if not blocks:
+        raise InvalidInput(f"{file_name} has no PEM block that starts with -----BEGIN {label}-----")
+    return blocks
+
+
+@group.command("list-roots", examples="acme-manager issuer list-roots private-client")
+@_issuer_argument
+@click.pass_obj
+def list_roots(session: Session, name: str) -> None:
+    """List the root certificates of a private CA."""
+    session.print_list(session.admin_client.get(build_path("issuers", name, "roots")), _ROOT_COLUMNS, empty="No roots.")
+
+
+@group.command("add-root", examples="acme-manager issuer add-root private-client")
+@_issuer_argument
+@yes_option
+@click.pass_obj
+def add_root(session: Session, name: str, yes: bool) -> None:
+    """Start a root rotation: create a new root for the built-in private CA."""
+    confirm(f"Create a new root for {name}? It signs after seven days, and clients must trust it by then.", yes=yes)
+    session.print_list(session.admin_client.post(build_path("issuers", name, "roots")), _ROOT_COLUMNS, empty="")
+
+
+@group.command("retire-root", examples='acme-manager issuer retire-root private-client "$FINGERPRINT"')
+@_issuer_argument
+@click.argument("fingerprint")
+@click.option("--force", is_flag=True, help="Retire the root even if certificates under it are in use.")
+@yes_option
+@click.pass_obj
+def retire_root(session: Session, name: str, fingerprint: str, force: bool, yes: bool) -> None:
+    """Retire a root of a private CA, so that hosts refuse all certificates under that root."""
+    confirm(f"Retire the root {fingerprint} of {name}? This can't be undone.", yes=yes)
+    body = {"fingerprint": fingerprint, "force": force}
+    session.admin_client.post(build_path("issuers", name, "roots", "retire"), body)
+    session.print_result({"issuer": name, "fingerprint": fingerprint}, f"Retired the root {fingerprint}.")

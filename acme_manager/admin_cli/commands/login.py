@@ -1,0 +1,201 @@
+"""`acme-manager login` and `logout`."""
+
+from __future__ import annotations
+
+import base64
+import os
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import click
+
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.context import describe_identity
+from acme_manager.admin_cli.connection import Connection, UntrustedServer, is_local_host
+from acme_manager.admin_cli.contexts import Context, ContextStore, parse_pins, parse_server_urls
+from acme_manager.admin_cli.errors import ApiError, InvalidInput, NoAccess
+from acme_manager.admin_cli.output import can_prompt, confirm, print_note, read_secret
+from acme_manager.admin_cli.session import Session
+
+_OVERRIDING_VARIABLES = ("ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
+_FILE = click.Path(readable=False)
+
+
+@command(
+    "login",
+    examples="""
+    acme-manager login https://acme.example.com:8989
+    # In a script, with the pin that 'acme-manager-server init' printed
+    acme-manager login https://10.0.0.1:8989 --pinned-key "$PIN" --secret-file api-key.txt
+    # A second server, with all nodes of its cluster
+    acme-manager login https://10.0.1.1:8989,https://10.0.1.2:8989 --context staging --ca-file ca.pem
+    """,
+)
+@click.argument("url", required=False)
+@click.option("--secret-file", type=_FILE, metavar="FILE", help="Read the admin API key or API token from this file.")
+@click.option("--pinned-key", metavar="sha256//PIN", help="Accept only a server with this public key.")
+@click.option("--ca-file", type=_FILE, metavar="FILE", help="Trust the CA certificates in this PEM file.")
+@click.option("--client-cert-file", type=_FILE, metavar="FILE", help="Present this client certificate (mutual TLS).")
+@click.option("--client-key-file", type=_FILE, metavar="FILE", help="The private key of the client certificate.")
+@click.pass_obj
+def login(session: Session, /, url: str | None, secret_file: str | None, **tls_options: str | None) -> None:
+    """Log in to a server with an admin API key or an API token.
+
+    The command asks for the secret, or reads it from standard input. If your system does not trust the server's
+    certificate, the command shows the server's public key pin, and asks whether to trust that key.
+
+    The server and the secret are saved as the current context, in a file that only you can read. --context names the
+    context. A context can have both an admin API key and an API token: log in once with each. The token is then used
+    for requesting certificates without --owner, and for private keys, which an admin API key never gets.
+    """
+    store = ContextStore()
+    context = _apply_tls_options(_select_context_for_login(store, url, session.context_name), tls_options)
+    context = _establish_trust(context, may_ask=not (tls_options["pinned_key"] or tls_options["ca_file"]))
+    for server_url in context.urls:
+        parts = urlsplit(server_url)
+        if parts.scheme == "http" and not is_local_host(parts.hostname or ""):
+            print_note(f"Warning: {server_url} has no TLS, so your secret is sent unencrypted.", "yellow")
+    secret = read_secret("Admin API key or API token", secret_file, "--secret-file").removeprefix("Bearer ")
+    if _is_api_token(secret):
+        context = context._replace(token=secret)
+        candidate = context._replace(api_key="")
+    else:
+        context = context._replace(api_key=secret)
+        candidate = context
+    try:
+        identity = session.create_client(candidate).get("/whoami")
+    except ApiError as error:
+        if error.status == 401:
+            error.advice = "Nothing was saved. Check that you copied the whole secret, and that it is for this server."
+        raise
+    store.contexts[context.name] = context
+    store.current = context.name
+    store.save()
+    session.print_result(
+        {"context": context.name, "urls": context.urls, "identity": identity},
+        f"Logged in to {context.urls[0]} as {describe_identity(identity)}. The current context is '{context.name}'.",
+    )
+    for variable in _OVERRIDING_VARIABLES:
+        if os.environ.get(variable):
+            print_note(f"Warning: {variable} is set, and takes precedence over the context.", "yellow")
+
+
+def _select_context_for_login(store: ContextStore, url_list: str | None, name: str) -> Context:
+    """Return the stored context for these URLs, or a new context. New URLs never inherit stored credentials."""
+    if url_list is None:
+        if (name or store.current) not in store.contexts:
+            raise InvalidInput("the server's URL is missing", "Run: acme-manager login https://acme.example.com:8989")
+        return store.get(name or store.current)
+    urls = parse_server_urls(url_list, "URL")
+    stored = store.contexts.get(name) if name else store.find_by_urls(urls)
+    if stored is not None and set(urls) <= set(stored.urls):
+        return stored._replace(urls=urls) if name else stored
+    name = name or urlsplit(urls[0]).netloc
+    replaced = store.contexts.get(name)
+    if replaced is not None and set(replaced.urls).isdisjoint(urls) and (replaced.api_key or replaced.token):
+        raise InvalidInput(
+            f"the context '{name}' has credentials for another server, {replaced.urls[0]}",
+            f"Choose another name with --context, or first run: acme-manager context delete {name}",
+        )
+    return Context(urls, name)
+
+
+def _apply_tls_options(context: Context, options: dict[str, str | None]) -> Context:
+    paths = {name: str(Path(text).absolute()) for name, text in options.items() if text and name.endswith("_file")}
+    pins = options["pinned_key"]
+    if pins is not None and "ca_file" in paths:
+        raise InvalidInput("--pinned-key and --ca-file exclude each other")
+    if "client_key_file" in paths and "client_cert_file" not in paths:
+        raise InvalidInput("--client-key-file needs --client-cert-file")
+    if pins is not None:
+        context = context._replace(pinned_keys=parse_pins(pins, "--pinned-key"), ca_file="")
+    if "ca_file" in paths:
+        context = context._replace(pinned_keys=(), ca_file=paths["ca_file"])
+    if "client_cert_file" in paths:
+        context = context._replace(
+            client_cert_file=paths["client_cert_file"], client_key_file=paths.get("client_key_file", "")
+        )
+    return context
+
+
+def _establish_trust(context: Context, *, may_ask: bool) -> Context:
+    """Verify every reachable node. Return the context, with new pins if the user has confirmed them."""
+    reachable_urls = []
+    unreachable: list[NoAccess] = []
+    untrusted: list[UntrustedServer] = []
+    for url in context.urls:
+        try:
+            Connection(url, context).close()
+        except UntrustedServer as error:
+            untrusted.append(error)
+        except NoAccess as error:
+            unreachable.append(error)
+            continue
+        reachable_urls.append(url)
+    if not reachable_urls:
+        raise unreachable[0]
+    for failure in unreachable:
+        print_note(f"Warning: {failure.message}", "yellow")
+    if not untrusted:
+        return context
+    if not may_ask:
+        raise NoAccess(untrusted[0].message, "No secret was sent. Check the value of --pinned-key or --ca-file.")
+    pins = _fetch_pins(reachable_urls, context)
+    _confirm_pins(pins, untrusted[0].message)
+    return context._replace(pinned_keys=pins, ca_file="")
+
+
+def _fetch_pins(urls: list[str], context: Context) -> tuple[str, ...]:
+    pins = []
+    for url in urls:
+        if not url.startswith("https:"):
+            raise InvalidInput(f"{url} has no TLS, but other nodes have", "Use https:// for all nodes.")
+        with closing(Connection(url, context, verify=False)) as connection:
+            pins.append(connection.get_server_pin())
+    return tuple(dict.fromkeys(pins))
+
+
+def _confirm_pins(pins: tuple[str, ...], reason: str) -> None:
+    instructions = (
+        f"The server presents this public key pin:\n\n    {','.join(pins)}\n\n"
+        "Compare it with the pin that 'acme-manager-server init' printed, or with tls_key in the server's log."
+    )
+    if not can_prompt():
+        raise NoAccess(reason, f"{instructions}\nThen repeat the command with --pinned-key PIN, or use --ca-file FILE.")
+    print_note(f"Warning: {reason}", "yellow")
+    print_note(instructions)
+    print_note("If the certificate is from your own CA, answer no, and use --ca-file: a renewal may change the key.")
+    confirm("Trust this key?", yes=False)
+
+
+def _is_api_token(secret: str) -> bool:
+    """Return whether a secret has the form of an API token: `ID:SECRET` in base64."""
+    try:
+        text = base64.b64decode(secret + "=" * (-len(secret) % 4), validate=True).decode("ascii")
+    except ValueError:
+        return False
+    return ":" in text and text.isprintable()
+
+
+@command(
+    "logout",
+    examples="""
+    acme-manager logout
+    acme-manager logout --context staging
+    """,
+)
+@click.pass_obj
+def logout(session: Session) -> None:
+    """Remove the saved credentials of the current context.
+
+    The context keeps its URL and pin for the next login. The key or token stays valid on the server: to end its
+    access, use 'acme-manager token revoke'.
+    """
+    store = ContextStore()
+    if not (session.context_name or store.current):
+        raise InvalidInput("there is no current context", "Run 'acme-manager context list' to see the contexts.")
+    context = store.get(session.context_name or store.current)
+    store.contexts[context.name] = context._replace(api_key="", token="")
+    store.save()
+    session.print_result({"context": context.name}, f"Logged out of '{context.name}'.")

@@ -1,0 +1,200 @@
+"""The commands of `acme-manager operation` that preview and start a bulk operation."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
+from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.commands.operation_progress import wait_for_operation
+from acme_manager.admin_cli.errors import ExitCode, InvalidInput
+from acme_manager.admin_cli.files import read_text_file
+from acme_manager.admin_cli.options import (
+    combine_options,
+    list_option,
+    no_wait_option,
+    normalize_key_type,
+    omit_unset,
+    parse_time_option,
+    reason_option,
+)
+from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_count, format_duration, format_value
+
+_FILTER_FIELDS = ("all", "names", "owners", "issuers", "labels", "key_types", "serials", "issued_before", "ari")
+
+_selection_options = combine_options(
+    list_option(
+        "--name", "names", metavar="PATTERN", help="Select by any domain or the name, such as '*.example.com'."
+    ),
+    list_option("--owner", "owners", metavar="OWNER", help="Select by owner. '!anna' excludes the owner anna."),
+    list_option("--issuer", "issuers", metavar="ISSUER", help="Select by issuer."),
+    list_option("--label", "labels", metavar="KEY[=VALUE]", help="Select by label. All labels must match."),
+    list_option("--key-type", "key_types", metavar="TYPE", help="Select by key type, such as rsa2048."),
+    list_option("--serial", "serials", metavar="HEX", help="Select by serial number."),
+    click.option("--serial-file", type=click.Path(readable=False), metavar="FILE", help="Read serials from this file."),
+    click.option(
+        "--issued-before", metavar="TIME", callback=parse_time_option, help="Select by date or time of issue."
+    ),
+    click.option("--ari", is_flag=True, help="Select the certificates that their CA wants renewed early."),
+    click.option("--all", is_flag=True, help="Select all certificates."),
+    click.option("--dry-run", is_flag=True, help="Show the preview, and change nothing."),
+    yes_option,
+)
+
+
+@command("renew", examples="acme-manager operation renew --name '*.shop.example.com' --owner shop")
+@_selection_options
+@no_wait_option
+@click.pass_obj
+def renew(session: Session, /, **options: Any) -> int:
+    """Renew the selected certificates now."""
+    return _start_operation(session, "renew", "Renew {}?", options)
+
+
+@command(
+    "replace",
+    examples="""
+    # Many keys have leaked
+    acme-manager operation replace --owner shop --revoke --reason keyCompromise
+    # A CA has announced a mass revocation
+    acme-manager operation replace --ari
+    acme-manager operation replace --key-type rsa2048 --new-key-type ec256 --days 7
+    """,
+)
+@_selection_options
+@click.option("--revoke", is_flag=True, help="Revoke each old certificate once the new certificate is stored.")
+@reason_option()
+@list_option("--revoke-token", "end_tokens", metavar="ID", help="With keyCompromise, first revoke this token.")
+@click.option("--same-key", is_flag=True, help="With keyCompromise, let hosts keep the keys that they generated.")
+@click.option("--new-key-type", type=normalize_key_type, metavar="TYPE", help="The type of the new keys.")
+@click.option("--days", type=click.IntRange(min=1), metavar="N", help="Spread the work over N days.")
+@click.option("--drill", "share", type=click.IntRange(1, 100), metavar="PERCENT", help="Run a drill on this share.")
+@click.option("--any-time", is_flag=True, help="With --days or --drill, also work outside maintenance windows.")
+@no_wait_option
+@click.pass_obj
+def replace(session: Session, /, **options: Any) -> int:
+    """Reissue the selected certificates with new keys."""
+    question = "Replace {}, and revoke the old certificates?" if options["revoke"] else "Replace {}?"
+    return _start_operation(session, "replace", question, options)
+
+
+@command("revoke", examples="acme-manager operation revoke --label project=legacy --reason cessationOfOperation")
+@_selection_options
+@reason_option()
+@no_wait_option
+@click.pass_obj
+def revoke(session: Session, /, **options: Any) -> int:
+    """Revoke and delete the selected certificates."""
+    return _start_operation(session, "revoke", "Revoke and delete {}? This can't be undone.", options)
+
+
+@command("move", examples="acme-manager operation move --issuer old --to new")
+@click.option("--to", required=True, metavar="ISSUER", help="The issuer for these certificates and their renewals.")
+@_selection_options
+@no_wait_option
+@click.pass_obj
+def move(session: Session, /, **options: Any) -> int:
+    """Migrate the selected certificates to another CA."""
+    return _start_operation(session, "move", "Reissue {} from the new issuer?", options)
+
+
+@command("transfer", examples="acme-manager operation transfer --owner anna --to web")
+@click.option("--to", required=True, metavar="OWNER", help="The new owner.")
+@_selection_options
+@click.pass_obj
+def transfer(session: Session, /, **options: Any) -> int:
+    """Transfer the selected certificates, with their private keys, to another owner."""
+    return _apply_change(session, "transfer", "Transfer {}? The current owners lose access.", options)
+
+
+@command("label", examples="acme-manager operation label --owner shop --add env=prod --remove stage")
+@list_option("--add", metavar="KEY=VALUE", help="Set this label.")
+@list_option("--remove", metavar="KEY", help="Remove this label.")
+@_selection_options
+@click.pass_obj
+def label(session: Session, /, **options: Any) -> int:
+    """Change the labels of the selected certificates."""
+    return _apply_change(session, "labels", "Change the labels of {}?", options)
+
+
+COMMANDS = (renew, replace, revoke, move, transfer, label)
+
+
+def _build_body(options: dict[str, Any]) -> JsonObject:
+    body = {name: value for name, value in options.items() if name not in {"dry_run", "yes", "no_wait", "serial_file"}}
+    body["key_types"] = [normalize_key_type(key_type) for key_type in options["key_types"]]
+    if options["serial_file"] is not None:
+        serials = read_text_file(options["serial_file"]).replace(",", " ").split()
+        if not serials:
+            raise InvalidInput(f"{options['serial_file']} contains no serial numbers")
+        body["serials"] = [*options["serials"], *serials]
+    if not any(body[name] for name in _FILTER_FIELDS):
+        raise InvalidInput("no certificates are selected", "Add a filter such as --name or --owner, or add --all.")
+    return {name: value for name, value in omit_unset(body).items() if value is not False}
+
+
+def _start_operation(session: Session, kind: str, question: str, options: dict[str, Any]) -> int:
+    client = session.admin_client
+    path = f"/operations/{kind}"
+    body = _build_body(options)
+    with show_progress("Preparing the preview"):
+        preview = client.post(path, {**body, "preview": True}, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    if options["dry_run"] or not (preview["total"] or options["ari"]):  # ARI selects only once the CAs are queried
+        session.print_result(preview, f"{_describe_preview(preview)}\nNothing was changed.")
+        return ExitCode.SUCCESS if options["dry_run"] else ExitCode.FAILED
+    print_note(_describe_preview(preview))
+    confirm(question.format(format_count(preview["total"], "certificate")), yes=options["yes"])
+    operation = client.post(path, body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    if options["no_wait"] or "days" in body or "share" in body:
+        follow = format_command("operation", "wait", operation["id"])
+        session.print_result(operation, f"Started the bulk operation. To follow it, run: {follow}")
+        return ExitCode.SUCCESS
+    print_note(f"Started the bulk operation {operation['id']}.")
+    return wait_for_operation(session, operation["id"])
+
+
+def _describe_preview(preview: JsonObject) -> str:
+    lines = [f"Selected: {format_count(preview['total'], 'certificate')}"]
+    if preview["total"]:
+        lines.append(f"By owner: {format_value(preview['owners'])}")
+        lines.append(f"Estimated duration: {format_duration(preview['seconds'])}")
+    lines += [f"Warning: {warning}" for warning in preview["warnings"]]
+    lines += [f"Not possible for {failure['key']}: {failure['error']}" for failure in preview["unable"]]
+    lines += [
+        f"The token {token['id']} ({token['purpose'] or token['owner']}) can read the new keys."
+        for token in preview["readers"]
+    ]
+    return "\n".join(lines)
+
+
+def _apply_change(session: Session, route: str, question: str, options: dict[str, Any]) -> int:
+    """Preview and apply a change that orders no certificates. A large selection takes several requests."""
+    client = session.admin_client
+    path = f"/operations/{route}"
+    body = _build_body(options)
+    result = client.post(path, {**body, "preview": True})
+    total = result["changed"]
+    is_applied = total > 0 and not options["dry_run"]
+    if is_applied:
+        confirm(question.format(format_count(total, "certificate")), yes=options["yes"])
+        changed = 0
+        with show_progress("Changing certificates") as update:
+            while True:
+                result = client.post(path, body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+                changed += result["changed"]
+                update("Changing certificates", changed, total)
+                if not result["left"] or not result["changed"]:
+                    break
+        result["changed"] = changed
+    if session.json:
+        print_json(result)
+    else:
+        verb = "Would change" if options["dry_run"] else "Changed"
+        print_line(f"{verb} {format_count(result['changed'], 'certificate')}.")
+        for key, error in result["errors"].items():
+            print_line(f"Not possible for {key}: {error}")
+    return ExitCode.NEEDS_ATTENTION if result["failed"] or (is_applied and result["left"]) else ExitCode.SUCCESS

@@ -1,0 +1,202 @@
+"""`acme-manager receiver`: where the server sends notifications."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
+from acme_manager.admin_cli.output import (
+    Colored,
+    Columns,
+    confirm,
+    print_fields,
+    print_json,
+    read_secret,
+    show_progress,
+)
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_relative_time
+
+_TEST_TIMEOUT_SECONDS = 120.0
+_SETTING_FIELDS = ("type", "min_severity", "owners", "quiet_hours", "timezone", "delay_seconds", "digest")
+_URL_PROMPTS = {
+    "slack": "Slack webhook URL",
+    "teams": "Microsoft Teams webhook URL",
+    "email": "Email URL (mailtos://USER:PASSWORD@SERVER?to=ADDRESS)",
+    "pagerduty": "PagerDuty URL (pagerduty://INTEGRATION_KEY@API_KEY)",
+    "webhook": "Webhook URL",
+    "apprise": "Apprise URL",
+}
+
+group = Group(
+    "receiver",
+    help="""Send alerts to Slack, Teams, email, PagerDuty or a webhook (notifications).
+
+    These commands need an admin API key. Receivers in the server's config.yml can only be listed and tested.
+    """,
+    examples="""
+    # Asks for the Slack webhook URL
+    acme-manager receiver create ops --type slack
+    acme-manager receiver test ops
+    """,
+)
+_name_argument = click.argument("name")
+_FILE = click.Path(readable=False)
+_setting_options = combine_options(
+    click.option("--url-file", type=_FILE, metavar="FILE", help="Read the URL, which is a secret, from this file."),
+    click.option("--signing-secret-file", type=_FILE, metavar="FILE", help="For a webhook: whsec_ and a base64 key."),
+    click.option("--min-severity", type=click.Choice(["warning", "critical"]), help="The default is warning."),
+    list_option("--owner", "owners", metavar="PATTERN", help="Send only alerts about these owners."),
+    click.option("--quiet-hours", multiple=True, metavar="TIMES", help="Times without messages: '22:00-07:00'."),
+    click.option("--timezone", metavar="ZONE", help="The time zone of the quiet hours. The default is UTC."),
+    click.option(
+        "--delay-seconds", type=click.IntRange(min=0), metavar="N", help="Send only alerts that last this long."
+    ),
+    click.option("--digest/--no-digest", default=None, help="Also send a monthly summary."),
+)
+
+
+def _describe_last_delivery(receiver: JsonObject) -> Colored | None:
+    delivery = receiver["last_delivery"]
+    if delivery is None:
+        return None
+    when = format_relative_time(delivery["at"])
+    return Colored(f"failed {when}: {delivery['error']}", "red") if delivery["error"] else Colored(when, None)
+
+
+@group.command("list", examples="acme-manager receiver list")
+@click.pass_obj
+def list_receivers(session: Session) -> None:
+    """List notification receivers."""
+    columns: Columns = {
+        "Name": "name",
+        "Destination": "destination",
+        "Severity": "min_severity",
+        "Source": "source",
+        "Last delivery": _describe_last_delivery,
+    }
+    empty = "No receivers. To add one, see 'acme-manager receiver create --help'."
+    session.print_list(session.admin_client.get_all("/receivers"), columns, empty=empty)
+
+
+@group.command("show", examples="acme-manager receiver show ops")
+@_name_argument
+@click.pass_obj
+def show_receiver(session: Session, name: str) -> None:
+    """Show the settings of a receiver, without its secrets."""
+    receiver = session.admin_client.get(build_path("receivers", name))
+    if session.json:
+        print_json(receiver)
+        return
+    print_fields(
+        [
+            ("Name", receiver["name"]),
+            ("Destination", receiver["destination"]),
+            ("Source", receiver["source"]),
+            ("Minimum severity", receiver["min_severity"]),
+            ("Owners", receiver["owners"] or "all"),
+            ("Quiet hours", receiver["quiet_hours"]),
+            ("Time zone", receiver["timezone"]),
+            ("Delay", f"{receiver['delay_seconds']:g} seconds"),
+            ("Digest", receiver["digest"]),
+            ("Last delivery", _describe_last_delivery(receiver)),
+        ]
+    )
+
+
+@group.command(
+    "create",
+    examples="""
+    acme-manager receiver create ops --type slack
+    acme-manager receiver create on-call --type pagerduty --min-severity critical --url-file pagerduty.txt
+    """,
+)
+@_name_argument
+@click.option("--type", required=True, type=click.Choice([*_URL_PROMPTS]), help="The service. Apprise has 100 more.")
+@_setting_options
+@click.pass_obj
+def create_receiver(session: Session, /, name: str, **options: Any) -> None:
+    """Add a receiver.
+
+    The URL contains a secret, so the command asks for the URL, or reads it from standard input or --url-file.
+    """
+    client = session.admin_client
+    path = build_path("receivers", name)
+    try:
+        client.get(path)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+    else:
+        update = format_command("receiver", "update", name)
+        raise CliError(f"the receiver '{name}' already exists", f"To change it, run: {update}")
+    receiver = client.put(path, {**_select_settings(options), **_read_secrets(options["type"], options)})
+    test = format_command("receiver", "test", name)
+    session.print_result(receiver, f"Created the receiver '{name}'. To send a test notification, run: {test}")
+
+
+@group.command(
+    "update",
+    examples="""
+    acme-manager receiver update ops --min-severity critical
+    acme-manager receiver update ops --url-file new-webhook.txt
+    """,
+)
+@_name_argument
+@_setting_options
+@click.option("--clear", multiple=True, type=click.Choice(["owners", "quiet-hours"]), help="Remove this setting.")
+@click.pass_obj
+def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **options: Any) -> None:
+    """Change a receiver. Settings that you omit stay as they are."""
+    if options["signing_secret_file"] and not options["url_file"]:
+        raise InvalidInput("--signing-secret-file needs --url-file")
+    client = session.admin_client
+    path = build_path("receivers", name)
+    current = client.get(path)
+    body = _select_settings({field: value for field, value in current.items() if field.replace("_", "-") not in clear})
+    body.update(_select_settings(options))
+    if options["url_file"]:
+        body.update(_read_secrets(current["type"], options))
+    session.print_result(client.put(path, body), f"Updated the receiver '{name}'.")
+
+
+def _select_settings(fields: dict[str, Any]) -> JsonObject:
+    return {name: value for name, value in omit_unset(fields).items() if name in _SETTING_FIELDS and value != ()}
+
+
+def _read_secrets(receiver_type: str, options: dict[str, Any]) -> JsonObject:
+    secrets = {"url": read_secret(_URL_PROMPTS[receiver_type], options["url_file"], "--url-file")}
+    if receiver_type == "webhook" or options["signing_secret_file"]:
+        file_name = options["signing_secret_file"]
+        secrets["signing_secret"] = read_secret("Signing secret", file_name, "--signing-secret-file")
+    return secrets
+
+
+@group.command("test", examples="acme-manager receiver test ops")
+@_name_argument
+@click.pass_obj
+def send_test_notification(session: Session, name: str) -> int:
+    """Send a test notification."""
+    with show_progress(f"Sending a test notification to {name}"):
+        result = session.admin_client.post(build_path("receivers", name, "test"), timeout_seconds=_TEST_TIMEOUT_SECONDS)
+    outcome = "Delivered the test notification." if result["delivered"] else f"Not delivered: {result['error']}"
+    session.print_result(result, f"{outcome} {result['warning']}".rstrip())
+    return ExitCode.SUCCESS if result["delivered"] else ExitCode.FAILED
+
+
+@group.command("delete", examples="acme-manager receiver delete ops")
+@_name_argument
+@yes_option
+@click.pass_obj
+def delete_receiver(session: Session, name: str, yes: bool) -> None:
+    """Delete a receiver."""
+    path = build_path("receivers", name)
+    receiver = session.admin_client.get(path)
+    confirm(f"Delete the receiver '{name}' ({receiver['destination']})?", yes=yes)
+    session.admin_client.delete(path)
+    session.print_result(receiver, f"Deleted the receiver '{name}'.")

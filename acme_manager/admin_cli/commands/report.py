@@ -1,0 +1,105 @@
+"""`acme-manager report`: the inventory and the compliance report."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.files import STANDARD_STREAM
+from acme_manager.admin_cli.options import output_option
+from acme_manager.admin_cli.output import print_fields, print_json, print_or_save, print_section
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_time
+
+group = Group(
+    "report",
+    help="Show the inventory, and export evidence for an audit.",
+    examples="""
+    acme-manager report inventory
+    # Evidence for an audit: the figures, every certificate, and who did what
+    acme-manager report compliance --format csv -o compliance.csv
+    acme-manager report compliance --format cyclonedx -o certificates.cdx.json
+    acme-manager certificate list --csv > certificates.csv
+    acme-manager discovery list --csv > discovered.csv
+    acme-manager audit export --since 2026-01-01 --format csv -o audit.csv
+    """,
+)
+
+
+def _fetch_or_export(client: ApiClient, path: str, file_format: str | None, output: str) -> JsonObject | None:
+    """Return a report for display, or export it and return None if a file format is given."""
+    if file_format is not None:
+        print_or_save(client.stream(path, {"format": file_format}), output)
+        return None
+    if output != STANDARD_STREAM:
+        raise InvalidInput("--output needs --format")
+    report: JsonObject = client.get(path)
+    return report
+
+
+@group.command("inventory", examples="acme-manager report inventory")
+@click.option("--format", "file_format", type=click.Choice(["csv", "json"]), help="Export the report in this format.")
+@output_option
+@click.pass_obj
+def show_inventory(session: Session, file_format: str | None, output: str) -> None:
+    """Count certificates by issuer, key type and owner, and find weak keys."""
+    report = _fetch_or_export(session.client, "/reports/inventory", file_format, output)
+    if report is None:
+        return
+    if session.json:
+        print_json(report)
+        return
+    print_fields(
+        [
+            ("Certificates", report["total"]),
+            ("Hosts", report["hosts"]),
+            ("Issuers", report["issuers"]),
+            ("Key types", report["key_types"]),
+            ("Key sources", report["key_sources"]),
+            ("Lifetimes", report["lifetimes"]),
+            ("Challenges", report["challenges"]),
+            ("Owners", report["owners"]),
+        ]
+    )
+    columns = {"Weakness": "description", "Managed": "managed", "Discovered": "discovered"}
+    print_section("Weaknesses", report["weaknesses"], columns)
+
+
+@group.command(
+    "compliance",
+    examples="""
+    acme-manager report compliance
+    acme-manager report compliance --format cyclonedx -o certificates.cdx.json
+    """,
+)
+@click.option(
+    "--format",
+    "file_format",
+    type=click.Choice(["csv", "json", "cyclonedx"]),
+    help="Export the report. cyclonedx lists every managed and discovered certificate (CBOM).",
+)
+@output_option
+@click.pass_obj
+def show_compliance(session: Session, file_format: str | None, output: str) -> None:
+    """Show or export the compliance report. Needs an admin API key, which may be read-only."""
+    report = _fetch_or_export(session.admin_client, "/reports/compliance", file_format, output)
+    if report is None:
+        return
+    if session.json:
+        print_json(report)
+        return
+    print_fields(
+        [
+            ("Created", format_time(report["at"])),
+            ("Certificates", report["certificates"]),
+            ("Automation", report["automation"]),
+            ("Discovered", report["discovered"]),
+            ("Discovered key types", report["discovered_key_types"]),
+            (f"Manual actions in {report['manual_actions_days']} days", report["manual_actions"]),
+            *((name.replace("_", " ").capitalize(), counts) for name, counts in report["cryptography"].items()),
+            ("Losing client authentication", [certificate["id"] for certificate in report["losing_client_auth"]]),
+            ("Audit log", report["audit_log"]["state"]),
+        ]
+    )

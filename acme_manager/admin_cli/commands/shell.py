@@ -1,0 +1,51 @@
+"""`acme-manager completion` and `help`."""
+
+from __future__ import annotations
+
+import click
+from click.shell_completion import get_completion_class
+
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.session import Session
+
+
+def render_completion_script(shell: str, root: click.Command) -> str:
+    """Return the script that makes a shell ask the program for completions."""
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    return completion_class(root, {}, "acme-manager", "_ACME_MANAGER_COMPLETE").source()
+
+
+@command(
+    "completion",
+    examples="""
+    acme-manager completion bash > ~/.local/share/bash-completion/completions/acme-manager
+    acme-manager completion zsh > "${fpath[1]}/_acme-manager"
+    acme-manager completion fish > ~/.config/fish/completions/acme-manager.fish
+    acme-manager completion powershell >> $PROFILE
+    """,
+)
+@click.argument("shell", type=click.Choice(["bash", "zsh", "fish", "powershell"]))
+@click.pass_context
+def completion(ctx: click.Context, shell: str) -> None:
+    """Print the script for shell completion.
+
+    The deb and RPM packages already install completion for bash, zsh and fish.
+    """
+    script = render_completion_script(shell, ctx.find_root().command)
+    ctx.ensure_object(Session).print_result({"shell": shell, "script": script}, script)
+
+
+@command("help", examples="acme-manager help certificate request")
+@click.argument("names", nargs=-1, metavar="[COMMAND]...")
+@click.pass_context
+def show_help(ctx: click.Context, names: tuple[str, ...]) -> None:
+    """Show the help of a command."""
+    target = ctx.find_root()
+    for name in names:
+        subcommand = target.command.get_command(target, name) if isinstance(target.command, click.Group) else None
+        if subcommand is None:
+            raise click.UsageError(f"No such command {name!r}.", target)
+        target = click.Context(subcommand, parent=target, info_name=name)
+    text = target.get_help()
+    ctx.ensure_object(Session).print_result({"help": text}, text)

@@ -1,0 +1,86 @@
+"""`acme-manager status`: the health of the cluster and its certificates."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.alert import print_alert
+from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_count, format_time_with_distance
+
+_MAX_PRINTED_ALERTS = 10
+
+
+@command(
+    "status",
+    examples="""
+    acme-manager status
+    acme-manager status --json | jq -r '.active_alerts[].title'
+    """,
+)
+@click.pass_obj
+def status(session: Session) -> int:
+    """Show the cluster's health, and the active alerts with their fixes.
+
+    The exit code is 0 if all is well, 4 if something needs attention, and 3 if no server responds. With an API token,
+    the status covers the token's owner.
+    """
+    summary = session.client.get("/status")
+    alert_count = summary["alerts"]["total"]
+    limit = None if session.json else _MAX_PRINTED_ALERTS
+    alerts = session.client.get_all("/alerts", limit=limit) if alert_count else []
+    if session.json:
+        print_json({**summary, "active_alerts": alerts})
+    else:
+        _print_summary(session.client.context.urls[0], summary)
+        for alert in alerts:
+            print_line()
+            print_alert(alert)
+        if alert_count > _MAX_PRINTED_ALERTS:
+            print_line(f"\nRun 'acme-manager alert list' to see all {alert_count} alerts.")
+    return ExitCode.SUCCESS if summary["ok"] and summary["cluster"]["writable"] else ExitCode.NEEDS_ATTENTION
+
+
+def _print_summary(url: str, summary: JsonObject) -> None:
+    certificates = summary["certificates"]
+    alerts = summary["alerts"]
+    alert_text = f"{alerts['total']} ({alerts['critical']} critical)" if alerts["total"] else "none"
+    operations = [
+        f"{operation['id']} ({operation['kind']}, {operation['state']})" for operation in summary["operations"]
+    ]
+    print_fields(
+        [
+            ("Server", url),
+            ("Cluster", describe_cluster_health(summary["cluster"])),
+            ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
+            ("Running orders", len(summary["running_orders"]) or None),
+            ("Bulk operations", operations),
+            ("Outage", _describe_outage(summary["outage"])),
+            ("Alerts", color_by_severity(alert_text, summary["severity"])),
+        ]
+    )
+
+
+def describe_cluster_health(cluster: JsonObject) -> Colored:
+    """Return one line about the leader and the voters."""
+    voters = f"{cluster['voters_up']} of {format_count(cluster['voters'], 'voter')} up"
+    if not cluster["writable"]:
+        return Colored(f"read-only, {voters}: {cluster['write_error']}", "red")
+    if cluster["voters_up"] < cluster["voters"]:
+        return Colored(f"degraded, {voters}, leader {cluster['leader']}", "yellow")
+    return Colored(f"healthy, {voters}, leader {cluster['leader']}", "green")
+
+
+def _describe_outage(outage: JsonObject | None) -> Colored | None:
+    if outage is None:
+        return None
+    subject = outage["certificate"]["id"] if outage["certificate"] else f"the CRL of {outage['crl_issuer']}"
+    if outage["host"]:
+        subject = f"{subject} on {outage['host']}"
+    timing = "since" if outage["begun"] else "predicted for"
+    text = f"{timing} {format_time_with_distance(outage['at'])}: {subject}: {outage['reason']}"
+    return Colored(text, "red" if outage["begun"] else "yellow")

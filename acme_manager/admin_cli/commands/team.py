@@ -1,0 +1,177 @@
+"""`acme-manager team`: teams with their members, limits and protected names."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
+from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_count
+
+_EMPTY_SETTINGS: JsonObject = {
+    "groups": [],
+    "contact": "",
+    "names": [],
+    "issuers": [],
+    "protected_names": [],
+    "approved_names": [],
+    "max_certificates": 0,
+    "max_orders_per_week": 0,
+    "max_token_days": 0,
+}
+_COLUMNS: Columns = {
+    "Team": "owner",
+    "Groups": "groups",
+    "Names": lambda team: team["names"] or "any",
+    "Certificates": lambda team: _format_usage(team["certificates"], team["max_certificates"]),
+    "Protected names": "protected_names",
+}
+_LIMIT = click.IntRange(min=1)
+
+group = Group(
+    "team",
+    help="""Create and delete teams, with their members, quotas and protected names.
+
+    TEAM is the team's name, which is the owner of its certificates and tokens. These commands need an admin API key.
+    """,
+    examples="""
+    acme-manager team create shop --group shop-team --allow-name '*.shop.example.com'
+    acme-manager team list
+    acme-manager team delete shop
+    """,
+)
+_team_argument = click.argument("name", metavar="TEAM")
+_setting_options = combine_options(
+    list_option("--group", "groups", metavar="GROUP", help="The single sign-on groups whose users are members."),
+    click.option("--contact", metavar="ADDRESS", help="The address for people who need the team's approval."),
+    list_option("--allow-name", "names", metavar="PATTERN", help="The team may request only these names."),
+    list_option("--allow-issuer", "issuers", metavar="ISSUER", help="The team may use only these issuers."),
+    list_option("--protect-name", "protected_names", metavar="PATTERN", help="Others need approval for these names."),
+    list_option("--approved-name", "approved_names", metavar="NAME", help="The team needs no approval for this name."),
+    click.option("--max-certificates", type=_LIMIT, metavar="N", help="The certificate quota."),
+    click.option("--max-orders-per-week", type=_LIMIT, metavar="N", help="The weekly order limit."),
+    click.option("--max-token-days", type=_LIMIT, metavar="N", help="The maximum lifetime of new tokens."),
+)
+
+
+def _format_usage(used: int, limit: int) -> str:
+    return f"{used} of {limit}" if limit else str(used)
+
+
+@group.command("list", examples="acme-manager team list")
+@limit_option
+@click.pass_obj
+def list_teams(session: Session, limit: int | None) -> None:
+    """List teams."""
+    session.print_list(session.admin_client.get_all("/team", limit=limit), _COLUMNS, empty="No teams.")
+
+
+@group.command("show", examples="acme-manager team show shop")
+@_team_argument
+@click.pass_obj
+def show_team(session: Session, name: str) -> None:
+    """Show a team's settings, and how much of its quotas it has used."""
+    team = session.admin_client.get(build_path("team", name))
+    if session.json:
+        print_json(team)
+        return
+    print_fields(
+        [
+            ("Team", team["owner"]),
+            ("Groups", team["groups"]),
+            ("Contact", team["contact"]),
+            ("Allowed names", team["names"] or "any"),
+            ("Allowed issuers", team["issuers"] or "any that is not restricted"),
+            ("Protected names", team["protected_names"]),
+            ("Approved names", team["approved_names"]),
+            ("Certificates", _format_usage(team["certificates"], team["max_certificates"])),
+            ("Orders this week", _format_usage(team["ordered_this_week"], team["max_orders_per_week"])),
+            ("Token lifetime", f"at most {team['max_token_days']} days" if team["max_token_days"] else None),
+        ]
+    )
+
+
+@group.command(
+    "create",
+    examples="""
+    acme-manager team create shop --group shop-team --allow-name '*.shop.example.com' --max-certificates 100
+    acme-manager team create pay --contact pay@example.com --protect-name '*.pay.example.com'
+    """,
+)
+@_team_argument
+@_setting_options
+@click.pass_obj
+def create_team(session: Session, /, name: str, **settings: Any) -> None:
+    """Create a team. A limit that you omit does not apply."""
+    client = session.admin_client
+    path = build_path("team", name)
+    try:
+        client.get(path)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+    else:
+        raise CliError(
+            f"the team '{name}' already exists", f"To change it, run: {format_command('team', 'update', name)}"
+        )
+    client.put(path, omit_unset(settings))
+    session.print_result(client.get(path), f"Created the team '{name}'.")
+
+
+@group.command(
+    "update",
+    examples="""
+    acme-manager team update shop --max-token-days 90
+    acme-manager team update shop --clear max-certificates
+    """,
+)
+@_team_argument
+@_setting_options
+@click.option(
+    "--clear",
+    multiple=True,
+    type=click.Choice([field.replace("_", "-") for field in _EMPTY_SETTINGS]),
+    metavar="SETTING",
+    help=f"Remove a setting: {', '.join(_EMPTY_SETTINGS).replace('_', '-')}.",
+)
+@click.pass_obj
+def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settings: Any) -> None:
+    """Change a team.
+
+    Settings that you omit stay as they are. A list replaces the whole current list.
+    """
+    changes = {field: empty for field, empty in _EMPTY_SETTINGS.items() if field.replace("_", "-") in clear}
+    changes.update(omit_unset(settings))
+    if not changes:
+        raise InvalidInput("no change was given", "Run 'acme-manager team update --help' to see the settings.")
+    client = session.admin_client
+    path = build_path("team", name)
+    team = client.get(path)
+    client.put(path, {**{field: team[field] for field in _EMPTY_SETTINGS}, **changes})  # PUT clears some omitted fields
+    session.print_result(client.get(path), f"Updated the team '{name}'.")
+
+
+@group.command("delete", examples="acme-manager team delete shop")
+@_team_argument
+@click.option("--keep-tokens", is_flag=True, help="Don't revoke the team's tokens. They lose the team's limits.")
+@yes_option
+@click.pass_obj
+def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> None:
+    """Delete a team, and revoke its tokens.
+
+    The members lose access, and the team's names lose their protection. Its certificates stay, and are still renewed.
+    """
+    client = session.admin_client
+    path = build_path("team", name)
+    team = client.get(path)
+    tokens = format_count(len(client.get_all("/token", {"owner": name})), "token")
+    effect = f"keep its {tokens} without the team's limits" if keep_tokens else f"revoke its {tokens}"
+    confirm(f"Delete the team '{name}', and {effect}?", yes=yes)
+    client.delete(path, {"revoke_tokens": not keep_tokens})
+    session.print_result(team, f"Deleted the team '{name}'.")

@@ -1,0 +1,269 @@
+"""`acme-manager token`: API tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
+from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
+from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json, print_line, print_note
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
+
+_NEVER = "never"
+_SCOPE_HELP = "Any of create, read, update, delete and report."
+_EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
+    "domains": {"domains": []},
+    "issuers": {"issuers": []},
+    "name": {"token_name": ""},
+    "purpose": {"purpose": ""},
+    "rate-limit": {"rate_limit_window": "", "rate_limit_max_requests": 0},
+}
+_COLUMNS: Columns = {
+    "ID": "id",
+    "Name": "token_name",
+    "Owner": "username",
+    "Scope": "scope",
+    "Expires": lambda token: format_relative_time(token.get("expires")),
+    "Purpose": "purpose",
+}
+
+group = Group(
+    "token",
+    help="""Create, rotate and revoke API tokens.
+
+    A token manages the certificates of one owner. TOKEN is a token's ID, its name or OWNER/NAME, and never its secret.
+    These commands need an admin API key.
+    """,
+    examples="""
+    acme-manager token create --owner shop --scope create,read --domain '*.shop.example.com'
+    acme-manager token list
+    """,
+)
+_token_argument = click.argument("reference", metavar="TOKEN")
+_secret_output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Path(readable=False),
+    default=STANDARD_STREAM,
+    metavar="FILE",
+    help="Write the secret to this file, which only you can read, instead of standard output.",
+)
+_setting_options = combine_options(
+    click.option("--name", "token_name", metavar="NAME", help="A name that you can use instead of the ID."),
+    list_option("--domain", "domains", metavar="PATTERN", help="Allow only these names, such as '*.example.com'."),
+    list_option("--issuer", "issuers", metavar="ISSUER", help="Allow only these issuers. A private CA must be listed."),
+    click.option("--purpose", metavar="TEXT", help="A description, which the audit log shows."),
+    click.option("--renewable-for", metavar="DURATION", help="Let the token renew itself for this long, such as 1y."),
+    click.option("--rate-limit-window", metavar="DURATION", help="Override the window of the order rate limit."),
+    click.option("--rate-limit-max-requests", type=click.IntRange(min=1), metavar="N", help="Orders per window."),
+)
+
+
+def find_token(client: ApiClient, reference: str) -> JsonObject:
+    """Return the token with this ID or name. Raises CliError, which does not quote the text: it may be a secret."""
+    matches = [token for token in client.get_all("/token") if reference in _list_references(token)]
+    if not matches:
+        raise CliError("no token has this ID or name", "Run 'acme-manager token list' to see the tokens.")
+    if len(matches) > 1:
+        lines = [_list_references(token)[-1] for token in matches]
+        raise InvalidInput("several tokens have this name", "\n  ".join(["Use one of these:", *lines]))
+    return matches[0]
+
+
+def _list_references(token: JsonObject) -> list[str]:
+    name = token.get("token_name")
+    return [token["id"], name, f"{token['username']}/{name}"] if name else [token["id"]]
+
+
+def _describe_token(token: JsonObject) -> str:
+    return f"the token {token.get('token_name') or token['id']} of '{token['username']}'"
+
+
+def _encode_duration(duration: str) -> str:
+    if not duration.strip():
+        raise InvalidInput("--duration is empty", f"Give a lifetime such as 90d, or '{_NEVER}'.")
+    return "" if duration.lower() == _NEVER else duration
+
+
+@group.command(
+    "list",
+    examples="""
+    acme-manager token list --owner shop
+    acme-manager token list --created-by anna
+    """,
+)
+@search_argument
+@click.option("--owner", metavar="OWNER", help="Only tokens of this owner.")
+@click.option("--created-by", metavar="TEXT", help="Only tokens whose creator contains this text.")
+@limit_option
+@click.pass_obj
+def list_tokens(session: Session, /, words: tuple[str, ...], limit: int | None, **filters: Any) -> None:
+    """List API tokens."""
+    tokens = session.admin_client.get_all("/token", {**filters, "q": " ".join(words)}, limit=limit)
+    session.print_list(tokens, _COLUMNS, empty="No tokens.")
+
+
+@group.command(
+    "show",
+    examples="""
+    acme-manager token show shop-ci
+    # The token that you are logged in with
+    acme-manager token show
+    """,
+)
+@click.argument("reference", metavar="[TOKEN]", required=False)
+@click.pass_obj
+def show_token(session: Session, reference: str | None) -> None:
+    """Show the settings of an API token."""
+    if reference is not None:
+        token = find_token(session.admin_client, reference)
+    elif session.context.token:
+        token = {"id": session.token_client.get("/whoami")["token_id"], **session.token_client.get("/token/self")}
+        token.pop("tokenHash", None)
+    else:
+        raise InvalidInput("TOKEN is missing, and you are not logged in with an API token")
+    if session.json:
+        print_json(token)
+        return
+    print_fields(
+        [
+            ("ID", token["id"]),
+            ("Name", token.get("token_name")),
+            ("Owner", token["username"]),
+            ("Purpose", token.get("purpose")),
+            ("Scope", token.get("scope")),
+            ("Domains", token.get("domains", "any")),
+            ("Issuers", token.get("issuers", "any that is not restricted")),
+            ("Certificates", token.get("certificates")),
+            ("Expires", format_time_with_distance(token.get("expires"))),
+            ("Renewable until", format_time(token.get("renewable_until"))),
+            ("Rate limit window", token.get("rate_limit_window")),
+            ("Orders per window", token.get("rate_limit_max_requests")),
+            ("Created by", token.get("created_by")),
+        ]
+    )
+
+
+@group.command(
+    "create",
+    examples="""
+    acme-manager token create --owner shop --name shop-ci --scope create,read,update --domain '*.shop.example.com'
+    acme-manager token create --owner payments --scope create,read --issuer private-client -o worker.token
+    """,
+)
+@click.option(
+    "--owner", "username", required=True, metavar="OWNER", help="The team or service that the token acts for."
+)
+@list_option("--scope", required=True, metavar="SCOPE", help=_SCOPE_HELP)
+@click.option("--duration", default="90d", show_default=True, metavar="DURATION", help="The lifetime, or 'never'.")
+@_setting_options
+@_secret_output_option
+@click.pass_obj
+def create_token(session: Session, /, duration: str, output: str, **settings: Any) -> None:
+    """Create an API token, and print its secret once."""
+    body = {**omit_unset(settings), "duration": _encode_duration(duration)}
+    _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
+
+
+@group.command(
+    "rotate",
+    examples="""
+    acme-manager token rotate shop-ci
+    acme-manager token rotate shop-ci --duration 90d -o shop.token --yes
+    """,
+)
+@_token_argument
+@click.option("--duration", metavar="DURATION", help="A new lifetime from now, or 'never'. By default, expiry stays.")
+@_secret_output_option
+@yes_option
+@click.pass_obj
+def rotate_token(session: Session, reference: str, duration: str | None, output: str, yes: bool) -> None:
+    """Give a token a new secret. Its scope and restrictions stay the same."""
+    client = session.admin_client
+    token = find_token(client, reference)
+    changes = None if duration is None else {"id": token["id"], "duration": _encode_duration(duration)}
+    confirm(f"Rotate {_describe_token(token)}? The old secret stops working immediately.", yes=yes)
+    if changes is None:
+        _issue_secret(session, lambda: client.post(build_path("token", token["id"], "rotate")), output, "Rotated")
+    else:
+        _issue_secret(session, lambda: client.put("/token", changes), output, "Rotated")
+
+
+def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str, verb: str) -> None:
+    """Send a request that returns a new secret, and output the secret. An unwritable file fails before the request."""
+    if output == STANDARD_STREAM:
+        token = send()
+    else:
+        with prepare_file(Path(output), private=True) as write:
+            token = send()
+            try:
+                write(f"{token.pop('token')}\n".encode())
+            except CliError as error:
+                error.advice = f"The new secret is lost. To get another, run: acme-manager token rotate {token['id']}"
+                raise
+    token.pop("tokenHash", None)
+    if session.json:
+        print_json(token)
+        return
+    summary = f"{verb} {_describe_token(token)}. Expires: {format_time(token['expires'])}."
+    if output == STANDARD_STREAM:
+        print_note(f"{summary} The secret is shown only now.")
+        print_line(token["token"])
+    else:
+        print_line(f"{summary} The secret is in {output}.")
+
+
+@group.command(
+    "update",
+    examples="""
+    acme-manager token update shop-ci --scope read --domain 'www.shop.example.com'
+    acme-manager token update shop-ci --clear domains
+    """,
+)
+@_token_argument
+@list_option("--scope", metavar="SCOPE", help=_SCOPE_HELP)
+@_setting_options
+@click.option("--clear", multiple=True, type=click.Choice([*_EMPTY_VALUES_BY_SETTING]), help="Remove this setting.")
+@click.option("--restrict-reading", is_flag=True, help="Make an older token's patterns also limit what it can read.")
+@click.pass_obj
+def update_token(
+    session: Session, /, reference: str, clear: tuple[str, ...], restrict_reading: bool, **settings: Any
+) -> None:
+    """Change the settings of a token. Its secret and expiry date stay the same.
+
+    Settings that you omit stay as they are. A list replaces the whole current list.
+    """
+    client = session.admin_client
+    renewable_for = settings.pop("renewable_for")
+    changes = {field: value for name in clear for field, value in _EMPTY_VALUES_BY_SETTING[name].items()}
+    changes.update(omit_unset(settings))
+    if not changes and renewable_for is None and not restrict_reading:
+        raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
+    token = find_token(client, reference)
+    if changes:
+        client.put("/token", {**changes, "id": token["id"], "keep_secret": True})
+    if renewable_for is not None:
+        client.put(build_path("token", token["id"], "renewal"), {"renewable_for": renewable_for})
+    if restrict_reading:
+        client.post(build_path("token", token["id"], "restrict-reading"))
+    session.print_result(find_token(client, token["id"]), f"Updated {_describe_token(token)}.")
+
+
+@group.command("revoke", examples="acme-manager token revoke shop-ci")
+@_token_argument
+@yes_option
+@click.pass_obj
+def revoke_token(session: Session, reference: str, yes: bool) -> None:
+    """Revoke a token. The owner's certificates stay, and are still renewed."""
+    token = find_token(session.admin_client, reference)
+    confirm(f"Revoke {_describe_token(token)}? Everything that uses the token loses access.", yes=yes)
+    session.admin_client.delete(build_path("token", token["id"]))
+    session.print_result(token, f"Revoked {_describe_token(token)}.")

@@ -1,0 +1,89 @@
+"""Options and parameter types that several commands share."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any, TypeVar
+
+import click
+
+from acme_manager.admin_cli.files import STANDARD_STREAM
+from acme_manager.admin_cli.text import get_current_time, parse_time
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+KEY_TYPES = ("ec256", "ec384", "rsa2048", "rsa3072", "rsa4096")
+_TIME_UNITS = {"m": timedelta(minutes=1), "h": timedelta(hours=1), "d": timedelta(days=1), "w": timedelta(weeks=1)}
+
+
+def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
+    """Return one decorator for several options, which the help lists in this order."""
+
+    def decorate(function: Function) -> Function:
+        for decorator in reversed(decorators):
+            function = decorator(function)
+        return function
+
+    return decorate
+
+
+def list_option(*declarations: str, metavar: str, help: str, required: bool = False) -> Callable[[Function], Function]:
+    """Return an option that can be repeated, and takes comma-separated values. Its value is a list."""
+    return click.option(
+        *declarations, metavar=metavar, help=help, required=required, multiple=True, callback=_split_values
+    )
+
+
+def _split_values(_ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]) -> list[str]:
+    values = [value.strip() for text in texts for value in text.split(",")]
+    if not all(values):  # an unset shell variable must not lift a restriction, or select everything
+        raise click.BadParameter("a value is empty")
+    return values
+
+
+def parse_time_option(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
+    """Convert a date, a time or an age such as `7d` to RFC 3339. Times without a zone are in UTC."""
+    if text is None:
+        return None
+    age = re.fullmatch(r"(\d{1,4})([mhdw])", text)
+    time: datetime | None = get_current_time() - int(age[1]) * _TIME_UNITS[age[2]] if age else parse_time(text)
+    if time is None:
+        raise click.BadParameter("use a date (2027-01-31), a time (2027-01-31T08:00:00Z) or an age (30m, 12h, 7d)")
+    return time.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
+
+
+def normalize_key_type(text: str) -> str:
+    """Return the API's name of a key type, also for spellings such as `RSA-2048` and `ECDSA P-256`."""
+    return re.sub("^ec(dsa)?p?", "ec", re.sub("[ _-]", "", text.lower()))
+
+
+def omit_unset(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields whose options were given on the command line."""
+    return {name: value for name, value in fields.items() if value is not None and value != []}
+
+
+limit_option = click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List at most N items.")
+search_argument = click.argument("words", nargs=-1, metavar="[SEARCH]...")
+csv_option = click.option("--csv", "as_csv", is_flag=True, help="Print the list as CSV, for a spreadsheet.")
+output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Path(readable=False),
+    default=STANDARD_STREAM,
+    metavar="FILE",
+    help="Write to this file instead of standard output.",
+)
+no_wait_option = click.option("--no-wait", is_flag=True, help="Exit as soon as the server has started the work.")
+
+
+def reason_option(default: str | None = None) -> Callable[[Function], Function]:
+    """Return the option for the reason of a revocation."""
+    return click.option(
+        "--reason",
+        default=default,
+        show_default=True,
+        metavar="REASON",
+        help="The revocation reason (RFC 5280), such as keyCompromise, superseded or cessationOfOperation.",
+    )
