@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import io
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -10,7 +11,7 @@ import click
 
 from acme_manager import __version__
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.errors import CliError, ExitCode
 from acme_manager.admin_cli.session import Session
 
 PROGRAM_NAME = "acme-manager"
@@ -85,6 +86,8 @@ click.version_option(__version__, prog_name=PROGRAM_NAME)(root)
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the program, and return its exit code. The arguments default to the command line."""
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a pipe on Windows can't encode every name
+        sys.stdout.reconfigure(errors="backslashreplace")
     session = Session()
     try:
         # On Windows, Click would replace a name such as *.example.com with matching file names.
@@ -92,6 +95,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except click.ClickException as error:
         error.show()
         return int(error.exit_code)
+    except OSError as error:  # such as a full disk behind standard output
+        CliError(str(error)).show()
+        return ExitCode.FAILED
     except click.Abort:
         print("Interrupted. A request that the server has already received may still finish.", file=sys.stderr)
         return ExitCode.INTERRUPTED

@@ -28,8 +28,8 @@ _PYVENV_CONFIG = "home = /usr/bin\ninclude-system-site-packages = false\n"
 _LAUNCHER = """\
 #!/usr/lib/{package}/bin/python3 -I
 import sys
-from acme_manager.cli.start import {role}
-sys.exit({role}())
+from {module} import {function}
+sys.exit({function}())
 """
 _Formats = Mapping[str, Callable[[Path, Package, Path], None]]
 DEBIAN: _Formats = {"debian": debian.build_deb}
@@ -40,10 +40,12 @@ _SITE = "usr/lib/acme-manager-server/lib/python3/site-packages"
 class Program(msgspec.Struct, frozen=True, kw_only=True):
     """The package of the server or the agent: its libraries, its service, and its files from `config/`.
 
-    `next` is the hint about the next step that a new installation prints.
+    `commands` has the entry point of each executable. `next` is the hint about the next step that a new installation
+    prints.
     """
 
     role: str
+    commands: Mapping[str, str]
     lock: str
     unit: str
     units: tuple[str, ...]
@@ -65,6 +67,10 @@ class Program(msgspec.Struct, frozen=True, kw_only=True):
 SERVER, AGENT = PROGRAMS = (
     Program(
         role="server",
+        commands={
+            "acme-manager-server": "acme_manager.cli.start:server",
+            "acme-manager": "acme_manager.admin_cli.main:main",
+        },
         lock="lexicon.lock",
         unit="acme-manager",
         units=("acme-manager.service", "acme-manager-backup.service", "acme-manager-backup.timer"),
@@ -74,6 +80,7 @@ SERVER, AGENT = PROGRAMS = (
     ),
     Program(
         role="client",
+        commands={"acme-manager-client": "acme_manager.cli.start:client"},
         lock="agent.lock",
         unit="acme-manager-client",
         units=("acme-manager-client.service",),
@@ -126,13 +133,15 @@ class PackageBuilder(msgspec.Struct, frozen=True, kw_only=True):
             for python in wheels.PYTHONS:
                 (home / f"lib/python{python}").symlink_to("python3")
             (home / "pyvenv.cfg").write_text(_PYVENV_CONFIG)
-            launcher = home / "bin" / program.package
-            launcher.parent.mkdir()
-            launcher.write_text(_LAUNCHER.format(package=program.package, role=program.role))
-            launcher.chmod(0o755)
+            (home / "bin").mkdir()
             (home / "bin/python3").symlink_to("/usr/bin/python3")
             (root / "usr/bin").mkdir()
-            (root / "usr/bin" / program.package).symlink_to(f"../lib/{program.package}/bin/{program.package}")
+            for command, entry_point in program.commands.items():
+                module, _, function = entry_point.partition(":")
+                launcher = home / "bin" / command
+                launcher.write_text(_LAUNCHER.format(package=program.package, module=module, function=function))
+                launcher.chmod(0o755)
+                (root / "usr/bin" / command).symlink_to(f"../lib/{program.package}/bin/{command}")
             self._install_shared_files(program, share)
             (home / "share").mkdir()
             (home / "share/acme-manager").symlink_to(f"../../../share/{program.package}")
@@ -156,8 +165,9 @@ class PackageBuilder(msgspec.Struct, frozen=True, kw_only=True):
         (share / "doc" / program.package).mkdir(parents=True)
         (share / "doc" / program.package / "docs").symlink_to(f"../../{program.package}/docs")
         generated = self.source / "config/share"
-        for file in generated.rglob(f"*{program.package}*"):
-            _copy_file(file, share / file.relative_to(generated))
+        for file in generated.glob("*/*/*"):  # man pages and completions
+            if file.stem.removeprefix("_") in program.commands:
+                _copy_file(file, share / file.relative_to(generated))
         for page in (share / "man").rglob("*.1"):
             _gzip_file(page, page.with_name(f"{page.name}.gz"))
             page.unlink()

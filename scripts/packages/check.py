@@ -262,11 +262,26 @@ def check_initial_setup(system: DebianContainer, init: str, real: Sequence[str])
     system.run(f"for _ in $(seq 900); do {_VISIT.format(ca=15100)} && exit; sleep 0.2; done; exit 1")
     system.expect("acme-manager-client status", "www.example.com")  # commands find the files of their package
     system.run("acme-manager-server storage status")
+    check_admin_cli(system, key[1])
+    system.expect("acme-manager certificate list", "www.example.com")
+    system.expect("acme-manager host list", "ok")
     for unit, file in (("acme-manager", "config.yml"), ("acme-manager-client", "client-config.yml")):
         system.run(f"sed -i '1i nonsense: [' /etc/acme-manager/{file}; systemctl reload {unit}", fails=True)
         system.run(f"sed -i 1d /etc/acme-manager/{file}; systemctl reload {unit}")
     system.run("systemctl is-active acme-manager acme-manager-client")
     return key[1]
+
+
+def check_admin_cli(system: DebianContainer, api_key: str) -> None:
+    """Log in to the self-signed server with the pin that `acme-manager login` shows."""
+    login = "acme-manager login https://localhost:8989"
+    pin = re.search(r"sha256//\S+", system.run(f"{login} </dev/null 2>&1 || true"))
+    if pin is None:
+        raise Failed("acme-manager login does not show the server's pin")
+    system.expect(f"echo {api_key} | {login} --pinned-key {pin[0]}", "as administrator")
+    system.run(
+        "test -s /usr/share/man/man1/acme-manager.1.gz -a -s /usr/share/bash-completion/completions/acme-manager"
+    )
 
 
 def check_upgrade(system: DebianContainer) -> None:

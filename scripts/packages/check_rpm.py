@@ -133,6 +133,7 @@ def check_initial_setup(system: DebianContainer) -> None:
     system.expect("acme-manager-server -health", "healthy")
     system.run(f"umask 077; python3 -c '{_TOKEN}' {key[1]} >/etc/acme-manager/token")
     system.expect(_AGENT, "www.example.test")
+    system.expect("acme-manager --version", "acme-manager, version")
 
 
 def check_upgrade(system: DebianContainer) -> None:

@@ -1,4 +1,4 @@
-"""Manual pages and shell completions of both programs, from their tables of flags and commands.
+"""Manual pages and shell completions of all three programs, from their tables of flags and commands.
 
 `python -m scripts.packages.manuals` writes them to config/share, which is laid out like /usr/share.
 """
@@ -17,6 +17,8 @@ from acme_manager.cli.goflags import format_flag_value, get_value_placeholder
 from acme_manager.cli.server_commands import SERVER
 from acme_manager.config.flag_types import Flag, FlagType, list_declared_flags
 from acme_manager.config.flags import Flags
+from scripts.packages import admin_cli_manual
+from scripts.packages.roff import escape_roff, format_roff_definitions
 
 SHARE = Path(__file__).parents[2] / "config/share"
 
@@ -89,7 +91,7 @@ PROGRAMS = (
 
 def render_all_files() -> dict[str, str]:
     """Return the text of each file by its path below /usr/share."""
-    return {
+    files = {
         path: text
         for program in PROGRAMS
         for path, text in {
@@ -99,6 +101,7 @@ def render_all_files() -> dict[str, str]:
             f"zsh/vendor-completions/_{program.name}": render_zsh_completion(program),
         }.items()
     }
+    return files | admin_cli_manual.render_files()
 
 
 def render_man_page(program: Program) -> str:
@@ -106,10 +109,10 @@ def render_man_page(program: Program) -> str:
     return "\n".join(
         [
             f'.TH {program.name.upper()} 1 "" "ACME Manager"',
-            *(".SH NAME", f"{_escape_roff(program.name)} \\- {_escape_roff(program.summary)}"),
-            *(".SH SYNOPSIS", f".B {_escape_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
-            *(".SH DESCRIPTION", _escape_roff(program.description)),
-            *(".SH COMMANDS", *_format_roff_definitions(program.commands)),
+            *(".SH NAME", f"{escape_roff(program.name)} \\- {escape_roff(program.summary)}"),
+            *(".SH SYNOPSIS", f".B {escape_roff(program.name)}", r"[\fIcommand\fR] [\fIflags\fR]"),
+            *(".SH DESCRIPTION", escape_roff(program.description)),
+            *(".SH COMMANDS", *format_roff_definitions(program.commands)),
             *(".SH OPTIONS", "Write -name=value or -name value. For a boolean flag, write -name or -name=false."),
             *(
                 line
@@ -118,34 +121,22 @@ def render_man_page(program: Program) -> str:
             ),
             *(
                 ".SH EXIT STATUS",
-                *_format_roff_definitions({str(status): text for status, text in program.statuses.items()}),
+                *format_roff_definitions({str(status): text for status, text in program.statuses.items()}),
             ),
-            *(".SH FILES", *_format_roff_definitions(program.files)),
-            *(".SH SEE ALSO", f".BR {_escape_roff(program.see_also)} (1)", ""),
+            *(".SH FILES", *format_roff_definitions(program.files)),
+            *(".SH SEE ALSO", f".BR {escape_roff(program.see_also)} (1)", ""),
         ]
     )
 
 
-def _format_roff_definitions(texts: Mapping[str, str]) -> list[str]:
-    return [
-        line for term, text in texts.items() for line in (".TP", rf"\fB{_escape_roff(term)}\fR", _escape_roff(text))
-    ]
-
-
 def _format_flag_heading(flag: Flag) -> str:
     value = "" if flag.kind is FlagType.BOOL else rf" \fI{get_value_placeholder(flag)}\fR"
-    return rf"\fB{_escape_roff(f'-{flag.name}')}\fR{value}"
+    return rf"\fB{escape_roff(f'-{flag.name}')}\fR{value}"
 
 
 def _format_flag_description(flag: Flag) -> list[str]:
     default = format_flag_value(flag.kind, flag.default)
-    return [_escape_roff(flag.help), *([_escape_roff(f"Default: {default}")] if default not in {"", "false"} else [])]
-
-
-def _escape_roff(text: str) -> str:
-    """Escape text, which may not look like a request at the start of a line."""
-    text = text.replace("\\", r"\e").replace("-", r"\-")
-    return rf"\&{text}" if text.startswith((".", "'")) else text
+    return [escape_roff(flag.help), *([escape_roff(f"Default: {default}")] if default not in {"", "false"} else [])]
 
 
 def render_bash_completion(program: Program) -> str:

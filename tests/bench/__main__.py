@@ -27,6 +27,7 @@ _BENCHES = {
     "ui": "pages of the web UI in a browser",
     "journeys": "how much code, and how many requests, a certificate takes",
     "imports": "importing the server, next to the packages that it is built on",
+    "cli": "acme-manager certificate list, next to bao version",
     "http": "a request to a CA, next to httpx's own transport and h11",
     "acme-server": "ACME clients, next to requests to the API",
 }

@@ -13,6 +13,7 @@ import trio
 
 from tests.bench import machine
 from tests.bench.acme_server import bench_acme_server
+from tests.bench.admin_cli import bench_cli
 from tests.bench.agent import bench_agent
 from tests.bench.agents import bench_agents
 from tests.bench.api import bench_api
@@ -65,6 +66,7 @@ def run(given: Namespace) -> None:
         "ui": partial(bench_ui, rounds),
         "journeys": bench_journeys,
         "imports": partial(bench_imports, rounds),
+        "cli": partial(bench_cli, rounds),
         "http": partial(bench_http, rounds),
         "acme-server": partial(bench_acme_server, rounds),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -16,10 +17,13 @@ from typing import NamedTuple
 import trio
 
 from scripts.manual import Block, blocks
+from tests.parts.preloaded import preloaded
 from tests.parts.program import PATIENCE
 
 PROMPT = "$ "
 ANY_TEXT = "..."
+_PROGRAM_FOLDER = Path(sys.executable).parent
+_ADMIN_CLI_IMPORTS = "from acme_manager.admin_cli.main import root; list(root.commands.values())"
 
 
 class Step(NamedTuple):
@@ -74,7 +78,7 @@ async def run_blocks(examples: Iterable[Block], folder: Path, variables: Mapping
     """
     planned = [(block, step) for block in examples for step in steps(block)]
     assert planned, "there are no blocks to run"
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    path = os.pathsep.join([str(_PROGRAM_FOLDER), os.environ["PATH"]])
     with tempfile.TemporaryDirectory() as name:
         results = Path(name)
         script = _script([step for _, step in planned], results)
@@ -131,8 +135,22 @@ def _failures(planned: list[tuple[Block, Step]], results: Path) -> list[str]:
     return failures
 
 
+def save_login(home: Path, variables: Mapping[str, str]) -> None:
+    """Save the context that `acme-manager login` creates for `URL`, `API_KEY` and, if present, `TOKEN`."""
+    context = {"urls": [variables["URL"]], "api_key": variables["API_KEY"], "token": variables.get("TOKEN", "")}
+    folder = home / ".config/acme-manager"
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "contexts.json").write_text(json.dumps({"current": "dev", "contexts": {"dev": context}}))
+
+
 async def run_for_dev(folder: Path, variables: Mapping[str, str], pages: Iterable[str]) -> list[str]:
     """Run the blocks marked `dev`, each page in its own shell and folder. Returns the pages that have such blocks."""
+    with preloaded(folder, _PROGRAM_FOLDER / "acme-manager", _ADMIN_CLI_IMPORTS) as admin_cli:
+        path = os.pathsep.join([str(admin_cli.parent), str(_PROGRAM_FOLDER), os.environ["PATH"]])
+        return await _run_pages(folder, {**variables, "PATH": path}, pages)
+
+
+async def _run_pages(folder: Path, variables: Mapping[str, str], pages: Iterable[str]) -> list[str]:
     passed = []
     failures = []
     for page in pages:
@@ -140,7 +158,7 @@ async def run_for_dev(folder: Path, variables: Mapping[str, str], pages: Iterabl
         if not examples:
             continue
         home = folder / page.removesuffix(".md").replace("/", "-")
-        await trio.Path(home).mkdir()
+        save_login(home, variables)
         try:
             await run_blocks(examples, home, variables)
         except AssertionError as error:

@@ -20,12 +20,12 @@ from tests.parts.program import new_folder
 
 _MAX_REQUEST_BYTES = 1 << 17  # arguments and environment
 _EXIT_TIMEOUT_SECONDS = 60.0
-# Started in place of the script. It passes its standard streams and its environment to a fork.
+# Started in place of the script. It passes its standard streams, environment and working directory to a fork.
 _STAND_IN = """#!{python}
 import json, os, socket, sys
 with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as fork:
     fork.connect({path!r})
-    socket.send_fds(fork, [json.dumps([sys.argv[1:], dict(os.environ)]).encode()], [0, 1, 2])
+    socket.send_fds(fork, [json.dumps([sys.argv[1:], dict(os.environ), os.getcwd()]).encode()], [0, 1, 2])
     sys.exit(fork.recv(1)[0])
 """
 
@@ -71,10 +71,11 @@ def main(number: str, script: str, imports: str) -> None:
 def _run(connection: socket.socket, script: str) -> int:
     """Run the script with the caller's arguments, environment and streams, and return its exit code."""
     request, files, _, _ = socket.recv_fds(connection, _MAX_REQUEST_BYTES, 3)
-    arguments, environ = json.loads(request)
+    arguments, environ, folder = json.loads(request)
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
+    os.chdir(folder)
     os.environ.clear()
     os.environ.update(environ)
     sys.argv = [script, *arguments]

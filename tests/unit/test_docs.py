@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager.cli.init_questions import CA_DIRECTORY_URLS
-from scripts import command_reference, reference
+from scripts import admin_cli_reference, command_reference, reference
 from scripts.manual import blocks, pages
 from scripts.reference import MISSING_DESCRIPTION, render_updated_page
 from tests.parts.manual import steps
@@ -111,3 +111,5 @@ def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
 def test_command_line_reference_is_up_to_date() -> None:
     page = (ROOT / command_reference.PAGE).read_text(encoding="utf-8")
     assert page == command_reference.render_command_line_page(), "run scripts/manuals"
+    page = (ROOT / admin_cli_reference.PAGE).read_text(encoding="utf-8")
+    assert page == admin_cli_reference.render_page(), "run scripts/manuals"

@@ -242,10 +242,25 @@ def _add_default_issuer_and_challenge(client: ApiClient, owner: str | None, body
             raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
         (body["issuer"],) = issuers
     uses_http = issuers.get(body["issuer"], {}).get("challenge") in options["http_challenges"]
-    providers = options["dns_credentials"] or options["dns_providers"]
-    if needs_dns and uses_http and len(providers) == 1:
-        body["dns_challenge"] = providers[0]
-        print_note(f"A wildcard needs DNS-01: using --dns-challenge {providers[0]}.")
+    if needs_dns and uses_http:
+        body["dns_challenge"] = _choose_dns_challenge(client, options["dns_credentials"])
+        print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
+
+
+def _choose_dns_challenge(client: ApiClient, credentials: list[str]) -> str:
+    """Return the only usable value for `dns_challenge`. Raises InvalidInput."""
+    if "auto" in credentials:  # the server selects the credentials by zone
+        return "auto"
+    providers = client.get("/dns")["providers"]
+    choices = credentials + [
+        provider["name"] for provider in providers if provider["ready"] and not provider["alias_of"]
+    ]
+    if len(choices) == 1:
+        return choices[0]
+    advice = "Ask an administrator to configure a DNS provider. 'acme-manager dns show' shows the current setup."
+    if choices:
+        advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
+    raise InvalidInput("a wildcard needs DNS-01, but this issuer uses HTTP-01", advice)
 
 
 def _check_request(session: Session, client: ApiClient, owner: str | None, body: JsonObject) -> int:

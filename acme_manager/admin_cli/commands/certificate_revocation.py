@@ -21,6 +21,7 @@ from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
 from acme_manager.admin_cli.waiting import poll
 
+_REVOCATION_GRACE_SECONDS = 120
 _NEXT_STEP_BY_KEY_SOURCE = {
     "server": "The server generates the new key.",
     "host": "The host's agent generates the new key. Without an agent, run 'acme-manager certificate update --csr'.",
@@ -78,14 +79,15 @@ def _wait_for_key_replacement(
     known_attempts = {attempt["began"] for attempt in earlier_attempts}
     reason = "the timeout has passed"
     with show_progress(f"Replacing the key of {reference.id}"):
-        for _ in poll(session.timeout_seconds or ORDER_TIMEOUT_SECONDS):
+        for elapsed_seconds in poll(session.timeout_seconds or ORDER_TIMEOUT_SECONDS):
             details = session.client.get("/certificates/details", reference.query)
             old_versions = [version for version in details["versions"] if version.get("serial") == old_serial]
             is_revoked = not details["storage_error"] and not any(version.get("valid") for version in old_versions)
             if details["serial"] != old_serial and is_revoked:
                 return str(details["serial"])
             errors = [attempt.get("error") for attempt in details["attempts"] if attempt["began"] not in known_attempts]
-            errors += [version.get("unrevoked") for version in old_versions]
+            if elapsed_seconds > _REVOCATION_GRACE_SECONDS:  # at first, the reason is only that it is in progress
+                errors += [version.get("unrevoked") for version in old_versions]
             if any(errors):
                 reason = next(filter(None, errors))
                 break

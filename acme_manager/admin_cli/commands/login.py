@@ -76,6 +76,8 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
         {"context": context.name, "urls": context.urls, "identity": identity},
         f"Logged in to {context.urls[0]} as {describe_identity(identity)}. The current context is '{context.name}'.",
     )
+    if context.api_key and not candidate.api_key:
+        print_note("The context also has an admin API key, which most commands use. To remove it, log out first.")
     for variable in _OVERRIDING_VARIABLES:
         if os.environ.get(variable):
             print_note(f"Warning: {variable} is set, and takes precedence over the context.", "yellow")

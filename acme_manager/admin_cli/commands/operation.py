@@ -48,7 +48,7 @@ def list_operations(session: Session, limit: int | None) -> None:
     session.print_list(session.admin_client.get_all("/operations", limit=limit), _COLUMNS, empty="No bulk operations.")
 
 
-@group.command("show", examples="acme-manager operation show 7c1e4f9a02b3")
+@group.command("show", examples="acme-manager operation show 7")
 @_id_argument
 @click.pass_obj
 def show_operation(session: Session, operation_id: str) -> None:
@@ -56,7 +56,7 @@ def show_operation(session: Session, operation_id: str) -> None:
     print_operation(session, session.admin_client.get(build_path("operations", operation_id)))
 
 
-@group.command("wait", examples="acme-manager operation wait 7c1e4f9a02b3 --timeout 3600")
+@group.command("wait", examples="acme-manager operation wait 7 --timeout 3600")
 @_id_argument
 @click.pass_obj
 def wait(session: Session, operation_id: str) -> int:
@@ -67,7 +67,7 @@ def wait(session: Session, operation_id: str) -> int:
     return wait_for_operation(session, operation_id)
 
 
-@group.command("pause", examples="acme-manager operation pause 7c1e4f9a02b3")
+@group.command("pause", examples="acme-manager operation pause 7")
 @_id_argument
 @click.pass_obj
 def pause_operation(session: Session, operation_id: str) -> None:
@@ -75,7 +75,7 @@ def pause_operation(session: Session, operation_id: str) -> None:
     _change_state(session, operation_id, "pause")
 
 
-@group.command("resume", examples="acme-manager operation resume 7c1e4f9a02b3")
+@group.command("resume", examples="acme-manager operation resume 7")
 @_id_argument
 @click.pass_obj
 def resume_operation(session: Session, operation_id: str) -> None:
@@ -83,7 +83,7 @@ def resume_operation(session: Session, operation_id: str) -> None:
     _change_state(session, operation_id, "resume")
 
 
-@group.command("abort", examples="acme-manager operation abort 7c1e4f9a02b3")
+@group.command("abort", examples="acme-manager operation abort 7")
 @_id_argument
 @yes_option
 @click.pass_obj
