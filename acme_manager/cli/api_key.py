@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from shlex import quote
 
 import attrs
@@ -26,6 +27,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.api_keys import DEFAULT_API_KEY_PURPOSE, ApiKeyRotationStore
 from acme_manager.setup.files import write_config_file_atomically
+from acme_manager.setup.secret_files import ConfigEdit, separate_secrets
 from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text_file
@@ -89,13 +91,15 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
     old_key = None if has_no_key_to_rotate or flags.new else _find_key_by_purpose(admin_keys, purpose)
     key, new_hash = generate_api_key()
     text = read_text_file(places.config)
+    variables: Sequence[str] = ()
     if old_key:
-        text = replace_key_hash_in_config(text, old_key.hash, new_hash)
+        edit, variables = _replace_key_hash(config, text, old_key.hash, new_hash)
         purpose = old_key.purpose
     else:
         purpose = purpose or config.contact or "administrator"
         _require_unused_purpose(purpose, admin_keys if flags.new else ())
-        text = add_api_key_to_config(text, new_hash, purpose)
+        edit = separate_secrets(text, add_api_key_to_config(text, new_hash, purpose), places.config_dir)
+    changed_files = {**edit.secret_files, **({places.config: edit.text.encode()} if edit.text != text else {})}
     overlap_end = SystemClock().now() + timedelta(seconds=flags.overlap) if flags.overlap else None
     is_cluster_wide = False
     label = f"The new API key of {purpose}" if purpose else "The new API key"
@@ -111,21 +115,10 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
                 "api_key.replace",
                 _get_key_display_name(old_key),
             )
-        try:
-            write_config_file_atomically(places.config, text.encode())
-        except OSError as error:
-            if not is_cluster_wide:
-                raise
-            print(
-                f"{places.config} could not be updated ({error.strerror}). The rotation takes effect anyway, "
-                "because the nodes read the new key from storage. No action is needed."
-            )
+        _write_files(changed_files, is_optional=is_cluster_wide)
     other_nodes = ", ".join(list_remote_member_hosts(config.common.ring_members))
     if not is_cluster_wide:
-        instead = " instead of the old one" if old_key else ""
-        print(f"\nThe server accepts the new key{instead} once it reloads {places.config}, {_RELOAD_DELAY_TEXT}.")
-        if other_nodes:
-            print(f"Copy {places.config} to the other nodes: {other_nodes}.")
+        _print_manual_steps(changed_files, variables, new_hash, other_nodes, is_rotation=old_key is not None)
         return 0
     print(f"\nEvery node accepts the new key {_RELOAD_DELAY_TEXT}.")
     if overlap_end:
@@ -139,6 +132,46 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
             f"You don't need to update {places.config.name} on {other_nodes}: all nodes read the new key from storage."
         )
     return 0
+
+
+def _replace_key_hash(config: Config, text: str, old_hash: str, new_hash: str) -> tuple[ConfigEdit, list[str]]:
+    """Return the edit that replaces a key's hash, and the variables that hold the hash. Raises InvalidRequest."""
+    references = [reference for reference, value in config.referenced_secrets.items() if value.lower() == old_hash]
+    if not references or old_hash in text.lower():
+        text = replace_key_hash_in_config(text, old_hash, new_hash)
+    files = {reference.file: f"{new_hash}\n".encode() for reference in references if reference.file}
+    return ConfigEdit(text, files), [reference.variable for reference in references if reference.variable]
+
+
+def _write_files(files: Mapping[Path, bytes], *, is_optional: bool) -> None:
+    """Write the changed files. They are optional if the nodes read the new key from storage. Raises OSError."""
+    for file, content in files.items():
+        try:
+            write_config_file_atomically(file, content)
+        except OSError as error:
+            if not is_optional:
+                raise
+            print(
+                f"{file} could not be updated ({error.strerror}). The rotation takes effect anyway, "
+                "because the nodes read the new key from storage. No action is needed."
+            )
+
+
+def _print_manual_steps(
+    changed_files: Collection[Path], variables: Sequence[str], new_hash: str, other_nodes: str, *, is_rotation: bool
+) -> None:
+    """Print what remains to be done if the new key is not in storage."""
+    instead = " instead of the old one" if is_rotation else ""
+    if variables:
+        print(
+            f"\nThe server accepts the new key{instead} only after you set {' and '.join(variables)} to the following "
+            f"hash on every node. Unless the variable is in .env, also restart the server.\n\n    {new_hash}"
+        )
+    if changed_files:
+        files = ", ".join(map(str, changed_files))
+        print(f"\nThe server accepts the new key{instead} once it reloads {files}, {_RELOAD_DELAY_TEXT}.")
+        if other_nodes:
+            print(f"Copy {files} to the other nodes: {other_nodes}.")
 
 
 def _get_key_display_name(key: ApiKey) -> str:

@@ -20,6 +20,7 @@ from acme_manager.build import locate_manual_page
 from acme_manager.cli.api_key import add_api_key_to_config, generate_api_key
 from acme_manager.cli.dns_commands import check_provider
 from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.cli.init_next_steps import format_next_steps
 from acme_manager.cli.init_questions import EMBEDDED, InitFlags, InitQuestionnaire, Settings
 from acme_manager.cli.prompts import (
     SettingPrompter,
@@ -29,22 +30,21 @@ from acme_manager.cli.prompts import (
     run_and_print_errors,
 )
 from acme_manager.config import dotenv
-from acme_manager.config.address import join_host_port
 from acme_manager.config.document import read_yaml_document
-from acme_manager.config.load import load_config
 from acme_manager.config.model import VAULT_PKI, Config, Flags, VaultConfig
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.domain.http_challenge import STORED_BUILTIN
 from acme_manager.domain.names import parse_identifier
-from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.errors import AcmeManagerError, make_flag_error, make_setting_error
 from acme_manager.http01.reachability import check_http01_reachability
 from acme_manager.http01.store import HTTP01
-from acme_manager.ring.settings import detect_local_address, list_remote_member_hosts
+from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.preflight.dns import check_challenge_addresses
-from acme_manager.setup.files import ServerInstallationPaths, is_in_container, write_config_file_atomically
+from acme_manager.setup.files import ServerInstallationPaths, write_config_file_atomically
 from acme_manager.setup.host_commands import run_host_command
+from acme_manager.setup.installed_config import load_installed_config
 from acme_manager.setup.other_node import is_node_serving_tls
+from acme_manager.setup.secret_files import SECRET_FILE_SUFFIX, separate_secrets
 from acme_manager.setup.yaml_text import format_block_yaml, set_yaml_value
 from acme_manager.storage.keys import FENCE
 from acme_manager.storage.vault import open_vault
@@ -58,52 +58,10 @@ _CONFIG_HEADER = """\
 _RESTRICTED_CA_NOTICE = """
 The private CA is restricted: add {issuers} to the allowed issuers of each token or team that
 should use it ({manual})."""
-_START_INSTRUCTIONS = """
-Next, start the server on this host:
-
-    {start}
-
-Then open"""
-_RUNNING_NOTICE = "\nThe server is running. Open"
-_NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in with the API key.
-{warning}
-
-Request your first certificate there. Its page shows an install command for nginx, Apache, HAProxy or Caddy.
-{secret}
-This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
-
-    {pin}
-
-To build a cluster, run this on this host once the server is running, with the addresses of the other nodes:
-
-    acme-manager-server invite 10.0.0.2 10.0.0.3{flags}"""
-_CONTAINER_START_INSTRUCTIONS = "\nNext, start the server's container with the same volumes. Then open"
-_CONTAINER_NEXT_STEPS_TEMPLATE = """{begin} the container's published port in a browser,
-for example https://localhost:8989, and log in with the API key.
-
-Back up the configuration and its secrets. Without the storage secret, embedded storage can't be decrypted.
-
-    docker cp CONTAINER:{config_dir} acme-manager-config
-
-This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's -client.tls-pinned-key.
-
-    {pin}
-"""
-_BACKUP_REMINDER = """
-Back up the storage secret, for example in a password manager. Without it, the stored data can't be decrypted.
-
-    cat {path}
-"""
-_SELF_SIGNED_NOTICE = """\
-The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
-for a DNS name of this server: acme-manager-server init -names=acme.example.com{flags}"""
 _CA_CHANGED_NOTICE = """\
 Existing certificates of the issuer {name} stay with the previous CA until they are renewed. To replace them now, use
 "Renew now" on a certificate's page, or "Bulk operations" in the web UI."""
 _CHALLENGE_KEYS = ("dns_challenge", "http_challenge", "http_challenge_config")
-_CERTIFICATE_PENDING_NOTICE = (
-    "The browser will show a certificate warning until the CA has issued the server's certificate."
-)
 
 
 def main(words: Sequence[str]) -> int:
@@ -140,12 +98,8 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         checks_passed = writer.verify_installation(writer.create_installation(), is_new=True)
         start_answer = "yes" if flags.start else ""
         is_running = checks_passed and offer_to_start_service(places, writer.questions.dialogue, start_answer)
-        print(writer.format_next_steps(is_running=is_running or (checks_passed and flags.serve)))
-    elif (
-        flags.requests_changes
-        or flags.storage
-        or load_config(places.config, places.read_env_variables()).admin_lockout_error
-    ):
+        print(format_next_steps(places, is_running=is_running or (checks_passed and flags.serve)))
+    elif flags.requests_changes or flags.storage or load_installed_config(places).admin_lockout_error:
         checks_passed = writer.verify_installation(writer.update_installation())
     else:
         print(
@@ -168,22 +122,20 @@ class ServerConfigWriter:
         """Write the files of a new installation, and return the issuer name."""
         places = self.places
         questions = self.questions
-        questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
-        contact = questions.ask_contact_email()
-        issuer_name, ca_settings = self._ask_ca_and_copy_bundle({})
-        challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
+        contact, acme_issuers, variables = self._ask_first_acme_issuer()
         storage = questions.ask_storage_settings(places)
-        private_issuers = questions.ask_private_ca_issuers(storage)
+        private_issuers = questions.ask_private_ca_issuers(storage, is_required=not acme_issuers)
+        issuers = {**acme_issuers, **private_issuers}
         names = questions.ask_server_dns_names()
         api_key, key_hash = generate_api_key()
         common = {
-            "api_keys": [{"hash": key_hash, "purpose": contact["contact"]}],
+            "api_keys": [{"hash": key_hash, "purpose": contact or "administrator"}],
             "ring_keys": [_generate_base64_secret()],
             "rootpath_certificate": str(places.state_dir / "certificates"),
         }
         sections = (
             {"common": common},
-            {"issuer": {issuer_name: {**ca_settings, **contact, **challenge}, **private_issuers}},
+            {"issuer": issuers},
             {"storage": storage},
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
@@ -194,10 +146,41 @@ class ServerConfigWriter:
             manual=locate_manual_page("reference/server-configuration.md"), path=quote(str(places.config))
         )
         with self._reveal_admin_key_on_success(api_key):
-            self._write_and_record_file(places.config, "\n".join((header, *map(format_block_yaml, sections))).encode())
+            self._write_config("", "\n".join((header, *map(format_block_yaml, sections))))
             print(f"\nWritten: {', '.join(self.written_paths)}")
+            self._print_secret_files_notice()
         _print_restricted_issuers_notice(private_issuers)
-        return issuer_name
+        return next(iter(issuers))
+
+    def _ask_first_acme_issuer(self) -> tuple[str, dict[str, Settings], dict[str, str]]:
+        """Return the contact address, the issuer by name (none for only a private CA), and the variables for `.env`."""
+        questions = self.questions
+        if questions.is_private_ca_only():
+            return questions.flags.contact, {}, {}
+        questions.get_issuer_name_from_flags()  # rejects invalid -issuer and -ca flags before the first question
+        contact = questions.ask_contact_email()
+        issuer_name, ca_settings = self._ask_ca_and_copy_bundle({})
+        if not ca_settings:
+            return contact["contact"], {}, {}
+        challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
+        return contact["contact"], {issuer_name: {**ca_settings, **contact, **challenge}}, variables
+
+    def _write_config(self, old_text: str, new_text: str) -> bool:
+        """Write the configuration and its secret files, and return whether `config.yml` has changed."""
+        edit = separate_secrets(old_text, new_text, self.places.config_dir, move_all=self.questions.flags.secret_files)
+        for file, content in edit.secret_files.items():
+            self._write_and_record_file(file, content)
+        if edit.text == old_text:
+            return False
+        self._write_and_record_file(self.places.config, edit.text.encode())
+        return True
+
+    def _print_secret_files_notice(self) -> None:
+        if self.questions.flags.secret_files:
+            print(
+                f"{self.places.config.name} contains no secrets. Keep *{SECRET_FILE_SUFFIX} and "
+                f"{self.places.env.name} out of version control."
+            )
 
     def update_installation(self) -> str:
         """Change the settings that the flags name, and return the name of the affected issuer."""
@@ -209,9 +192,7 @@ class ServerConfigWriter:
                 "init can't change existing storage. To migrate the data, see "
                 f"{locate_manual_page('installation/embedded-storage.md')}",
             )
-        config = load_config(
-            path, self.places.read_env_variables()
-        )  # refuses to change a file that the server can't load
+        config = load_installed_config(self.places)  # refuses to change a file that the server can't load
         issuer_name = next(iter(config.issuers))
         text = read_text_file(path)
         original_text = text
@@ -232,9 +213,9 @@ class ServerConfigWriter:
         key_purpose = flags.contact or config.contact or "administrator"
         text = add_api_key_to_config(text, key_hash, key_purpose) if config.admin_lockout_error else text
         with self._reveal_admin_key_on_success(api_key) if config.admin_lockout_error else nullcontext():
-            if text != original_text:
-                self._write_and_record_file(path, text.encode())
+            has_config_changed = self._write_config(original_text, text)
             print(f"Changed: {', '.join(self.written_paths)}" if self.written_paths else "Nothing had to be changed.")
+            self._print_secret_files_notice()
         _print_restricted_issuers_notice(private_issuers)
         if names and text != original_text:
             print(
@@ -249,7 +230,9 @@ class ServerConfigWriter:
                 "issuer": flags.has_issuer_flags or private_issuers,
             }
             sections = " and ".join(section for section, changed in changed_by_section.items() if changed)
-            self._print_copy_instructions(config, sections, config_changed=text != original_text)
+            self._print_copy_instructions(
+                config, sections, config_changed=has_config_changed and not flags.secret_files
+            )
         return issuer_name
 
     def _print_copy_instructions(self, config: Config, sections: str, *, config_changed: bool) -> None:
@@ -285,31 +268,6 @@ class ServerConfigWriter:
             if issuers[name].get(key) != value:
                 config_text = set_yaml_value(config_text, ("issuer", name, key), value)
         return name, config_text, variables
-
-    def format_next_steps(self, *, is_running: bool) -> str:
-        """Return the instructions that follow the setup. They depend on whether the server is already running."""
-        config = load_config(self.places.config, self.places.read_env_variables())
-        tls = config.tls
-        if is_in_container():
-            return _CONTAINER_NEXT_STEPS_TEMPLATE.format(
-                begin=_RUNNING_NOTICE if is_running else _CONTAINER_START_INSTRUCTIONS,
-                config_dir=self.places.config_dir,
-                pin=ServerIdentity(tls.secret).pin,
-            )
-        return _NEXT_STEPS_TEMPLATE.format(
-            begin=_RUNNING_NOTICE
-            if is_running
-            else _START_INSTRUCTIONS.format(start=self.places.format_start_command()),
-            secret=_BACKUP_REMINDER.format(path=self.places.storage_secret_file) if config.embedded else "",
-            flags=self.places.path_flags_suffix,
-            address=join_host_port(
-                next((name for name in tls.names if not name.startswith("*")), detect_local_address()), 8989
-            ),
-            warning=_CERTIFICATE_PENDING_NOTICE
-            if tls.names
-            else _SELF_SIGNED_NOTICE.format(flags=self.places.path_flags_suffix),
-            pin=ServerIdentity(tls.secret).pin,
-        )
 
     def _collect_issuer_settings(
         self, current: Mapping[str, object], inherited: Mapping[str, object]
@@ -375,7 +333,7 @@ class ServerConfigWriter:
 
     def verify_installation(self, issuer_name: str, *, is_new: bool = False) -> bool:
         """Load the files as the server would, then test storage and the DNS provider. Return True if all tests pass."""
-        config = load_config(self.places.config, self.places.read_env_variables())
+        config = load_installed_config(self.places)
         flags = self.questions.flags
         if not flags.check:
             return True

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -15,13 +14,11 @@ import trio
 
 from acme_manager.build import locate_manual_page, locate_shipped_config_file
 from acme_manager.cli.dns_commands import build_dns_provider_registry
+from acme_manager.cli.init_dns_provider import DNS_VARIABLE_PREFIX, SelectedDnsProvider
 from acme_manager.cli.prompts import NewKeyFlags, SettingPrompter, parse_flag_value, parse_yes_or_no, prompt_until_valid
 from acme_manager.config import readers
 from acme_manager.config.flag_types import flag
-from acme_manager.config.model import VAULT_PKI, DnsConfig, IssuerConfig, read_server_names
-from acme_manager.dns.lookup import DnsLookup
-from acme_manager.dns.providers import DnsProviderInfo
-from acme_manager.dns.registry import DnsProviderRegistry
+from acme_manager.config.model import VAULT_PKI, IssuerConfig, read_server_names
 from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.http_challenge import BUILTIN
 from acme_manager.errors import IN_CONFIG_FILE_HINT, ConfigInvalid, IssuanceFailed, IssuerUnavailable, make_flag_error
@@ -32,6 +29,7 @@ from acme_manager.storage.embedded.program import find_openbao_binary
 
 Settings = dict[str, Any]
 HTTP_01 = "http-01"
+NO_ACME_CA = "none"
 EMBEDDED = "embedded"
 _EMPTY_ANSWERS = {"no", "none", ""}
 _SUGGESTED_VALUES = {"RFC2136_TSIG_ALGORITHM": "hmac-sha256"}  # tsig-keygen's default; unset means hmac-sha1
@@ -77,7 +75,12 @@ class InitFlags(NewKeyFlags):
     """The flags of `init`, which replace its questions. Secrets come from the environment or `-variables`."""
 
     contact: str = flag("contact", "", "Contact email address for the account at the CA.")
-    ca: str = flag("ca", "", f"ACME CA to use: {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory.")
+    ca: str = flag(
+        "ca",
+        "",
+        f"ACME CA to use: {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory. {NO_ACME_CA} sets up a new "
+        "server with only a private CA.",
+    )
     ca_bundle: str = flag(
         "ca-bundle",
         "",
@@ -123,6 +126,12 @@ class InitFlags(NewKeyFlags):
         "",
         "File with additional environment variables, one NAME=VALUE per line. '-' reads standard input.",
     )
+    secret_files: bool = flag(
+        "secret-files",
+        False,
+        "Keep the secrets in separate files beside config.yml, so that config.yml can be in version control. "
+        "In an existing installation, the secrets are moved out of config.yml.",
+    )
     start: bool = flag("start", False, "Start the systemd service after the setup, without asking for confirmation.")
     serve: bool = flag(
         "serve",
@@ -137,12 +146,17 @@ class InitFlags(NewKeyFlags):
     @property
     def requests_changes(self) -> bool:
         """Whether any flag changes or tests an existing installation."""
-        return self.has_issuer_flags or bool(self.names or self.tls or self.wants_private_ca)
+        return self.has_issuer_flags or bool(self.names or self.tls or self.wants_private_ca or self.secret_files)
 
     @property
     def wants_private_ca(self) -> bool:
-        """Whether -private-ca or its older form -house-ca is set."""
-        return self.private_ca or self.house_ca
+        """Whether -private-ca, its older form -house-ca, or -ca=none is set."""
+        return self.private_ca or self.house_ca or self.declines_acme_ca
+
+    @property
+    def declines_acme_ca(self) -> bool:
+        """Whether -ca=none is set."""
+        return self.ca.lower() == NO_ACME_CA
 
     @property
     def private_issuers(self) -> Mapping[str, Settings]:
@@ -155,7 +169,9 @@ class InitFlags(NewKeyFlags):
 
     @property
     def has_issuer_flags(self) -> bool:
-        """Whether any flag concerns an issuer."""
+        """Whether any flag concerns an ACME issuer."""
+        if self.declines_acme_ca:
+            return False
         return any((self.contact, self.ca, self.ca_bundle, self.eab_kid, self.challenge, self.domain, self.variables))
 
 
@@ -176,6 +192,19 @@ class InitQuestionnaire:
             else ""
         )
 
+    def is_private_ca_only(self) -> bool:
+        """Return True if the flags ask for a new server without an ACME CA. Raises ConfigInvalid."""
+        flags = self.flags
+        if not flags.declines_acme_ca:
+            return flags.wants_private_ca and not flags.has_issuer_flags and not self.dialogue.is_interactive
+        if any((flags.ca_bundle, flags.issuer, flags.eab_kid, flags.challenge, flags.domain)):
+            raise make_flag_error(
+                "-ca",
+                f"{NO_ACME_CA} can't be used with -ca-bundle, -issuer, -eab-kid, -challenge or -domain, which "
+                "configure an ACME CA: remove these flags",
+            )
+        return True
+
     def ask_contact_email(self) -> Settings:
         """Ask for the `contact` of an issuer."""
         question = "Contact email address for your account at the CA"
@@ -186,18 +215,24 @@ class InitQuestionnaire:
         }
 
     def ask_ca_settings(self, current: Mapping[str, Any]) -> tuple[str, Settings]:
-        """Ask for the CA, and return the issuer name and settings. `current` has the issuer's existing settings."""
+        """Ask for the CA, and return the issuer name and settings, which are empty if the user wants no ACME CA.
+
+        `current` has the issuer's existing settings.
+        """
         question = (
-            f"Which CA should issue your certificates? {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME directory"
+            f"Which CA should issue your certificates? {', '.join(CA_DIRECTORY_URLS)}, or the URL of an ACME "
+            f"directory. For only a private CA: {NO_ACME_CA}"
         )
         answer = self.flags.ca or current.get("ca_dir_url", "")
         issuer = self.dialogue.ask_setting(
             "-ca",
             question,
-            lambda text: self._build_and_probe_issuer(text, current),
+            lambda text: None if text.lower() == NO_ACME_CA else self._build_and_probe_issuer(text, current),
             answer=answer,
             default="letsencrypt",
         )
+        if issuer is None:
+            return "", {}
         settings: Settings = {"ca_dir_url": issuer.ca_dir_url}
         if issuer.ca_bundle:
             settings["ca_bundle"] = str(issuer.ca_bundle)
@@ -312,7 +347,7 @@ class InitQuestionnaire:
         answers: dict[str, str] = {}
         optional_names = (
             []
-            if any(not name.startswith(_DNS_VARIABLE_PREFIX) for name in provider.filter_relevant_variables(environ))
+            if any(not name.startswith(DNS_VARIABLE_PREFIX) for name in provider.filter_relevant_variables(environ))
             else provider.list_optional_variables()
         )
         while True:
@@ -362,10 +397,18 @@ class InitQuestionnaire:
             raise make_flag_error(name, error_message)
         return ""
 
-    def ask_private_ca_issuers(self, storage: Settings) -> Mapping[str, Settings]:
+    def ask_private_ca_issuers(self, storage: Settings, *, is_required: bool) -> Mapping[str, Settings]:
         """Ask whether to create a private CA, and return its issuers. Only embedded storage can create one."""
         if EMBEDDED not in storage:
+            if is_required:
+                raise make_flag_error(
+                    "-storage",
+                    f"must be {EMBEDDED} for a server with only a private CA. To use a PKI engine in Vault instead, "
+                    f"see {locate_manual_page('certificates/private-ca.md')}",
+                )
             return {}
+        if is_required:
+            return self.flags.private_issuers
         question = "Also create a private CA, for mutual TLS and internal names? (yes or no)"
         answer = "yes" if self.flags.wants_private_ca else ""
         if not self.dialogue.ask_setting("-private-ca", question, parse_yes_or_no, answer=answer, default="no"):
@@ -433,54 +476,3 @@ def _validate_email_address(text: str) -> str:
     if "@" not in text:
         raise ValueError("must be an email address")
     return text
-
-
-_DNS_VARIABLE_PREFIX = "ACME_MANAGER_DNS_"
-
-
-@attrs.frozen
-class SelectedDnsProvider:
-    """A DNS provider, selected by its `dns_challenge` name. Raises InvalidRequest if the name is unknown."""
-
-    name: str
-    registry: DnsProviderRegistry
-    _lookup: DnsLookup = attrs.field(factory=lambda: DnsLookup(DnsConfig()))
-
-    def __attrs_post_init__(self) -> None:
-        with suppress(ConfigInvalid):  # the provider exists; only its variables are missing
-            self.validate_variables({})
-
-    def validate_variables(self, environ: Mapping[str, str]) -> None:
-        """Raise ConfigInvalid if variables are missing or wrong."""
-        self.registry.validate_provider(self.name, environ, self._lookup)
-
-    def filter_relevant_variables(self, environ: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables in `environ` that configure the provider or ACME Manager's own DNS lookups."""
-        provider_variables = [
-            variable for info in self._get_provider_info_by_source().values() for variable in info.specific_variables
-        ]
-        names = {*provider_variables, *(f"{variable}_FILE" for variable in provider_variables)}
-        return {
-            name: value
-            for name, value in environ.items()
-            if value and (name in names or name.startswith(_DNS_VARIABLE_PREFIX))
-        }
-
-    def list_optional_variables(self) -> list[str]:
-        """Return the variables that may be needed although the provider doesn't require them, except timing settings.
-
-        Shipped providers declare all that they need. For other providers, the needed variables differ between users.
-        """
-        for source, info in self._get_provider_info_by_source().items():
-            variables = [
-                variable
-                for variable in info.specific_variables
-                if variable not in info.timing_variables and not variable.endswith("_DNS_TIMEOUT")
-            ]
-            if variables:
-                return [] if source == "shipped" else variables
-        return []
-
-    def _get_provider_info_by_source(self) -> dict[str, DnsProviderInfo]:
-        infos = [(source.name, info) for source in self.registry.sources for info in source.list_providers()]
-        return {source: info for source, info in infos if info.name == self.name}

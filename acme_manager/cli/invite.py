@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Sequence
 from datetime import datetime
+from pathlib import Path
 
 import attrs
 import msgspec
@@ -24,7 +25,7 @@ from acme_manager.ring.seeds import Seed, SeedLookup, parse_seed
 from acme_manager.ring.settings import list_remote_member_hosts
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
-from acme_manager.setup.files import InstallationFlags, write_config_file_atomically
+from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths, write_config_file_atomically
 from acme_manager.setup.other_node import DEFAULT_SERVER_PORT, NodeConfigBundle, UnauthenticatedNodeClient
 from acme_manager.setup.yaml_text import append_yaml_list_item
 from acme_manager.storage.vault import open_vault
@@ -77,6 +78,7 @@ def _invite_nodes(flags: InviteFlags, addresses: list[str]) -> int:
     expires_at = trio.run(_store_invitations, config, codes, bundle)
     if config_text != original_text:
         write_config_file_atomically(places.config, config_text.encode())
+    _print_missing_secrets_notice(config, places)
     url = next((member.url for member in members if member.leader), members[0].url)
     for address, code in codes.items():
         host = parse_seed(address).host
@@ -86,6 +88,22 @@ def _invite_nodes(flags: InviteFlags, addresses: list[str]) -> int:
     if config_text != original_text and other_nodes:
         print(f"\nCopy common.ring_members from {places.config} to the other nodes: {', '.join(other_nodes)}.")
     return 0
+
+
+def _print_missing_secrets_notice(config: Config, places: ServerInstallationPaths) -> None:
+    """Print the secrets that the configuration refers to, and that the invitation doesn't carry."""
+    variables = places.read_env_variables()
+    missing = [
+        str(reference)
+        for reference in config.referenced_secrets
+        if not (_is_in_directory(reference.file, places.config_dir) or reference.variable in variables)
+    ]
+    if missing:
+        print(f"\nBefore you run join, provide these secrets on each new node: {', '.join(dict.fromkeys(missing))}.")
+
+
+def _is_in_directory(file: Path | None, directory: Path) -> bool:
+    return file is not None and Path(os.path.normpath(file)).is_relative_to(directory)
 
 
 def _resolve_node_addresses(text: str) -> list[str]:

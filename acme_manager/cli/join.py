@@ -16,13 +16,15 @@ from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_fl
 from acme_manager.cli.init import offer_to_start_service
 from acme_manager.cli.prompts import SettingPrompter, prompt_until_valid, run_and_print_errors
 from acme_manager.config.flag_types import flag
-from acme_manager.config.load import load_config
+from acme_manager.config.model import Config
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.errors import Conflict
+from acme_manager.errors import ConfigInvalid, Conflict
 from acme_manager.ring.settings import list_local_member_addresses
 from acme_manager.setup.files import InstallationFlags, ServerInstallationPaths
 from acme_manager.setup.host_commands import run_host_command
+from acme_manager.setup.installed_config import load_installed_config
 from acme_manager.setup.other_node import NodeConfigBundle, UnauthenticatedNodeClient
+from acme_manager.setup.secret_files import SECRET_FILE_SUFFIX
 from acme_manager.storage.embedded.folder import StorageFolder, is_storage_folder_locked
 
 _TLS_FLAG_PREFIX = "-server.tls-"
@@ -45,7 +47,10 @@ def main(words: Sequence[str]) -> int:
 
 def _require_no_existing_server(places: ServerInstallationPaths) -> None:
     """Raise Conflict if this host already has a server, with the commands that retire it. Its storage is kept."""
-    existing_files = [str(path) for path in (places.config, places.env, places.storage_secret_file) if path.exists()]
+    files = [places.config, places.env, places.storage_secret_file]
+    if places.config.exists():  # otherwise, secret files may have been provided for this join
+        files += sorted(places.config_dir.glob(f"*{SECRET_FILE_SUFFIX}"))
+    existing_files = [str(path) for path in dict.fromkeys(files) if path.exists()]
     steps = []
     if existing_files:
         steps.append(f'mv {shlex.join(existing_files)} "$(mktemp -d {shlex.quote(str(places.config_dir))}/old-XXX)"')
@@ -64,6 +69,20 @@ def _require_no_existing_server(places: ServerInstallationPaths) -> None:
         raise Conflict(f"{message}:\n\n    {' && '.join(steps)}\n" if steps else message)
 
 
+def _load_received_config(places: ServerInstallationPaths, flags: Sequence[str]) -> Config:
+    """Load the files of the invitation. Raises Conflict with the remaining steps, because join can't be repeated."""
+    try:
+        return load_installed_config(places)
+    except ConfigInvalid as error:
+        reset = ""
+        if not StorageFolder(places.storage_dir).is_new:
+            reset = f"    acme-manager-server storage reset{places.path_flags_suffix}\n"
+        raise Conflict(
+            f"\n{error.error_lines}\n\nThis host can't load the configuration yet. Provide what is missing, then run:"
+            f"\n\n{reset}    {places.format_start_command(flags)}"
+        ) from None
+
+
 def _join_cluster(flags: JoinFlags, host: str) -> int:
     places = flags.installation_paths
     places.require_writable()
@@ -77,7 +96,6 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     code = prompt_until_valid("code", question, parse_code) if sys.stdin.isatty() else parse_code(sys.stdin.readline())
     bundle = msgspec.json.decode(code.decrypt(cluster_node.redeem_invitation(code.id)), type=NodeConfigBundle)
     written_paths = bundle.write_files(places)
-    config = load_config(places.config, places.read_env_variables())
     current_flags = places.read_service_flags()
     instance_flags = [f"-ring.instance-id={node_name}"] if flags.instance_id else []
     required_flags = [*bundle.relocate_flags(places), *instance_flags]
@@ -85,12 +103,6 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     flags_saved = bool(flags_to_add) and places.write_service_flags_if_unset(flags_to_add)
     changed_paths = [*written_paths, places.defaults_file] if flags_saved else written_paths
     print(f"\nWritten: {', '.join(map(str, changed_paths))}")
-    if config.embedded and not StorageFolder(config.embedded.path).is_new:
-        print(
-            "\nThis host has storage data from an earlier installation. So that the host can join the cluster, "
-            "the old data is moved to the directory shown below. Nothing is deleted."
-        )
-        storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     if flags_to_add and places.defaults_file and not flags_saved:
         print(
             f"{places.defaults_file} was not changed. Add these flags to FLAGS in that file: {shlex.join(flags_to_add)}"
@@ -98,6 +110,13 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     missing_files = [path for path in bundle.elsewhere if not Path(path).exists()]
     if missing_files:
         print(f"Copy these files from another node to the same paths on this host: {', '.join(missing_files)}")
+    config = _load_received_config(places, flags_to_add)
+    if config.embedded and not StorageFolder(config.embedded.path).is_new:
+        print(
+            "\nThis host has storage data from an earlier installation. So that the host can join the cluster, "
+            "the old data is moved to the directory shown below. Nothing is deleted."
+        )
+        storage.main(["reset", f"-config-path={places.config}", f"-env-config-path={places.env}"])
     location_hint = f" in FLAGS of {places.defaults_file}" if places.has_systemd_service else ""
     if cluster_node.url.startswith("https:") and not (
         config.tls.is_enabled or any(_TLS_FLAG_PREFIX in word for word in (*current_flags, *flags_to_add))

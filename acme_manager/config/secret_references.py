@@ -39,8 +39,10 @@ SECRET_SETTINGS = (
 )
 """The settings that hold secrets. `*` stands for every key of a mapping, and `[]` for every entry of a list."""
 
-_ACCOUNT_ID_SETTINGS = ("issuer.*.kid", "ui.oidc.client_id")  # not secret, but issued together with a secret
-_RING_KEYS = ("common", "ring_keys")
+REFERENCE_SETTINGS = (*SECRET_SETTINGS, "issuer.*.kid", "ui.oidc.client_id")
+"""The settings that accept references: the secrets, and the IDs that are issued together with a secret."""
+
+RING_KEYS = ("common", "ring_keys")
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _INVALID_REFERENCE_MESSAGE = f"must be a value, or one of {{{FROM_FILE}: PATH}} and {{{FROM_ENV}: NAME}}"
 
@@ -121,6 +123,12 @@ def _match_pattern(value: Any, steps: list[str], key_path: KeyPath) -> Iterator[
                 yield from _match_pattern(child, remaining, (*key_path, key))
 
 
+def list_secret_references(content: Any, config_dir: Path) -> list[SecretReference]:
+    """Return the references in the content of a valid configuration file."""
+    settings = find_secret_settings(content, REFERENCE_SETTINGS)
+    return [SecretReference.parse(key_path, raw, config_dir) for key_path, raw in settings if isinstance(raw, dict)]
+
+
 def resolve_secret_references(
     context: ParseContext, config_dir: Path, environ: Mapping[str, str]
 ) -> tuple[Any, dict[SecretReference, str]]:
@@ -130,13 +138,13 @@ def resolve_secret_references(
     """
     content = context.document.content
     values = {}
-    for key_path, raw in find_secret_settings(context.document.content, SECRET_SETTINGS + _ACCOUNT_ID_SETTINGS):
+    for key_path, raw in find_secret_settings(context.document.content, REFERENCE_SETTINGS):
         if not isinstance(raw, dict):
             continue
         try:
             reference = SecretReference.parse(key_path, raw, config_dir)
             value = reference.read_value(environ)
-            content = _replace_value(content, key_path, _split_ring_keys(value) if key_path == _RING_KEYS else value)
+            content = _replace_value(content, key_path, _split_ring_keys(value) if key_path == RING_KEYS else value)
         except ValueError as error:
             context.add_error(key_path, str(error))
             continue

@@ -6,6 +6,7 @@ with its code, so only the holder of the code can read it (domain/invitation_cod
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ import msgspec
 
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
+from acme_manager.config.secret_references import list_secret_references
 from acme_manager.config.warnings import walk_strings
 from acme_manager.domain.encoding import parse_json_object_or_none
 from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, Unavailable
@@ -141,6 +143,8 @@ class NodeConfigBundle(msgspec.Struct, frozen=True, kw_only=True):
         env = read_text_file(places.env) if places.env.exists() else ""
         flags = select_cluster_wide_flags(places.read_service_flags())
         texts = [text for _, text in walk_strings(config.content)]
+        references = list_secret_references(config.content, places.config_dir)
+        texts += [os.path.normpath(reference.file) for reference in references if reference.file]
         texts += [*dotenv.parse_dotenv(env).values(), *(word.rpartition("=")[2] for word in flags)]
         referenced_paths = sorted(
             {Path(text.removeprefix("file:")) for text in texts if text.removeprefix("file:")[:1] == "/"}

@@ -132,6 +132,8 @@ def _splice_value_into_text(text: str, key_path: KeyPath, value: Any) -> str:
             assert isinstance(parent, yaml.MappingNode)
             column = int(parent.value[0][0].start_mark.column)
             return _insert_after_line(text, end, _indent_lines(format_block_yaml(nested_value), column + 2))
+        if isinstance(node, yaml.CollectionNode) and not node.flow_style and not isinstance(key_path[length - 1], int):
+            return _replace_block_value(text, start, end, _format_inline_yaml(nested_value))
         separator = " " if start == end else ""
         return text[:start] + separator + _format_inline_yaml(nested_value) + text[end:]
     root = yaml.compose(text, yaml.SafeLoader)
@@ -141,6 +143,14 @@ def _splice_value_into_text(text: str, key_path: KeyPath, value: Any) -> str:
             text, root, format_block_yaml(nested_value), _format_inline_yaml(nested_value)[1:-1]
         )
     return text + ("" if not text or text.endswith("\n") else "\n") + format_block_yaml(nested_value)
+
+
+def _replace_block_value(text: str, start: int, end: int, inline_value: str) -> str:
+    """Replace the block list or mapping of a key. The value goes on the key's line, unless a comment is in between."""
+    head = text[:start].rstrip()
+    if "#" in head.rpartition("\n")[2]:
+        return f"{text[:start]}  {inline_value}{text[end:]}"  # a list may have the same indentation as its key
+    return f"{head} {inline_value}{text[end:]}"
 
 
 def _nest_value_under_keys(key_path: KeyPath, value: Any) -> Any:

@@ -45,7 +45,7 @@ class TokenDirectory:
             raise InvalidInput(
                 f"can't create the directory {error.filename}: {error.strerror}", "Choose another --token-dir."
             ) from None
-        file = owner_directory / token["name"]
+        file: Path = owner_directory / token["name"]
         with prepare_file(file, private=True) as write:
 
             def write_secret(secret: str) -> Path | None:

@@ -63,6 +63,7 @@ def _check_depth(text: str, file_name: str) -> None:
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > MAX_DEPTH:
             message = "is nested too deeply: check the indentation and the brackets"
+            assert event.start_mark is not None
             raise InvalidFile(file_name, [Mistake(event.start_mark.line + 1, "", message)])
 
 
