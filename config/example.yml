@@ -72,6 +72,7 @@ common:
       to: vault:notifications#operations
       # signing_secret: none           # if set, `to` is the URL of a webhook, and this secret signs the requests
       # owners: []                     # notify only about these owners, such as ["shop-*"]; empty means all
+      # min_severity: warning          # critical sends only critical alerts
       # quiet_hours: ["22:00-07:00"]   # send nothing during these hours
       # timezone: UTC                  # time zone of quiet_hours and of the digest
       # after: 15m                     # how long an alert must last before a notification is sent

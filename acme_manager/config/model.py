@@ -366,6 +366,8 @@ def _read_acme_listen_address(value: Any) -> str:
 
 
 ENV_REFERENCE_PREFIX = "env:"
+CRITICAL_ONLY = "critical"
+MIN_SEVERITIES = ("warning", CRITICAL_ONLY)
 CONTACT_PLACEHOLDER = "{contact}"
 _SOURCE_PREFIXES = ("file:", "vault:")
 
@@ -380,6 +382,7 @@ class NotificationReceiver:
     # As in Standard Webhooks: whsec_….
     signing_secret: Annotated[str | SecretSource, _read_value_or_secret_source] = attrs.field(default="", repr=False)
     owners: StringList = ()  # globs of the owners whose alerts it receives; empty: the alerts for administrators
+    min_severity: Annotated[str, readers.make_choice_reader(MIN_SEVERITIES)] = "warning"  # of the alerts it receives
     quiet_hours: Spans = ()  # when it receives nothing (domain/calendar.py)
     timezone: TimeZone = "UTC"  # of its quiet hours and of its digest
     after: Duration = 900.0  # seconds that an alert must stay active before it is sent

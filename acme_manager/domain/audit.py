@@ -348,6 +348,10 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "host.invite": AuditActionDescription("Created an enrollment token", "the certificate to install"),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
+    "receiver.change": AuditActionDescription(
+        "Added or edited a receiver", "name of the receiver", "the changed fields"
+    ),
+    "receiver.delete": AuditActionDescription("Deleted a receiver", "name of the receiver", "the receiver's settings"),
     "notification.test": AuditActionDescription("Sent a test notification", "name of the receiver"),
     "problem.begin": AuditActionDescription("Opened an alert", detail="the text of the alert"),
     "problem.end": AuditActionDescription("Closed an alert", detail="the alert, and whether it was resolved"),

@@ -50,6 +50,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 17 | approvals cover one issuer, and are records of their own; older leaders would ask for approval again |
 | 17 | teams can have a maximum token lifetime (`max_token_days`); older leaders would ignore and drop it |
 | 18 | tokens can have a unique name (`token_name`); older leaders would drop the name when a token is renewed |
+| 18 | notification receivers can be in storage; older nodes would not notify them |
 """
 
 from __future__ import annotations
@@ -82,6 +83,7 @@ EXACT_EXPIRY = 17
 APPROVALS = 17
 TOKEN_LIFETIMES = 17
 TOKEN_NAMES = 18
+STORED_RECEIVERS = 18
 NEWEST = 18
 
 RECORD_OWNER = ".acme-manager"

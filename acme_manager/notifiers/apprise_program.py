@@ -32,6 +32,7 @@ from urllib.parse import parse_qsl
 
 import requests
 
+from acme_manager.domain.receiver_urls import ALLOWED_SCHEMES, are_options_allowed
 from acme_manager.net.errors import describe_error_with_system_trust_advice, iter_error_chain
 from acme_manager.net.proxy_config import is_loopback
 from acme_manager.net.tls import create_client_tls_context, normalize_verify_flags
@@ -53,7 +54,9 @@ _LOGGED_HTTP_STATUS = re.compile(r"\berror=(\d{3})\b")
 _LOGGED_DROPPED_TARGET = re.compile(r"(?:Dropp|Ignor)(?:ed|ing) .*?\(([^()]+)\)")
 _LOGGED_RESPONSE_BODY = re.compile(r"Response Details:\s+b['\"]([^<].*)['\"]")  # except HTML pages
 _MESSAGE_REJECTED_STATUSES = frozenset({400, 413, 414, 415, 422})  # caused by the message, not by the URL
+_SMTP_AUTHENTICATION_CODES = frozenset({530, 534, 535})
 _REDIRECT_ADVICE = "The service responded with a redirect. If it requires TLS, use the URL scheme that ends in s."
+_NOT_ACCEPTED_REASON = "The service did not accept the notification."
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
 
@@ -63,10 +66,14 @@ class AppriseDeliveryTracker(logging.Handler):
 
     Apprise calls a service's `is_delivered` before it sends to a target, and `mark_delivered` once the target has
     accepted the notification; its own retries rely on this. Anything that Apprise logs in between concerns that target.
+
+    If the URL is `restricted`, reasons have only status codes and local errors. Whoever chose the URL could otherwise
+    read the responses of any service that this node can reach.
     """
 
-    def __init__(self, only_target: str, skipped_targets: list[str]) -> None:
+    def __init__(self, only_target: str, skipped_targets: list[str], *, restricted: bool = False) -> None:
         super().__init__(logging.DEBUG)
+        self._restricted = restricted
         self.reached = False
         self.in_clear = False  # a password has crossed the network without TLS
         self.failed: dict[str, dict[str, Any]] = {}  # by target ID; the empty ID stands for the whole URL
@@ -122,7 +129,9 @@ class AppriseDeliveryTracker(logging.Handler):
             self._record_network_error(error)
             return
         dropped_target = _LOGGED_DROPPED_TARGET.search(text)
-        response_body = _LOGGED_RESPONSE_BODY.match(text)
+        if self._restricted and (record.levelno < logging.WARNING or self._current_target_id):
+            dropped_target = None  # this may be part of a response
+        response_body = None if self._restricted else _LOGGED_RESPONSE_BODY.match(text)
         current_failure = self.failed.get(self._current_target_id)
         if dropped_target:
             self.record_failure("This is not a valid address.", name=dropped_target[1], permanent=True)
@@ -131,6 +140,8 @@ class AppriseDeliveryTracker(logging.Handler):
         elif record.levelno >= logging.WARNING and not text.startswith(("Unparseable", "Unsupported")):  # see `main`
             status_match = _LOGGED_HTTP_STATUS.search(text)
             status = int(status_match[1]) if status_match else 0
+            if self._restricted:
+                text = f"The service responded with status {status}." if status else _NOT_ACCEPTED_REASON
             self.record_failure(
                 f"{text} {_REDIRECT_ADVICE}" if 300 <= status < 400 else text,
                 permanent=status in _MESSAGE_REJECTED_STATUSES,
@@ -140,27 +151,34 @@ class AppriseDeliveryTracker(logging.Handler):
         if isinstance(error, smtplib.SMTPRecipientsRefused):
             error = smtplib.SMTPResponseException(*next(iter(error.recipients.values())))
         if isinstance(error, smtplib.SMTPResponseException):
-            smtp_message = (
-                error.smtp_error.decode(errors="replace") if isinstance(error.smtp_error, bytes) else error.smtp_error
-            )
-            self.record_failure(
-                f"{error.smtp_code} {smtp_message}", permanent=bool(self._current_target_id) and error.smtp_code >= 500
-            )
+            reason = self.describe_smtp_reply(error.smtp_code, error.smtp_error)
+            self.record_failure(reason, permanent=bool(self._current_target_id) and error.smtp_code >= 500)
             return
         error_chain = [*iter_error_chain(error)]
         root_cause = error_chain[-1]
         was_sent = isinstance(error, requests.RequestException) or bool(self._current_target_id)
         connection_lost = isinstance(root_cause, TimeoutError | ConnectionResetError | smtplib.SMTPServerDisconnected)
         os_error = next((cause for cause in reversed(error_chain) if isinstance(cause, OSError)), error)
-        reason = (
-            f"no answer within {SERVICE_TIMEOUT_SECONDS:g} s"
-            if isinstance(root_cause, TimeoutError)
-            else describe_error_with_system_trust_advice(os_error)
-        )
+        if isinstance(root_cause, TimeoutError):
+            reason = f"no answer within {SERVICE_TIMEOUT_SECONDS:g} s"
+        elif self._restricted and not isinstance(os_error.errno, int):  # a protocol error may quote the response
+            reason = "the response was incomplete or invalid. Check the port, and whether the service uses TLS"
+        else:
+            reason = describe_error_with_system_trust_advice(os_error)
         self.record_failure(
             f"{self._host}: {reason}",
             maybe_delivered=was_sent and connection_lost and not isinstance(error, requests.ConnectTimeout),
         )
+
+    def describe_smtp_reply(self, code: int, text: bytes | str) -> str:
+        """Return the reason for a mail server's rejection."""
+        if not self._restricted:
+            return f"{code} {text.decode(errors='replace') if isinstance(text, bytes) else text}"
+        if code in _SMTP_AUTHENTICATION_CODES:
+            return f"The mail server responded with code {code}. Check the user name and password."
+        if code < 0:
+            return "The response is not from a mail server. Check the server's name and port."
+        return f"The mail server responded with code {code}. Check the addresses, and the mail server's log."
 
     def record_failure(
         self, reason: str, *, name: str = "", permanent: bool = False, maybe_delivered: bool = False
@@ -173,7 +191,7 @@ class AppriseDeliveryTracker(logging.Handler):
 
     def build_delivery_report(self, *, accepted: bool) -> dict[str, Any]:
         """Return the delivery report. `accepted` is the service's overall result."""
-        url_failure = self.failed.pop("", _make_failure_record("", "The service did not accept the notification."))
+        url_failure = self.failed.pop("", _make_failure_record("", _NOT_ACCEPTED_REASON))
         if accepted and not self._has_started_target:
             self.reached = True
         elif not accepted and not self.failed:  # the failure can't be attributed to a target
@@ -238,7 +256,7 @@ class _SmtpClient(smtplib.SMTP):
         refused = super().sendmail(from_addr, to_addrs, *text)
         for address in refused.keys() - {to_addrs[0]}:
             code, reason = refused[address]
-            self.tracker.record_failure(f"{code} {reason.decode(errors='replace')}", name=address, permanent=True)
+            self.tracker.record_failure(self.tracker.describe_smtp_reply(code, reason), name=address, permanent=True)
         return {address: reason for address, reason in refused.items() if address == to_addrs[0]}
 
 
@@ -357,7 +375,7 @@ def _to_scheme_set(schemes: object) -> set[str]:
     return set()
 
 
-def _patch_http_libraries() -> None:
+def _patch_http_libraries(*, follow_redirects: bool) -> None:
     """Make urllib3 and requests trust the same CAs as the server, and follow only redirects that keep the body."""
     connection: Any = import_module("urllib3.connection")
     connection.connection.create_connection = hurried(connection.connection.create_connection)
@@ -369,26 +387,38 @@ def _patch_http_libraries() -> None:
     connection.create_urllib3_context = lambda **options: normalize_verify_flags(create_context(**options))
     get_redirect_target = requests.Session.get_redirect_target
     requests.Session.get_redirect_target = lambda session, response: (  # type: ignore[assignment,method-assign]
-        get_redirect_target(session, response) if response.status_code in {307, 308} else None
+        get_redirect_target(session, response) if follow_redirects and response.status_code in {307, 308} else None
     )
+
+
+def _is_url_allowed(url: str) -> bool:
+    """Return True if a URL selects an allowed service and allowed options, according to Apprise's own parser."""
+    parsed = import_module("apprise.plugins").url_to_dict(url)
+    return bool(parsed) and parsed["schema"] in ALLOWED_SCHEMES and are_options_allowed(filter(None, parsed["qsd"]))
 
 
 def main() -> None:
     """Read the request from standard input, send the notification, and print the report."""
     socket.create_connection = hurried(socket.create_connection)  # for SMTP
-    _patch_http_libraries()
+    request = json.load(sys.stdin)
+    restricted = request["restricted"]
+    _patch_http_libraries(follow_redirects=not restricted)
     import apprise  # noqa: PLC0415 takes long
 
-    request = json.load(sys.stdin)
-    tracker = AppriseDeliveryTracker(request["only"], request["but"])
+    tracker = AppriseDeliveryTracker(request["only"], request["but"], restricted=restricted)
     log = logging.getLogger("apprise")
     log.addHandler(tracker)
     log.setLevel(logging.DEBUG)
     log.propagate = False
     asset = apprise.AppriseAsset(app_id="ACME Manager", app_desc="ACME Manager", app_url="")
-    service = apprise.Apprise.instantiate(request["url"], asset=asset)
+    service = None
+    if not restricted or _is_url_allowed(request["url"]):
+        service = apprise.Apprise.instantiate(request["url"], asset=asset)
     accepted = False
-    if service is None:
+    if service is None and restricted:
+        tracker.failed.clear()
+        tracker.record_failure("The URL is not valid for this service. Edit the receiver, and enter the URL again.")
+    elif service is None:
         tracker.record_failure(
             "The URL in 'to' is not a valid Apprise URL. To post to your own service, also set signing_secret."
         )

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import hmac
 import json
+import os
 import re
 import sys
 from collections.abc import Iterable, Mapping
@@ -38,7 +39,7 @@ _SCHEMES_WITH_HOSTNAME = frozenset(
 _APPRISE_TYPES = {Severity.BAD: "failure", Severity.WARN: "warning", Severity.BUSY: "info", Severity.GOOD: "success"}
 _MIN_MASKED_LENGTH = 4  # masking shorter parts would leave nothing to read
 _MAX_REASON_LENGTH = 300
-_SIGNING_SECRET_PREFIX = "whsec_"  # noqa: S105 begins a secret, as in Standard Webhooks
+SIGNING_SECRET_PREFIX = "whsec_"  # noqa: S105 begins a secret, as in Standard Webhooks
 _INCIDENT_ID_ATTRIBUTES = {
     **dict.fromkeys(("pagerduty", "squadcast", "incidentio", "firehydrant", "ilert"), "dedup"),
     **dict.fromkeys(("goalert", "goalerts", "opsimate", "opsimates"), "dedup"),
@@ -105,11 +106,13 @@ async def send_via_apprise(
     helo_name: str = "",
     only_target: str = "",
     skipped_targets: Iterable[str] = (),
+    restricted: bool = False,
 ) -> NotificationDeliveryReport:
     """Send a notification to an Apprise URL, and report the targets that failed. Raises NotificationFailed.
 
     `only_target` and `skipped_targets` are target IDs from an earlier report. `helo_name` is this server's name for
-    mail servers, if the host has no fully qualified name.
+    mail servers, if the host has no fully qualified name. `restricted` is for URLs that are not from `config.yml`: only
+    allowed services and options work (domain/receiver_urls.py), and errors quote nothing that the service has sent.
     """
     request = {
         "url": normalize_apprise_url(url),
@@ -119,12 +122,15 @@ async def send_via_apprise(
         "greeting": helo_name,
         "only": only_target,
         "but": [*skipped_targets],
+        "restricted": restricted,
         "incident": message.id.partition("-")[0],
         "incident_key": _INCIDENT_ID_ATTRIBUTES.get(url.partition("://")[0].lower(), ""),
     }
     child_environ = strip_rejected_proxy_password(
         {name: value for name, value in environ.items() if _INHERITED_VARIABLES.fullmatch(name)}
     )
+    if restricted:
+        child_environ = {**child_environ, "NETRC": os.devnull}  # else requests sends the passwords in ~/.netrc
     with trio.move_on_after(_APPRISE_TIMEOUT_SECONDS) as timeout_scope:
         process = await trio.run_process(
             [sys.executable, "-P", str(_APPRISE_PROGRAM)],
@@ -142,6 +148,8 @@ async def send_via_apprise(
         )
     if process.returncode:
         last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        if restricted:
+            last_line = ""
         raise NotificationFailed(
             mask_url_secrets(f"the notification library Apprise failed: {last_line or process.returncode}", url)
         )
@@ -199,7 +207,7 @@ def _get_non_secret_hostname(url: str) -> str:
 
 
 async def send_webhook(url: str, secret: str, message: Notification, at: datetime, environ: Mapping[str, str]) -> None:
-    """Post a message as JSON, signed as Standard Webhooks specifies. Raises MessageFailed."""
+    """Post a message as JSON, signed as Standard Webhooks specifies. Raises NotificationFailed."""
     data = {"id": message.id, "kind": message.kind, "title": message.title, "text": message.text}
     body = json.dumps({"type": f"acme-manager.{message.kind}", "timestamp": format_rfc3339(at), "data": data}).encode()
     headers = {
@@ -213,7 +221,9 @@ async def send_webhook(url: str, secret: str, message: Notification, at: datetim
     try:
         with trio.fail_after(_WEBHOOK_TIMEOUT_SECONDS):
             async with httpx.AsyncClient(transport=transport, timeout=_WEBHOOK_TIMEOUT_SECONDS) as client:
-                response = await client.post(url, content=body, headers=headers, follow_redirects=False)
+                request = client.build_request("POST", url, content=body, headers=headers)
+                response = await client.send(request, stream=True, follow_redirects=False)
+                await response.aclose()  # the body is not needed, and may be endless
     except (httpx.HTTPError, httpx.InvalidURL, OSError, trio.TooSlowError) as error:
         maybe_delivered = isinstance(error, httpx.ReadTimeout | httpx.RemoteProtocolError | trio.TooSlowError)
         raise NotificationFailed(
@@ -240,7 +250,7 @@ def _describe_webhook_error(error: Exception) -> str:
 
 def compute_webhook_signature(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
     """Return the value of the header `webhook-signature`. Raises NotificationFailed if the secret is not base64."""
-    key = decode_base64_or_empty(secret.removeprefix(_SIGNING_SECRET_PREFIX))
+    key = decode_base64_or_empty(secret.removeprefix(SIGNING_SECRET_PREFIX))
     if not key:
         raise NotificationFailed("signing_secret is not base64; create one with: echo whsec_$(openssl rand -base64 32)")
     digest = hmac.digest(key, b".".join((message_id.encode(), str(timestamp).encode(), body)), hashlib.sha256)

@@ -73,6 +73,7 @@ from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.limits.rate_limits import OrderRateLimiter
 from acme_manager.services.limits.wiring import build_limit_services
 from acme_manager.services.notifications.notifier import Notifier
+from acme_manager.services.notifications.receiver_store import ReceiverStore
 from acme_manager.services.notifications.wiring import make_notifier_and_dispatcher
 from acme_manager.services.orders.wiring import build_issuance_service
 from acme_manager.services.preflight.check import PreflightChecker
@@ -179,6 +180,7 @@ class Services:
     preflight: PreflightChecker
     private_cas: PrivateCaService
     notifier: Notifier
+    receivers: ReceiverStore
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
@@ -274,6 +276,7 @@ def make_services(
         tlsa,
         acme_clients,
     )
+    receivers = ReceiverStore(deps)
     services = Services(
         owners=access.owners,
         approvals=access.approvals,
@@ -352,7 +355,8 @@ def make_services(
             revocations=revocations,
             check_managed_certificates=renewal.check_crls.notify,
         ),
-        notifier=make_notifier_and_dispatcher(deps, alerting.alerts, renewal.plans, audit),
+        notifier=make_notifier_and_dispatcher(deps, alerting.alerts, renewal.plans, audit, receivers),
+        receivers=receivers,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,

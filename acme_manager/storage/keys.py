@@ -121,6 +121,7 @@ INDEX_SNAPSHOT_CHANGES = RecordKind("picture/changes/{id}")  # certificates chan
 INDEX_SNAPSHOT_HEAD = RecordKind("picture/head")  # the list of layers
 INDEX_SNAPSHOT_PART = RecordKind("picture/parts/{layer}/{number}")  # one part of a layer
 QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}")  # a certificate request that waits for approval
+RECEIVER = RecordKind("receivers/{name}")  # a notification receiver, with its URL
 REPLACED_API_KEYS = RecordKind("replaced-api-keys")  # hashes of rotated keys and their replacements
 REVOCATION = RecordKind("revocations/{certificate}/{serial}")  # in progress, for this serial number only
 SESSION_KEY = RecordKind("session-key")  # seals logins to the web UI

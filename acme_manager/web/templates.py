@@ -64,6 +64,8 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "found": "The certificates have been imported. Unmanaged certificates are listed first.",
     "left-alone": "The certificate is now ignored. It and its renewals raise no alerts until the date that you chose.",
     "team-changed": "The team has been saved. Saving a team does not revoke any existing tokens.",
+    "receiver-saved": "The receiver has been saved. Select Send test to verify it.",
+    "receiver-deleted": "The receiver has been deleted.",
     "contact-changed": "The contact email has been saved.",
     "team-removed": "The team has been deleted. Its tokens stay valid, without the team's limits.",
     "team-removed-with-tokens": "The team has been deleted, and its tokens have been revoked.",

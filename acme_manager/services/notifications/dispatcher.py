@@ -17,7 +17,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.config.model import NotificationReceiver
+from acme_manager.config.model import CRITICAL_ONLY, NotificationReceiver
+from acme_manager.domain.severity import Severity
 from acme_manager.domain import formats
 from acme_manager.domain.alerts import (
     DIGEST_KEY,
@@ -89,6 +90,7 @@ class NotificationDispatcher:
     _version: int | None = None  # of that record; None: this node does not lead, or has to read it
     _leaderless_states: StatesByReceiver = attrs.field(factory=dict)  # only about the no-leader alert
     _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
+    _refreshed_names: set[str] = attrs.field(factory=set)
     _sent_attribute: NodeAttribute = attrs.field(init=False)
     _alerts_attribute: NodeAttribute = attrs.field(init=False)
 
@@ -103,28 +105,33 @@ class NotificationDispatcher:
 
     async def send_due_notifications(self) -> None:
         """Send the notifications that are due. Raises StorageUnavailable, StorageDenied."""
-        if trio.current_time() - self._addresses_refreshed_at >= _ADDRESS_REFRESH_INTERVAL_SECONDS:
+        has_all_receivers = await self.notifier.refresh_stored_receivers()
+        names = {receiver.name for receiver in self.notifier.receivers}
+        is_refresh_due = trio.current_time() - self._addresses_refreshed_at >= _ADDRESS_REFRESH_INTERVAL_SECONDS
+        if is_refresh_due or names != self._refreshed_names:
             self._addresses_refreshed_at = trio.current_time()
+            self._refreshed_names = names
             await self.notifier.refresh_receiver_addresses()
         self._publish_attribute_if_needed(
             self._alerts_attribute, msgspec.json.encode(node_local_alerts(self.context)), b"[]"
         )
         if self.context.cluster.is_leader():
             if self.deps.state.loaded.is_set():
-                await self._dispatch_as_leader()
+                await self._dispatch_as_leader(has_all_receivers=has_all_receivers)
         else:
             self._version = None
             await self._dispatch_as_follower()
 
     # --- as the leader -------------------------------------------------------------------------------------------
 
-    async def _dispatch_as_leader(self) -> None:
+    async def _dispatch_as_leader(self, *, has_all_receivers: bool) -> None:
         if self._version is None:
             secret = await self.deps.storage.get_consistent(keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix))
             self._version = secret.version
             self._stored_json = (secret.value or {}).get("ledgers", "{}")
             self._states = _decode_notification_states(self._stored_json)
-        states = dict[str, NotificationState]()
+        # A receiver that can't be read at the moment keeps its state, or it would get all notifications again.
+        states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
         snapshot = await self.alerts.take_snapshot()
         for receiver in (_AUDIT_LOG_RECEIVER, *self.notifier.receivers):
@@ -176,9 +183,10 @@ class NotificationDispatcher:
         node_alert_keys = {
             alert.key for node_alerts in alerts_by_node.values() for alert in node_alerts
         }  # also of nodes that are down
+        selected = _select_alerts_by_severity(alerts, receiver, state)
         state = prune_lagging_targets(
             track_active_alerts(
-                state, alerts, now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
+                state, selected, now, receiver.after, node_alert_keys if snapshot.is_complete else state.problems
             )
         )
         if calendar.describe_restriction_at(current_time) is not None:
@@ -186,7 +194,7 @@ class NotificationDispatcher:
         outgoing = list[TargetedMessage]()
         for target, target_state in {"": state, **state.apart}.items():
             messages = list_due_notifications(
-                target_state, alerts, now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
+                target_state, selected, now, receiver.after, self._server_url(), is_dismissed, incidents=incidents
             )
             outgoing += ((target, message) for message in messages)
             month = (
@@ -321,6 +329,16 @@ class NotificationDispatcher:
         for value in self._sent_attribute.values_by_node(alive_only=alive_only).values():
             if (state := _decode_notification_states(value).get(receiver.name)) is not None:
                 yield state
+
+
+def _select_alerts_by_severity(
+    alerts: Mapping[str, Alert], receiver: NotificationReceiver, state: NotificationState
+) -> Mapping[str, Alert]:
+    """Return the alerts that are severe enough for a receiver. An alert that was sent stays until it is resolved."""
+    if receiver.min_severity != CRITICAL_ONLY:
+        return alerts
+    sent_keys = {key for key, tracked in state.problems.items() if tracked.tried and not tracked.over}
+    return {key: alert for key, alert in alerts.items() if alert.tone is Severity.BAD or key in sent_keys}
 
 
 def _decode_notification_states(text: str | bytes) -> StatesByReceiver:

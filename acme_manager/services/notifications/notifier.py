@@ -32,6 +32,8 @@ from acme_manager.notifiers.send import (
 )
 from acme_manager.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.ports.clock import Clock
+from acme_manager.services.notifications.receiver_store import ReceiverStore
+from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.services.settings import Settings
 
 _log = structlog.get_logger(__name__)
@@ -67,7 +69,9 @@ class Notifier:
         secrets: DnsCredentialsReader,
         clock: Clock,
         teams: Callable[[], Iterable[tuple[str, Team]]] = tuple,
+        store: ReceiverStore | None = None,
     ) -> None:
+        self._store = store
         self.settings = settings
         self.secrets = secrets
         self.clock = clock
@@ -75,16 +79,38 @@ class Notifier:
         self.last: dict[str, NotificationAttempt] = {}
         self.tested: set[str] = set()  # receivers that have just got a test message
         self._address_cache: dict[str, tuple[NotificationReceiver, str, str]] = {}
-        help_text = "Notifications that this node has sent, by receiver in common.notifications"
+        help_text = "Notifications that this node has sent, by receiver"
         self.sent = Counter(f"{METRIC_PREFIX}_notifications_sent", help_text, ["receiver"], registry=registry)
         help_text = "Failed attempts to send a notification, by receiver; failed notifications are retried"
         self.failed = Counter(f"{METRIC_PREFIX}_notifications_failed", help_text, ["receiver"], registry=registry)
 
     @property
+    def definitions(self) -> Sequence[NotificationReceiver]:
+        """The receivers in `config.yml`, then those in storage. If both have a name, `config.yml` takes precedence."""
+        configured = self.settings.common.notifications
+        configured_names = {receiver.name for receiver in configured}
+        stored = self._store.list_receivers() if self._store else ()
+        return [*configured, *(receiver for receiver in stored if receiver.name not in configured_names)]
+
+    async def refresh_stored_receivers(self) -> bool:
+        """Read the receivers in storage if they may have changed. Return False if some may be missing."""
+        return self._store is None or await self._store.refresh()
+
+    async def load_definitions(self) -> Sequence[NotificationReceiver]:
+        """Return `definitions`, after an attempt to bring them up to date."""
+        await self.refresh_stored_receivers()
+        return self.definitions
+
+    def forget_receiver(self, name: str) -> None:
+        """Drop the cached address and the last result of a receiver that was changed or deleted."""
+        self.last.pop(name, None)
+        self._address_cache.pop(name, None)
+
+    @property
     def receivers(self) -> Sequence[NotificationReceiver]:
-        """All receivers, in configuration order. A `teams` receiver is expanded to each team with an email address."""
+        """All receivers. A `teams` receiver is expanded to each team with an email address."""
         receivers = list[NotificationReceiver]()
-        for receiver in self.settings.common.notifications:
+        for receiver in self.definitions:
             if not receiver.teams:
                 receivers.append(receiver)
                 continue
@@ -189,6 +215,7 @@ class Notifier:
 
     async def send_test_message(self, receiver_name: str, sender: str) -> NotificationAttempt:
         """Send a test message, and return the result. Raises NotFound."""
+        await self.refresh_stored_receivers()
         receiver = next((candidate for candidate in self.receivers if candidate.name == receiver_name), None)
         if receiver is None:
             hint = (
@@ -197,7 +224,8 @@ class Notifier:
                 if self.receivers
                 else ""
             )
-            raise NotFound(f"common.notifications has no receiver '{receiver_name}'{hint}")
+            problem = "there is no receiver" if self._store else "common.notifications has no receiver"
+            raise NotFound(f"{problem} '{receiver_name}'{hint}")
         message = build_test_notification(self.clock.now().timestamp(), sender)
         with suppress(NotificationFailed):  # `send` reports the error
             await self._resolve_url_and_signing_secret(receiver)
@@ -218,7 +246,7 @@ class Notifier:
             return NotificationDeliveryReport()
         greeting = urlsplit(config.ui.external_url).hostname or ""
         return await send_via_apprise(
-            to, message, config.environ, helo_name=greeting, only_target=only_target, skipped_targets=excluded_targets
+            to, message, config.environ, helo_name=greeting, only_target=only_target, skipped_targets=excluded_targets, restricted=isinstance(receiver, StoredReceiver)
         )
 
     async def _resolve_url_and_signing_secret(self, receiver: NotificationReceiver) -> tuple[str, str]:
@@ -240,6 +268,8 @@ class Notifier:
         self, receiver: NotificationReceiver, key: str, environ: Mapping[str, str]
     ) -> str:
         value = getattr(receiver, key)
+        if isinstance(receiver, StoredReceiver):  # only config.yml may refer to files, variables and other secrets
+            return str(value)
         if not isinstance(value, str):
             where = f"'{key}' from {value}"
             if secret := await self.secrets.read_secret_value(value, where):

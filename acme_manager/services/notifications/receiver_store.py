@@ -1,0 +1,167 @@
+"""Keeps the receivers that administrators add in storage, and a copy in the memory of each node.
+
+A receiver's URL is a secret, so it never enters the shared map. The leader publishes only a random revision for each
+name, and a node reads storage when its copy has other revisions. The copy lets a node report that storage or the leader
+is down. A node that knows its copy of a receiver to be outdated doesn't use it.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+
+import attrs
+import msgspec
+import structlog
+import trio
+
+from acme_manager.domain import formats
+from acme_manager.errors import Conflict, InvalidRequest, NotFound, StorageDenied, Unavailable
+from acme_manager.services.notifications.stored_receiver import (
+    StoredReceiver,
+    decode_receiver,
+    encode_receiver,
+    validate_receiver,
+)
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
+from acme_manager.storage import keys
+from acme_manager.storage.records import RecordStore, limit_storage_wait
+
+_log = structlog.get_logger(__name__)
+
+MAX_RECEIVERS = 100
+_REVISIONS_KEY = "revisions"
+_RELOAD_INTERVAL_SECONDS = 600.0  # finds changes that the leader has not made, such as a restore
+
+
+class ReceiverStore:
+    """The receivers in storage. Every node reads them; only the leader writes."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._deps = deps
+        self._published = SharedMapRecords(deps.ring, "receiver/", _decode_revisions)
+        self._receivers: dict[str, StoredReceiver] = {}
+        self._loaded_at = -math.inf  # monotonic time; minus infinity if the copy may differ from storage
+        self._loaded_as_leader = False
+        self._lock = trio.Lock()
+
+    @property
+    def _records(self) -> RecordStore[StoredReceiver]:
+        return self._deps.make_record_store(keys.RECEIVER, decode_receiver, encode_receiver)
+
+    def watch_changes(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
+        """Call `listener` whenever the leader announces a change, while the block runs."""
+        return self._published.watch_changes(lambda _key, _revisions: listener())
+
+    def list_receivers(self) -> Sequence[StoredReceiver]:
+        """Return this node's copy of the receivers, sorted by name, without those that are known to be outdated."""
+        published = self._published.get(_REVISIONS_KEY)
+        return [
+            receiver
+            for name, receiver in sorted(self._receivers.items())
+            if published is None or published.get(name) == receiver.revision
+        ]
+
+    async def refresh(self) -> bool:
+        """Read the receivers if they may have changed. Return False if the copy may be incomplete.
+
+        Raises nothing, because the receivers in `config.yml` must be notified even if storage fails.
+        """
+        try:
+            with limit_storage_wait():
+                async with self._lock:
+                    await self._load_if_outdated()
+        except StorageDenied as error:
+            _log.error(
+                "storage denied reading the notification receivers, so only the last known ones are notified. In the "
+                "Vault policy, allow 'read' and 'list' below the certificate prefix",
+                error=str(error),
+            )
+            return False
+        except Unavailable as error:
+            _log.info("notification receivers can't be read from storage; using the last known ones", error=str(error))
+            return False
+        return True
+
+    async def save_receiver(
+        self, name: str, build_receiver: Callable[[StoredReceiver | None], StoredReceiver]
+    ) -> StoredReceiver:
+        """As the leader, store the receiver that a function builds from the current one, or from None.
+
+        Raises InvalidRequest, Conflict, StorageUnavailable, StorageDenied, OutcomeUnknown.
+        """
+        if self._deps.ring.get_data_format() < formats.STORED_RECEIVERS:
+            raise Conflict(
+                "receivers can't be added while some nodes run an older release, which would not notify them: upgrade "
+                "all nodes first, or add the receiver to config.yml"
+            )
+        self._reject_configured_name(name)
+        async with self._lock:
+            await self._load_if_outdated()
+            receiver = attrs.evolve(build_receiver(self._receivers.get(name)), revision=secrets.token_hex(8))
+            validate_receiver(receiver)
+            if name not in self._receivers and len(self._receivers) >= MAX_RECEIVERS:
+                raise InvalidRequest(f"there are already {MAX_RECEIVERS} receivers: delete one first", "name")
+            self._loaded_at = -math.inf  # the write may succeed although it raises
+            await self._records.put(receiver, name)
+            self._publish({**self._receivers, name: receiver})
+        return receiver
+
+    async def delete_receiver(self, name: str) -> StoredReceiver:
+        """As the leader, destroy and return a receiver. Raises NotFound and the errors of `save_receiver`."""
+        async with self._lock:
+            await self._load_if_outdated()
+            receiver = self._receivers.get(name)
+            if receiver is None:
+                self._reject_configured_name(name)
+                raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
+            self._loaded_at = -math.inf
+            await self._records.delete_record(name)
+            self._publish({other.name: other for other in self._receivers.values() if other is not receiver})
+        return receiver
+
+    def _reject_configured_name(self, name: str) -> None:
+        if any(receiver.name == name for receiver in self._deps.context.settings.common.notifications):
+            raise Conflict(
+                f"the receiver '{name}' is defined in config.yml, so it can't be changed here: edit "
+                "common.notifications on every node, or choose another name"
+            )
+
+    async def _load_if_outdated(self) -> None:
+        is_leader = self._deps.ring.is_leader()
+        published = self._published.get(_REVISIONS_KEY)
+        is_current = (
+            trio.current_time() - self._loaded_at < _RELOAD_INTERVAL_SECONDS
+            and (self._loaded_as_leader or not is_leader)  # the previous leader may not have published its last change
+            and (published is None or published == _list_revisions(self._receivers))
+        )
+        self._loaded_as_leader = self._loaded_as_leader and is_leader
+        if is_current:
+            return
+        receivers = {receiver.name: receiver for receiver in (await self._records.read_all()).values()}
+        if is_leader:
+            self._publish(receivers)
+        else:
+            self._receivers = receivers
+            self._loaded_at = trio.current_time()
+
+    def _publish(self, receivers: dict[str, StoredReceiver]) -> None:
+        """As the leader, use the receivers that are now in storage, and announce them."""
+        self._receivers = receivers
+        revisions = _list_revisions(receivers)
+        if revisions != (self._published.get(_REVISIONS_KEY) or {}):
+            with unavailable_as_outcome_unknown():
+                self._published.put(_REVISIONS_KEY, revisions)
+        self._loaded_at = trio.current_time()
+        self._loaded_as_leader = True
+
+
+def _list_revisions(receivers: Mapping[str, StoredReceiver]) -> dict[str, str]:
+    return {name: receiver.revision for name, receiver in receivers.items()}
+
+
+def _decode_revisions(_key: str, value: bytes) -> dict[str, str]:
+    return msgspec.json.decode(value, type=dict[str, str])

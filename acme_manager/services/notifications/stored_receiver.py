@@ -1,0 +1,110 @@
+"""A notification receiver that an administrator has added: its settings, their validation, and its record."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import attrs
+import msgspec
+
+from acme_manager.config.model import NotificationReceiver
+from acme_manager.domain.calendar import parse_time_span, parse_time_zone
+from acme_manager.domain.encoding import decode_base64_or_empty
+from acme_manager.domain.patterns import validate_pattern_complexity
+from acme_manager.domain.receiver_urls import ReceiverType, validate_receiver_url
+from acme_manager.domain.validation_errors import ValidationErrorCollector
+from acme_manager.errors import InvalidRequest
+from acme_manager.notifiers.send import SIGNING_SECRET_PREFIX, normalize_apprise_url
+
+MAX_DELAY_SECONDS = 7 * 86400
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_MAX_LIST_ENTRIES = 50
+_MAX_ENTRY_CHARACTERS = 200
+_SIGNING_KEY_BYTES = range(16, 65)
+
+
+@attrs.frozen(kw_only=True)
+class StoredReceiver(NotificationReceiver):
+    """A receiver in storage. `to` and `signing_secret` are always literal values. `revision` changes with each edit."""
+
+    to: str = attrs.field(repr=False)
+    signing_secret: str = attrs.field(default="", repr=False)
+    type: ReceiverType = ReceiverType.APPRISE
+    revision: str = ""
+
+
+def validate_receiver(receiver: StoredReceiver) -> None:
+    """Raise InvalidRequest with all validation errors. The fields are named as in the API."""
+    errors = ValidationErrorCollector()
+    if not _NAME.fullmatch(receiver.name):
+        errors.add_error(
+            "name",
+            "invalid 'name' parameter: use 1 to 63 letters, digits, '.', '_' and '-', and start with a letter or digit",
+        )
+    is_webhook = receiver.type is ReceiverType.WEBHOOK
+    url = receiver.to if is_webhook else normalize_apprise_url(receiver.to)
+    errors.run_and_collect(validate_receiver_url, receiver.type, url)
+    signing_key = decode_base64_or_empty(receiver.signing_secret.removeprefix(SIGNING_SECRET_PREFIX))
+    if is_webhook and len(signing_key) not in _SIGNING_KEY_BYTES:
+        errors.add_error(
+            "signing_secret",
+            "invalid 'signing_secret' parameter: a webhook needs 16 to 64 random bytes in base64. Create a secret "
+            "with: echo whsec_$(openssl rand -base64 32)",
+        )
+    if receiver.signing_secret and not is_webhook:
+        errors.add_error("signing_secret", "invalid 'signing_secret' parameter: only the type webhook has a secret")
+    if not 1 <= receiver.after <= MAX_DELAY_SECONDS:
+        errors.add_error("delay_seconds", f"invalid 'delay_seconds' parameter: must be 1 to {MAX_DELAY_SECONDS}")
+    errors.run_and_collect(_validate_entries, "owners", receiver.owners, str)
+    errors.run_and_collect(validate_pattern_complexity, receiver.owners, "owners")
+    errors.run_and_collect(_validate_entries, "quiet_hours", receiver.quiet_hours, parse_time_span)
+    errors.run_and_collect(_validate_entries, "timezone", [receiver.timezone], parse_time_zone)
+    errors.raise_if_any()
+
+
+def _validate_entries(field: str, entries: Iterable[str], parse: Callable[[str], object]) -> None:
+    for number, entry in enumerate(entries):
+        if number >= _MAX_LIST_ENTRIES or not 0 < len(entry) <= _MAX_ENTRY_CHARACTERS or not entry.isprintable():
+            raise InvalidRequest(
+                f"invalid '{field}' parameter: at most {_MAX_LIST_ENTRIES} entries are allowed, each with 1 to "
+                f"{_MAX_ENTRY_CHARACTERS} printable characters",
+                field,
+            )
+        try:
+            parse(entry)
+        except ValueError as error:
+            raise InvalidRequest(f"invalid '{field}' parameter: '{entry}' {error}", field) from None
+
+
+class _ReceiverRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A receiver as it is stored."""
+
+    name: str
+    type: ReceiverType
+    to: str
+    signing_secret: str
+    min_severity: str
+    owners: tuple[str, ...]
+    quiet_hours: tuple[str, ...]
+    timezone: str
+    after: float
+    digest: bool
+    revision: str
+
+
+def encode_receiver(receiver: StoredReceiver) -> Mapping[str, Any]:
+    """Return a receiver's record."""
+    record: Mapping[str, Any] = msgspec.to_builtins(msgspec.convert(receiver, _ReceiverRecord, from_attributes=True))
+    return record
+
+
+def decode_receiver(record: Mapping[str, Any]) -> StoredReceiver:
+    """Parse a record. Raises ValueError, also for a URL that is not allowed: a backup may have been tampered with."""
+    receiver = StoredReceiver(**msgspec.structs.asdict(msgspec.convert(record, _ReceiverRecord)))
+    try:
+        validate_receiver(receiver)
+    except InvalidRequest as error:
+        raise ValueError(str(error)) from None
+    return receiver
