@@ -220,7 +220,7 @@ class _NodeReader:
         if node.tag not in _READABLE_TAGS:
             self._report(_get_line(node), path, "has a YAML tag: remove the tag, or put the value in quotes")
         elif node.tag == f"{_STANDARD_TAG_PREFIX}null":
-            self._report(_get_line(node), path, f"has no value: remove it, or write {expected}")
+            self._report(_get_line(node), path, f"has no value: write {expected}. If it is optional, you can remove it")
         elif not isinstance(node, node_class):
             self._report(_get_line(node), path, f"must be {expected}")
         else:

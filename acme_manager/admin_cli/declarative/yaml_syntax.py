@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -15,6 +16,7 @@ MAX_DEPTH = 20
 
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # ten times as fast, but not built on every platform
 _FORBIDDEN_CHARACTER = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028\u2029\ufffe\uffff]")
+_JSON_ESCAPE = re.compile(r"(\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})|\\.")
 _LINE_BREAK = re.compile(r"\r\n?|\n")
 _UNICODE_SPACE = re.compile("^[ -]*(?:[\\w-]+:)?[\xa0\u3000]")
 _HINT_BY_LINE_PATTERN = {
@@ -38,12 +40,19 @@ def parse_yaml_nodes(text: str, file_name: str) -> yaml.Node | None:
     ]
     if mistakes:
         raise InvalidFile(file_name, mistakes)
+    if text.lstrip().startswith("{"):
+        text = _JSON_ESCAPE.sub(_join_surrogate_pair, text)
     try:
         _check_depth(text, file_name)
         root: yaml.Node | None = yaml.compose(text, _Loader)
     except yaml.MarkedYAMLError as error:
         raise InvalidFile(file_name, [_describe_syntax_error(error, lines)]) from None
     return root
+
+
+def _join_surrogate_pair(escape: re.Match[str]) -> str:
+    """Return the character that JSON writes as two escapes, which YAML doesn't accept. Other escapes stay."""
+    return str(json.loads(f'"{escape[0]}"')) if escape[1] else escape[0]
 
 
 def _check_characters(line: str) -> str:

@@ -201,6 +201,8 @@ class DeclarationChecker:
         """Raise InvalidRequest if a new owner's name is invalid, or resembles an existing or another declared name."""
         if owner in self._existing_owners:
             return
+        if owner != owner.strip():
+            raise InvalidRequest("the owner's name begins or ends with a space: remove the space", "owner")
         keys.build_token_path("", owner, "id")
         keys.reject_reserved_owner(owner, "owner")
         normalized = normalize_confusable_name(owner)

@@ -227,6 +227,7 @@ certificates:
         assert not site.services.teams.list_teams()
         assert (await site.run("diff", text)).exit_code == 2
         assert (await site.run("diff", FILE, ACME_MANAGER_API_KEY="wrong")).exit_code == 3
+        assert "remove the space" in (await site.run("diff", "version: 1\nteams: [{owner: 'a '}]")).stderr
         pasted_key = "version: 1\nteams:\n  - owner: a\n    contact: '-----BEGIN PRIVATE KEY----- MIGH'\n"
         assert "<stdin>:4: teams[0].contact: " in (await site.run("diff", pasted_key)).stderr
 

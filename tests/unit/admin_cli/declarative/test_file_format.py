@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import attrs
 import jsonschema
 import pytest
@@ -63,6 +65,12 @@ def test_exported_text_reads_back_unchanged_in_any_parser():
     assert [team["owner"] for team in parse(text)["teams"]] == texts
     assert yaml.safe_load(text) == document
     assert '"1e3"' in text
+
+
+def test_json_is_accepted():
+    texts = ["\U0001f512 bücher/", "\\ud83d\\udd12"]
+    text = json.dumps({"version": 1, "teams": [{"owner": "a", "groups": texts}]}, indent="\t")
+    assert parse(text)["teams"][0]["groups"] == texts
 
 
 def test_anchors_and_merges_share_settings():
