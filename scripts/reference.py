@@ -17,6 +17,7 @@ from acme_manager.agent.config.devices import DEVICES, DeviceType
 from acme_manager.agent.config.model import CommonSection, ConfiguredCertificate, Destination
 from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.cli.goflags import format_flag_value
+from acme_manager.config.embedded import KubernetesConfig
 from acme_manager.config.flag_types import FlagType
 from acme_manager.config.http_stores import S3Config
 from acme_manager.config.model import (
@@ -228,6 +229,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`tls`": TlsConfig,
         "`storage.vault`": VaultConfig,
         "`storage.embedded`": EmbeddedConfig,
+        "`storage.embedded.kubernetes`": KubernetesConfig,
     },
     "docs/operations/notifications.md": {"Receiver settings": NotificationReceiver},
     "docs/certificates/http-01.md": {"S3 bucket": S3Config},

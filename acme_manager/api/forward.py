@@ -119,9 +119,9 @@ class LeaderForwarder:
         hold_until = started_at + min(caller_timeout, self._get_timeouts().max_hold)
         retry_until = math.inf  # set when an attempt fails
         while True:
-            if self._cluster.is_leader() and not self._write_gate.is_open:
-                with self._held_requests.count_request():
-                    await self._write_gate.wait_until_open()
+            if self._is_about_to_stop_leading():  # a write that starts now could be cancelled halfway
+                with trio.fail_at(started_at + caller_timeout):
+                    await self._hold_until_next_attempt()
                 continue
             if self._cluster.is_leader():
                 return await self._run_locally(handler, started_at + caller_timeout)
@@ -143,11 +143,19 @@ class LeaderForwarder:
                         reason=error,
                     )
                     raise
-                with self._held_requests.count_request(), trio.move_on_after(self._get_timeouts().retry_delay):
-                    await self._cluster.wait_for_leader_change()
+                await self._hold_until_next_attempt()
             else:
                 await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
+
+    def _is_about_to_stop_leading(self) -> bool:
+        """Return True during a handover, and while the leader's heartbeat in storage is overdue. Both end soon."""
+        return self._cluster.is_leader() and (not self._write_gate.is_open or self._cluster.is_leadership_expiring())
+
+    async def _hold_until_next_attempt(self) -> None:
+        """Wait briefly, or until the leader changes. Raises NodeBusy if too many requests are waiting."""
+        with self._held_requests.count_request(), trio.move_on_after(self._get_timeouts().retry_delay):
+            await self._cluster.wait_for_leader_change()
 
     def _extend_retry_deadline(self, deadline: float, error: Unavailable) -> float:
         """Return until when to retry a request that has just failed without effect. The first `deadline` is infinite.

@@ -37,19 +37,9 @@ class WriteGate:
     """Lets a leader finish the writes in progress, and start no new write, before it hands over."""
 
     def __init__(self) -> None:
-        self._opened = trio.Event()
-        self._opened.set()
+        self.is_open = True  # whether new writes may start
         self._writes_in_progress = 0
         self._drain_waiters = trio.lowlevel.ParkingLot()
-
-    @property
-    def is_open(self) -> bool:
-        """Whether new writes may start."""
-        return self._opened.is_set()
-
-    async def wait_until_open(self) -> None:
-        """Wait until the block of `close` has ended."""
-        await self._opened.wait()
 
     @contextmanager
     def track_write(self) -> Iterator[None]:
@@ -65,11 +55,11 @@ class WriteGate:
     @asynccontextmanager
     async def close(self, drain_timeout: float) -> AsyncIterator[None]:
         """Close the gate until the block ends. Wait up to `drain_timeout` seconds for the writes in progress first."""
-        self._opened = trio.Event()
+        self.is_open = False
         try:
             with trio.move_on_after(drain_timeout):
                 while self._writes_in_progress:
                     await self._drain_waiters.park()
             yield
         finally:
-            self._opened.set()
+            self.is_open = True

@@ -133,12 +133,14 @@ def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") ->
     _raise_open_file_limit()
     gc.disable()  # garbage collection during imports would take a tenth of the startup time
     from acme_manager.app import run_server_until_signal
+    from acme_manager.services.runtime.node_name import use_persistent_node_name
 
     flags = _wait_for_network_addresses(flags, config.common.ring_members)
     gc.freeze()  # exclude the imported modules from all later collections
     gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
-    trio.run(run_server_until_signal, config, flags)
+    with use_persistent_node_name(config, flags) as named_flags:
+        trio.run(run_server_until_signal, config, named_flags)
     return 0
 
 

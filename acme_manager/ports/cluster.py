@@ -92,6 +92,9 @@ class Cluster(Protocol):
     def get_leader_name(self) -> str | None:
         """Return the leader's name; None if no leader has the support of a majority."""
 
+    def is_leadership_expiring(self) -> bool:
+        """Return True if this node leads, but steps down within seconds unless storage accepts its heartbeat."""
+
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
 

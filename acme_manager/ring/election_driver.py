@@ -106,6 +106,10 @@ class ElectionDriver:
         """The fence record as last seen."""
         return self._state_machine.fence
 
+    def is_fence_heartbeat_overdue(self) -> bool:
+        """Return True if this node leads, but is about to step down because it can't write to storage."""
+        return self._state_machine.is_fence_heartbeat_overdue(trio.current_time())
+
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
         return 0.0 if self._leaderless_since is None else trio.current_time() - self._leaderless_since

@@ -284,6 +284,10 @@ class Ring(Cluster):
         return self.election.get_leader_name()
 
     @override
+    def is_leadership_expiring(self) -> bool:
+        return self.election.is_fence_heartbeat_overdue()
+
+    @override
     def get_leaderless_seconds(self) -> float:
         return self.election.get_leaderless_seconds()
 

@@ -45,6 +45,7 @@ class SingleNode:
     def __init__(self, name: str = "alone") -> None:
         self.name = name
         self.leading = True
+        self.leadership_expiring = False
         self.leaderless_seconds = 3600.0  # reported while there is no leader
         self.tls: bool | None = None  # the value advertised to other nodes
         self.storage = SingleStorage()
@@ -94,6 +95,9 @@ class SingleNode:
 
     def get_leader_name(self) -> str | None:
         return self.name if self.leading else None
+
+    def is_leadership_expiring(self) -> bool:
+        return self.leadership_expiring
 
     def get_leaderless_seconds(self) -> float:
         return self.leaderless_seconds if self.get_leader_name() is None else 0.0

@@ -74,6 +74,10 @@ class ElectionStateMachine:
         term = self._leader_term
         return term.claim.term if term is not None and now < term.get_leadership_expiry() else None
 
+    def is_fence_heartbeat_overdue(self, now: float) -> bool:
+        """Return True if this node leads, but steps down within one lease unless it writes the fence record."""
+        return self._leader_term is not None and now > self._leader_term.storage_deadline - self._config.lease
+
     def get_leader_name(self, now: float) -> str | None:
         """Return the leader, as far as this node knows."""
         if self.get_leader_term(now) is not None:

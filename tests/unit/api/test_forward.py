@@ -3,7 +3,7 @@ from __future__ import annotations
 import gzip
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,16 +13,26 @@ import httpx
 import pytest
 import structlog.testing
 import trio
+import trio.testing
 import trustme
 from quart import Response
 
+from acme_manager.api import held_requests
 from acme_manager.api.app import ApiLimits
-from acme_manager.api.forward import ForwardingTimeouts, send_to_leader
+from acme_manager.api.forward import FORWARDER_EXTENSION, ForwardingTimeouts, send_to_leader
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import ApiKey, CommonConfig, Flags
 from acme_manager.domain import formats
 from acme_manager.domain.token import hash_secret
-from acme_manager.errors import ClusterNotReady, NoQuorum, NotLeader, OutcomeUnknown, RateLimited, WrongStorage
+from acme_manager.errors import (
+    ClusterNotReady,
+    NoQuorum,
+    NotLeader,
+    OutcomeUnknown,
+    RateLimited,
+    StorageUnavailable,
+    WrongStorage,
+)
 from tests.parts.tls import authority, self_signed, server_files
 from tests.unit.api.served import SOON, Follower, Recorder, Server, open_server, serving
 from tests.unit.api.world import ADMIN, open_api
@@ -329,7 +339,7 @@ async def test_forwarding_loop_stops_after_one_hop() -> None:
         (ClusterNotReady("the members to join do not answer", 7), "ring-not-ready"),
     ],
 )
-async def test_write_without_leader_fails_immediately_with_reason(write_error: Any, type: str) -> None:
+async def test_write_during_long_outage_fails_immediately_with_reason(write_error: Any, type: str) -> None:
     async with follower(Follower(write_error=write_error), waits=ForwardingTimeouts(leader_election=3600)) as client:
         response = await client.post("/api/v1/certificate", json=BODY)
         assert (response.status_code, response.headers["Retry-After"]) == (503, "7")
@@ -625,3 +635,80 @@ async def test_tls_node_never_forwards_over_plain_http(flags: Flags) -> None:
         assert response.status_code == 503
         assert "without TLS: enable TLS on the leader" in response.json()["detail"]
     assert recorder.scopes == []
+
+
+@pytest.mark.parametrize("error", [NoQuorum("no quorum"), StorageUnavailable("sealed"), ClusterNotReady("joining")])
+async def test_write_is_held_while_an_outage_is_short(error: Any) -> None:
+    cluster = Follower(write_error=error)
+    async with open_server(replaced={"cluster": cluster}, waits=IMPATIENT) as server, server.client() as client:
+        bearer = server.api.token()
+        forwarder = get_forwarder(server)
+
+        async def end_outage(*, elected: bool) -> None:
+            await wait_until_held(forwarder)
+            cluster.leading = elected
+            cluster.leaderless_seconds = 60
+
+        for elected, status in ((False, 503), (True, 201)):
+            cluster.leaderless_seconds = 1
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(partial(end_outage, elected=elected))
+                response = await client.post("/api/v1/certificate", json=BODY, headers=bearer)
+            assert response.status_code == status
+
+
+async def test_held_writes_are_limited_in_time_and_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Follower(write_error=NoQuorum("no quorum"))
+    cluster.leaderless_seconds = 1
+    async with follower(cluster, waits=ForwardingTimeouts(max_hold=0.05, retry_delay=0.01)) as client:
+        assert (await client.post("/api/v1/certificate", json=BODY)).json()["type"] == "/problems/no-quorum"
+        monkeypatch.setattr(held_requests, "MAX_HELD_REQUESTS", 0)
+        assert "Nothing was changed" in (await client.post("/api/v1/certificate", json=BODY)).json()["detail"]
+
+
+@pytest.mark.parametrize("reason", ["handover", "overdue heartbeat"])
+async def test_leader_that_is_about_to_step_down_leaves_new_writes_to_its_successor(reason: str) -> None:
+    async with pair(IMPATIENT) as nodes, nodes.follower.client() as client:
+        nodes.cluster.leading = True
+        nodes.cluster.leadership_expiring = reason == "overdue heartbeat"
+        forwarder = get_forwarder(nodes.follower)
+
+        async def step_down() -> None:
+            async with forwarder.pause_local_writes() if reason == "handover" else nullcontext():
+                await wait_until_held(forwarder)
+                nodes.cluster.leading = False
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(step_down)
+            await trio.testing.wait_all_tasks_blocked()
+            response = await client.post("/api/v1/certificate", json=BODY, headers=nodes.leader.api.token())
+        assert response.status_code == 201
+        assert len(nodes.leader.api.world.state.certificates) == 1
+
+
+@pytest.mark.parametrize(("write_seconds", "closed_after"), [(3, 3), (100, 20)])
+async def test_handover_waits_for_writes_in_progress(
+    write_seconds: float, closed_after: float, autojump_clock: trio.testing.MockClock
+) -> None:
+    gate = held_requests.WriteGate()
+
+    async def write() -> None:
+        with gate.track_write():
+            await trio.sleep(write_seconds)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write)
+        await trio.testing.wait_all_tasks_blocked()
+        async with gate.close(20):
+            assert (trio.current_time(), gate.is_open) == (closed_after, False)
+        assert gate.is_open
+
+
+def get_forwarder(server: Server) -> Any:
+    return server.api.app.extensions[FORWARDER_EXTENSION]
+
+
+async def wait_until_held(forwarder: Any) -> None:
+    with trio.fail_after(SOON):
+        while not forwarder._held_requests._count:  # noqa: ASYNC110 the forwarder sets no event
+            await trio.sleep(0.005)

@@ -39,6 +39,21 @@ async def test_ready_reports_status_of_each_check() -> None:
         assert (response.status_code, (await response.get_json())["ready"]) == (200, True)
 
 
+async def test_only_the_rollout_probe_waits_for_the_rejoin_and_both_fail_while_stopping() -> None:
+    health = NodeHealthChecker({})
+    async with open_api(replaced={"health": health}) as api:
+
+        async def get_statuses() -> list[int]:
+            return [(await api.client.get(path)).status_code for path in ("/ready", "/ready/rollout", "/health")]
+
+        assert await get_statuses() == [200, 503, 200]
+        health.rollout_error = None
+        assert await get_statuses() == [200, 200, 200]
+        health.is_stopping = True
+        assert await get_statuses() == [503, 503, 200]
+        assert (await api.client.get("/health")).headers["Connection"] == "close"
+
+
 async def test_ready_does_not_wait_for_hanging_check(autojump_clock: MockClock) -> None:
     async def hanging_check() -> HealthResults:
         await trio.sleep(3)
