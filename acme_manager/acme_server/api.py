@@ -15,9 +15,12 @@ from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.api.openapi import ANY_CALLER, API_KEY_SCHEME, BEARER_SCHEME, Nothing, describe_route
+from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.api.schemas import CertificateReference, build_certificate_reference, format_optional_time
+from acme_manager.api.views.acme_accounts import AcmeAccountUsage, list_acme_accounts_using_token
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
@@ -55,6 +58,34 @@ async def make_acme_key(token_id: str) -> Response:
     revoked or expires.
     """
     return json_response(await get_eab_credentials(_authorize_token_access(token_id)))
+
+
+class TokenAccountResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An ACME account that uses a token's permissions, with its certificates, latest first."""
+
+    account: str
+    certificates: list[CertificateReference]
+    last_download_at: str | None
+
+
+@key_routes.get("/<token_id>/acme-accounts")
+@describe_route(
+    {200: list[TokenAccountResponse]}, query=PageQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
+async def list_token_acme_accounts(token_id: str) -> Response:
+    """List the ACME accounts that have obtained certificates with a token's EAB credentials.
+
+    To authenticate with the token itself instead of the admin API key, use `self` as `token_id`.
+    """
+    return paginate_as_json(list_acme_accounts_using_token(_authorize_token_access(token_id)), _convert_account_usage)
+
+
+def _convert_account_usage(usage: AcmeAccountUsage) -> TokenAccountResponse:
+    return TokenAccountResponse(
+        account=usage.account,
+        certificates=[build_certificate_reference(certificate) for certificate in usage.certificates],
+        last_download_at=format_optional_time(usage.last.at) if usage.last else None,
+    )
 
 
 async def get_eab_credentials(token: Token) -> AcmeKeyResponse:

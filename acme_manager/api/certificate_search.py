@@ -269,7 +269,7 @@ async def show_certificate_details() -> Response:
     certificate = app_services.certificates.get_metadata(certificate_id, viewer.read_access)
     entry = await app_services.catalogue.get_entry(certificate.id)
     stored = await read_chain_and_versions(certificate.id)
-    deployments = app_services.hosts.list_deployments(certificate.id)[:_MAX_LISTED_DEPLOYMENTS]
+    deployments = await app_services.hosts.query_deployments(certificate.id, limit=_MAX_LISTED_DEPLOYMENTS)
     downloads = [
         CertificateDownloadResponse(
             by=fetch.by,
@@ -285,7 +285,9 @@ async def show_certificate_details() -> Response:
         _build_certificate_summary(entry),
         settings=certificate,
         renewal=app_services.plans.describe_renewal(certificate),
-        deployments=[build_deployment_response(host.report.host, deployment) for host, deployment in deployments],
+        deployments=[
+            build_deployment_response(host.report.host, deployment) for host, deployment in deployments.deployments
+        ],
         attempts=app_services.certificates.get_visible_attempts(certificate.id, viewer.read_access),
         versions=stored.versions,
         chain=stored.chain,
@@ -328,12 +330,13 @@ async def download_certificate_as_pkcs12() -> Response:
 async def list_request_options() -> Response:
     """List the issuers, profiles and challenges that a certificate request can use.
 
-    Requires the scope `create`, or an admin API key that is not read-only.
+    A token needs the scope `create`.
     """
     viewer = await require_viewer()
-    viewer.require_scope(Scope.CREATE, viewer.owner, "")
+    if not viewer.oversees:
+        viewer.require_scope(Scope.CREATE, viewer.owner, "")
     caller = viewer.get_acting_token(viewer.owner)
-    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.oversees)
     options = CertificateRequestOptions(
         issuers=[
             build_struct_from_attributes(IssuerOption, issuer, paused_until=issuer.paused) for issuer in choices.issuers
@@ -415,5 +418,5 @@ def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
         challenge=entry.challenge,
         profile=certificate.profile,
         acme_client=certificate.acme_client,
-        hosts=len(current_services().reports.hosts_with_certificate(certificate.id)),
+        hosts=current_services().reports.count_hosts_with_certificate(certificate.id),
     )

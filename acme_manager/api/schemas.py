@@ -13,7 +13,7 @@ from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.status_labels import HOST_USE_LABELS
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
-from acme_manager.services.catalogue.hosts import HostDeployment
+from acme_manager.services.catalogue.host_status import HostDeployment
 
 
 class SeverityLevel(enum.StrEnum):

@@ -20,11 +20,14 @@ from acme_manager.api.auth import (
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.paging import PageQuery, SearchParameter, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.api.views.tokens import token_matches_search
 from acme_manager.domain import formats
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.request import RenewalParams, TokenParams
+from acme_manager.domain.search import parse_search_terms
 from acme_manager.domain.token import Scope, Token, estimate_renewal_period, token_to_json
 from acme_manager.errors import EditConflict
 from acme_manager.services.access.enrollment import is_report_from_host_token
@@ -82,9 +85,11 @@ class ListedToken(_TokenResponseFields, frozen=True, kw_only=True):
 TokenListResponse = list[ListedToken]
 
 
-class TokenListQuery(msgspec.Struct, frozen=True, kw_only=True):
+class TokenListQuery(PageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/token`."""
 
+    q: SearchParameter = ""
+    owner: Annotated[str, msgspec.Meta(description="Only the tokens of this owner")] = ""
     created_by: Annotated[str, msgspec.Meta(description="Only tokens whose creator contains this text")] = ""
 
 
@@ -189,19 +194,23 @@ async def rotate_token(token_id: str) -> Response:
 
 
 @routes.get("")
-@describe_admin_route({200: TokenListResponse}, query=TokenListQuery, problems=(401, 503))
+@describe_admin_route({200: TokenListResponse}, query=TokenListQuery, problems=(400, 401, 503))
 async def list_tokens() -> Response:
     """List all API tokens, without their secrets and hashes."""
     lookalikes = current_services().owners.find_confusable_owners()
-    tokens = filter_tokens_by_creator(
-        current_services().tokens.list_tokens(), current_request().args.get("created_by", "")
-    )
-    return json_response(
-        [
-            {"id": token.id} | token_to_json_without_hash(token) | _build_lookalike_owners_field(token, lookalikes)
-            for token in tokens
-        ]
-    )
+    args = current_request().args
+    words = parse_search_terms(args.get("q", ""))
+    tokens = [
+        token
+        for token in filter_tokens_by_creator(current_services().tokens.list_tokens(), args.get("created_by", ""))
+        if args.get("owner", "") in {"", token.username}
+        and (not words or token_matches_search(token, words, sees_people=True))
+    ]
+
+    def to_list_entry(token: Token) -> dict[str, Any]:
+        return {"id": token.id} | token_to_json_without_hash(token) | _build_lookalike_owners_field(token, lookalikes)
+
+    return paginate_as_json(tokens, to_list_entry)
 
 
 def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:
@@ -263,6 +272,20 @@ async def allow_renewal(token_id: str) -> Response:
     token = await current_services().tokens.set_renewal_period(token_id, params.renewable_for)
     audit_token_change(token, old_token)
     return json_response(_token_to_api_json(token))
+
+
+@routes.post("/<token_id>/restrict-reading")
+@runs_on_leader("token.limit")
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 500, 503, 504))
+async def restrict_token_reading(token_id: str) -> Response:
+    """Let a token see only the certificates that it can change.
+
+    A restricted token from the first release can still read all certificates of its owner. This request sets its
+    `limits_reading`. The secret stays the same.
+    """
+    current_request().audit_object = token_id
+    await current_services().tokens.restrict_read_access(token_id)
+    return Response(b"", 204)
 
 
 @routes.get("/<token_id>")

@@ -33,6 +33,7 @@ from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
 from acme_manager.services.catalogue.views import DashboardOverview
+from acme_manager.services.discovery.inventory import DiscoveryNotifications
 from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.util.concurrency import map_concurrently
 
@@ -70,10 +71,8 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     )
     alerts += app_services.tlsa.build_mismatch_alerts(viewer.read_access.covers)
     owner_filter = None if viewer.sees_all else viewer.owner.__eq__
-    alerts += [
-        replace(alert, until=None)
-        for alert in discovered_certificate_alerts(app_services.discovery.get_notifications(owner_filter), overview.at)
-    ]
+    discovered = await _restrict_notifications(app_services.discovery.get_notifications(owner_filter), viewer)
+    alerts += [replace(alert, until=None) for alert in discovered_certificate_alerts(discovered, overview.at)]
     alerts += build_approval_alerts(
         app_services.approvals, list_visible_approval_requests(viewer), owner_filter, overview.at
     )
@@ -82,6 +81,18 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
         alerts += _build_pending_acme_client_alerts()
     alerts += await app_services.alerts.summarize_host_alerts(viewer.read_access, forecast)
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)
+
+
+async def _restrict_notifications(notifications: DiscoveryNotifications, viewer: Viewer) -> DiscoveryNotifications:
+    """Remove the owner's discovered certificates that a restricted viewer may not see."""
+    if not (viewer.read_access.is_restricted and (notifications.new or notifications.expiring)):
+        return notifications
+    entries = await current_services().discovery.list_visible_certificates(viewer.read_access)
+    visible_ids = {entry.about.certificate for entry in entries}
+    return DiscoveryNotifications(
+        new=[entry for entry in notifications.new if entry.about.certificate in visible_ids],
+        expiring=[entry for entry in notifications.expiring if entry.about.certificate in visible_ids],
+    )
 
 
 def _build_pending_acme_client_alerts() -> list[Alert]:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import SearchTerms, matches_search_terms
-from acme_manager.domain.token import (
-    Token,
-)
+from acme_manager.domain.token import Token
 
 
 def token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:

@@ -21,6 +21,7 @@ from schemathesis.specs.openapi import checks as openapi_checks
 from acme_manager.api.server import run_http_server
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.config.model import Flags
+from tests.fakes.dns import MemoryLookup
 from tests.parts.program import PATIENCE
 from tests.unit.api.served import reject_challenge_lookup
 from tests.unit.api.world import ADMIN, open_api
@@ -57,7 +58,7 @@ def served() -> Iterator[Served]:
     async def run() -> None:
         stopping = trio.Event()
         stop.append(partial(trio.lowlevel.current_trio_token().run_sync_soon, stopping.set))
-        async with open_api() as api, trio.open_nursery() as nursery:
+        async with open_api(lookup=MemoryLookup({})) as api, trio.open_nursery() as nursery:
             flags = Flags(listen_address="127.0.0.1:0")
             (url,) = await nursery.start(
                 partial(

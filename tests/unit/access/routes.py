@@ -123,7 +123,7 @@ CERTIFICATE_API = (
     Route("GET /api/v1/certificates", READERS, shows=DOMAIN),
     Route("GET /api/v1/certificates/details", READERS, query=OF_SHOP, shows=LABEL),
     Route("GET /api/v1/certificates/download", READERS, query=OF_SHOP, shows="BEGIN CERTIFICATE"),
-    Route("GET /api/v1/certificates/options", ADMINISTRATOR | WRITING_TOKENS),
+    Route("GET /api/v1/certificates/options", OVERSEERS | WRITING_TOKENS),
     Route(
         "POST /api/v1/certificates/pkcs12",
         READING_TOKENS,
@@ -176,6 +176,7 @@ DISCOVERY_API = (
     ),
 )
 
+HOST_PATH = f"/api/v1/hosts/shop/{HOST}"
 HOST_API = (
     Route("POST /api/v1/certificate/report", LOGIN_TOKENS, json={"host": "new-host", "certificates": []}),
     Route("GET /api/v1/certificate/reports", READERS, query=OF_SHOP, given=scene.given_loaded_reports),
@@ -198,6 +199,15 @@ HOST_API = (
         changes=False,
         discloses=True,
     ),
+    Route("GET /api/v1/hosts", READERS, shows=HOST),
+    Route("GET /api/v1/hosts/<owner>/<name>", READERS, path=HOST_PATH),
+    Route("DELETE /api/v1/hosts/<owner>/<name>", WRITERS, path=HOST_PATH, given=scene.given_departed_host),
+    Route("POST /api/v1/hosts/<owner>/<name>/redeploy", WRITERS, path=f"{HOST_PATH}/redeploy"),
+    Route("POST /api/v1/hosts/dismiss-offline", WRITERS, given=scene.given_offline_host),
+    Route("GET /api/v1/hosts/unreported", OVERSEERS),
+    Route("GET /api/v1/hosts/upgrade", API_CALLERS),
+    Route("POST /api/v1/enrollments", ADMINISTRATOR, query=SHOP, json=CERTIFICATE),
+    Route("GET /api/v1/enrollments/progress", OVERSEERS, query=OF_SHOP, shows=HOST),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),
     Route("GET /install/<code>", EVERYBODY, path="/install/{code}", given=scene.given_install_code),
     Route("GET /install/packages/<path:name>", EVERYBODY, path="/install/packages/agent.deb"),
@@ -231,6 +241,19 @@ ACCESS_API = (
         path="/api/v1/token/{token}/acme-key",
         given=scene.given_acme_accounts,
         changes=False,
+    ),
+    Route(
+        "GET /api/v1/token/<token_id>/acme-accounts",
+        OVERSEERS,
+        path="/api/v1/token/{acme_token}/acme-accounts",
+        given=scene.given_acme_certificate,
+        shows=ACME_DOMAIN,
+    ),
+    Route(
+        "POST /api/v1/token/<token_id>/restrict-reading",
+        ADMINISTRATOR,
+        path="/api/v1/token/{token}/restrict-reading",
+        given=scene.given_legacy_token,
     ),
     Route("GET /api/v1/team", OVERSEERS),
     Route("POST /api/v1/declarations/check", OVERSEERS, json={"teams": [{"owner": "shop"}]}, changes=False),

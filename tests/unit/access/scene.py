@@ -12,6 +12,7 @@ import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from copy import copy
+from datetime import timedelta
 from typing import Any
 from urllib.parse import urlencode
 
@@ -44,7 +45,7 @@ from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.acme_server.world import URL, AcmeTestServer, Client, csr_for, der, key_change, open_acme_test_server
 from tests.unit.api.test_audit import audited
 from tests.unit.domain.test_pem_files import make_certificate, pem
-from tests.unit.services.world import NOW, certificate_params
+from tests.unit.services.world import NOW, MovableClock, certificate_params
 
 DOMAIN = "store.shop.example"
 """The name of the certificate that most requests are about."""
@@ -198,6 +199,7 @@ async def open_scene(packages_folder, given=None) -> AsyncIterator[Scene]:
     """Open a node on which `shop` has a certificate, a host that reports it, and one token of each kind."""
     async with open_acme_test_server(
         cluster=ClusterWithDeadNode(),
+        clock=MovableClock(),
         fallback={"other": MemoryCa()},
         lookup=MemoryLookup({}),
         flags=Flags(cleanup=True, agent_packages=str(packages_folder)),
@@ -268,6 +270,7 @@ async def _populate(scene: Scene) -> None:
     token, _ = await services.tokens.create_token(managed)
     scene.values |= {
         "token": token.id,
+        "acme_token": scene.tokens[Principal.ACME_ACCOUNT].id,
         "host_token": host_token.id,
         "host_token_mark": compute_secret_version(host_token),
         "serial": scene.certificate.serial,
@@ -318,6 +321,11 @@ async def given_departed_host(scene: Scene) -> None:
     """The host has reported only with a token that no longer exists."""
     await given_no_host(scene)
     _report(scene, sender="revoked")
+
+
+async def given_offline_host(scene: Scene) -> None:
+    scene.services.clock.at += timedelta(days=8)
+    scene.services.reports.mark_offline_hosts()
 
 
 async def given_lock_out_form(scene: Scene) -> None:

@@ -11,25 +11,8 @@ from urllib.parse import quote
 import attrs
 import structlog.testing
 
-from acme_manager.acme_server.api import ApprovalParams, RefusalParams
-from acme_manager.api.approvals import ApprovalRequestParams, LegacyApprovalDecisionParams
 from acme_manager.api.openapi import PUBLISHED_SCHEMA_NAMES, build_openapi_document
-from acme_manager.api.private_ca import PrivateCaRevokeParams, RestoreRevocationsParams, RetireRootParams
-from acme_manager.api.teams import TeamParams
-from acme_manager.domain.certificate import CertificateParams
-from acme_manager.domain.discovery import DiscoveryReport
-from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.request import (
-    HostParams,
-    LabelParams,
-    LockOutParams,
-    OperationParams,
-    RenewalParams,
-    RenewParams,
-    ReplaceKeyParams,
-    TokenParams,
-)
 from acme_manager.domain.sanitize import contains_private_key
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited
@@ -38,28 +21,6 @@ from tests.unit.services.certificates.test_pasted_keys import first_release
 from tests.unit.web.browser import owner
 
 KEY = key_to_pem(generate_private_key(KeyType.EC256))
-_BODIES = (
-    CertificateParams,
-    RenewParams,
-    TokenParams,
-    RenewalParams,
-    OperationParams,
-    LabelParams,
-    AgentHostReport,
-    ApprovalParams,
-    RefusalParams,
-    HostParams,
-    TeamParams,
-    ApprovalRequestParams,
-    LegacyApprovalDecisionParams,
-    DiscoveryReport,
-    LockOutParams,
-    ReplaceKeyParams,
-    PrivateCaRevokeParams,
-    RestoreRevocationsParams,
-    RetireRootParams,
-)
-SHAPES = {PUBLISHED_SCHEMA_NAMES.get(shape.__name__, shape.__name__): shape for shape in _BODIES}
 
 
 def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -76,6 +37,13 @@ def bodies(shape: Any, value: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield from ((f"{name}/{where}", {name: body}) for where, body in bodies(inner[0], value))
 
 
+def list_body_classes(api: Api) -> dict[str, Any]:
+    """Return the class of each JSON request body by the name of its schema."""
+    descriptions = (getattr(view, "acme_manager_operation", None) for view in api.app.view_functions.values())
+    classes = [description.body for description in descriptions if description and description.body]
+    return {PUBLISHED_SCHEMA_NAMES.get(body.__name__, body.__name__): body for body in classes}
+
+
 def dump_node_data(api: Api) -> str:
     """Return all of the node's data in storage and in the shared map."""
     versions = [version.value for history in api.world.storage._histories.values() for version in history]
@@ -89,13 +57,14 @@ def is_there(text: str) -> bool:
 async def test_private_key_in_any_text_field_is_rejected_and_not_stored() -> None:
     async with open_api() as api, audited(api):
         request_count = 0
+        shapes = list_body_classes(api)
         with structlog.testing.capture_logs() as logs:
             for path, methods in build_openapi_document(api.app)["paths"].items():
                 for method, operation in methods.items():
                     schema = operation.get("requestBody", {}).get("content", {}).get("application/json", {})
                     if not schema:
                         continue
-                    shape = SHAPES[schema["schema"]["$ref"].rpartition("/")[2]]
+                    shape = shapes[schema["schema"]["$ref"].rpartition("/")[2]]
                     for text in (KEY, base64.b64encode(KEY.encode()).decode()):
                         for where, body in bodies(shape, text):
                             response = await api.client.open(
