@@ -8,8 +8,8 @@ from acme_manager.domain.token import Token
 
 
 def token_matches_search(token: Token, words: SearchTerms, *, sees_people: bool) -> bool:
-    """Return True if a token matches all words. Its purpose and creator are searched only with `sees_people`."""
-    people = (token.purpose, token.creator) if sees_people else ()
+    """Return True if a token matches all words. Its purpose, name and creator are searched only with `sees_people`."""
+    people = (token.purpose, token.token_name, token.creator) if sees_people else ()
     text = normalize_for_search(
         " ".join((token.id, token.username, *people, *token.scope, *token.domains, *token.issuers))
     )
