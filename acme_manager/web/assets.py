@@ -57,7 +57,6 @@ def load_static_assets() -> Mapping[str, StaticAsset]:
     return {
         "app.css": StaticAsset(style_sheet, "text/css; charset=utf-8"),
         "app.js": StaticAsset(f'"use strict";\n(() => {{\n{script}}})();\n', "text/javascript; charset=utf-8"),
-        "fleet.js": StaticAsset(_read_file("fleet.js"), "text/javascript; charset=utf-8"),
         "icon.svg": StaticAsset(_read_file("icon.svg"), "image/svg+xml"),
     }
 

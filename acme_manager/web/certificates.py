@@ -47,6 +47,7 @@ LINK_ONLY_FILTERS: Mapping[str, str] = {
     "client": "Renewed by",
     "reported": "Reported by a host",
     "expires": "Expires between",
+    "expired": "Expired, or expired on a host",
 }
 """The labels of the filters that the form does not offer. The Insights page links to them."""
 
@@ -162,6 +163,7 @@ def parse_certificate_table_query(args: MultiDict[str, str], *, max_limit: int =
         q=args.get("q", ""),
         conditions=frozenset(codes[text] for text in conditions),
         labels=parse_label_filter(args.get("label", "").split(",")),
+        expired=args.get("expired") == "yes",
         expiring=_parse_int_parameter(args, "expiring", None),
         expires=_parse_expiry_range(args.get("expires", "")),
         traits={name: args[name] for name in FILTER_PROPERTIES if args.get(name)},
@@ -186,7 +188,11 @@ def extract_active_filters(args: MultiDict[str, str]) -> dict[str, Any]:
 def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
     """Return a query as the selector of a bulk operation, or None if the query is empty or cannot be expressed."""
     unsupported_filters = (query.q, query.conditions, query.traits.keys() - _SELECTOR_FIELDS.keys(), query.weakness)
-    if any(unsupported_filters) or (query.expiring, query.expires, query.reported) != (None, None, None):
+    if (
+        any(unsupported_filters)
+        or query.expired
+        or (query.expiring, query.expires, query.reported) != (None, None, None)
+    ):
         return None
     fields = {
         _SELECTOR_FIELDS[name]: [quote_owner_name(value) if name == "owner" else value]

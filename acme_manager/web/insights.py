@@ -1,15 +1,9 @@
 """The Insights page, `/ui/inventory`: the CAs, keys and lifetimes in use, and their weaknesses.
 
-Every figure links to the certificate table. `/ui/fleet` is a heatmap of all certificates, one cell each, ordered by
-expiry from the left. As a bitmap, it stays small with 100,000 cells and needs no script. The browser scales it to fit.
+Every figure links to the certificate table.
 """
 
 from __future__ import annotations
-
-import math
-import struct
-import zlib
-from datetime import UTC, datetime
 
 import msgspec
 from quart import Blueprint, Response
@@ -20,120 +14,11 @@ from acme_manager.api.views.inventory import (
     count_discovered_weaknesses,
     make_inventory_csv,
 )
-from acme_manager.domain.forecast import NEVER
-from acme_manager.domain.severity import Severity
-from acme_manager.domain.times import format_rfc3339
-from acme_manager.domain.titles import build_certificate_page_url
-from acme_manager.services.catalogue.row import WEAKNESSES, CatalogueRow
-from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.page import get_query_number, redirect_to, render_page_or_json
+from acme_manager.services.catalogue.row import WEAKNESSES
+from acme_manager.web.page import render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_fleet", __name__, url_prefix="/ui")
-
-MAX_HEATMAP_DAYS_AHEAD = 90
-_SECONDS_PER_DAY = 86400.0
-_MAX_CELLS_WITH_GAPS = 2000  # with more certificates, each cell is a single pixel
-_HEATMAP_ASPECT_RATIO = 16  # width to height
-_SEVERITY_COLORS = {
-    Severity.BAD: 0xD1343A,
-    Severity.WARN: 0xE0A030,
-    Severity.BUSY: 0x8F63D8,
-    Severity.QUIET: 0x8A93A0,
-    Severity.GOOD: 0x3FA66A,
-}  # legible in the light and the dark theme
-_PALETTE_SEVERITIES = list(_SEVERITY_COLORS)
-
-
-class HeatmapLayout(msgspec.Struct, frozen=True):
-    """The grid of the heatmap for `total` certificates. Cells run from top to bottom, then from left to right."""
-
-    total: int
-
-    @property
-    def rows(self) -> int:
-        """The height of the grid, in cells."""
-        return max(1, round(math.sqrt(self.total / _HEATMAP_ASPECT_RATIO)))
-
-    @property
-    def columns(self) -> int:
-        """The width of the grid, in cells."""
-        return math.ceil(self.total / self.rows)
-
-
-@routes.get("/fleet")
-async def serve_heatmap_image() -> Response:
-    """Return the heatmap for now, or as projected for `ahead` days from now."""
-    viewer = await get_current_viewer()
-    now = current_services().clock.now().timestamp()
-    rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
-    days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, get_query_number("ahead"))
-    checkpoints = PeriodicYielder()
-    cells = bytearray()
-    for row in rows:
-        cells.append(
-            _PALETTE_SEVERITIES.index(
-                _project_severity(row, now + days_ahead * _SECONDS_PER_DAY) if days_ahead else row.tone
-            )
-        )
-        await checkpoints.yield_if_due()
-    return Response(encode_heatmap_png(cells, HeatmapLayout(len(rows))), content_type="image/png")
-
-
-@routes.get("/fleet-part")
-async def redirect_to_heatmap_selection() -> Response:
-    """Redirect to the certificate in one cell, or to the table filtered to the cells from `first` to `last`."""
-    viewer = await get_current_viewer()
-    rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
-    first, last = sorted((get_query_number("first"), get_query_number("last")))
-    selected = rows[first : last + 1]
-    if len(selected) == 1:
-        return redirect_to(build_certificate_page_url(selected[0].certificate))
-    expiry_range = [
-        format_rfc3339(datetime.fromtimestamp(row.expires, UTC))
-        for row in selected[:1] + selected[-1:]
-        if row.expires < NEVER
-    ]
-    return redirect_to("certificates", sort="expires", expires="/".join(expiry_range))
-
-
-def encode_heatmap_png(cells: bytes | bytearray, layout: HeatmapLayout) -> bytes:
-    """Encode cells, each a palette index, as PNG (ISO/IEC 15948). A small heatmap has gaps between its cells."""
-    empty = bytes([len(_PALETTE_SEVERITIES)])
-    # Both sizes are in pixels.
-    if layout.total < _MAX_CELLS_WITH_GAPS:
-        size = 8
-        gap = 1
-    else:
-        size = 1
-        gap = 0
-    cells = cells.ljust(layout.rows * layout.columns, empty)
-    width = layout.columns * size
-    scanlines = []
-    for row in range(layout.rows):
-        line = b"".join(bytes([cell]) * (size - gap) + empty * gap for cell in cells[row :: layout.rows])
-        scanlines += [b"\0" + line] * (size - gap) + [b"\0" + empty * width] * gap
-    palette = b"".join(color.to_bytes(3, "big") for color in (*_SEVERITY_COLORS.values(), 0))
-    return b"\x89PNG\r\n\x1a\n" + b"".join(
-        struct.pack(">I", len(data)) + name + data + struct.pack(">I", zlib.crc32(name + data))
-        for name, data in (
-            (b"IHDR", struct.pack(">IIBBBBB", width, layout.rows * size, 8, 3, 0, 0, 0)),
-            (b"PLTE", palette),
-            (b"tRNS", b"\xff" * len(_PALETTE_SEVERITIES) + b"\0"),
-            (b"IDAT", zlib.compress(b"".join(scanlines))),
-            (b"IEND", b""),
-        )
-    )
-
-
-def _project_severity(row: CatalogueRow, timestamp: float) -> Severity:
-    """Return a certificate's severity at a future time if nothing changes. It is BUSY on the day of a renewal."""
-    if row.tone.needs_attention:
-        return Severity.BAD if row.expires <= timestamp else row.tone
-    renewal_interval = max(_SECONDS_PER_DAY, (row.due - row.issued))
-    if timestamp >= row.due and (timestamp - row.due) % renewal_interval < _SECONDS_PER_DAY:
-        return Severity.BUSY
-    return Severity.GOOD if row.is_verified else Severity.QUIET
 
 
 @routes.get("/inventory")
@@ -149,7 +34,6 @@ async def show_insights_page() -> Response:
         msgspec.structs.asdict(crypto_inventory) | {"discovered_weaknesses": discovered},
         found=crypto_inventory,
         discovered=[(code, WEAKNESSES[code].description, count) for code, count in discovered.items()],
-        fleet=HeatmapLayout(crypto_inventory.total),
         counted=[group for group in groups if len(group.counts) > 1],
         same=[(group.title, *group.lines[0]) for group in groups if len(group.counts) == 1],
     )

@@ -173,8 +173,7 @@ async def _count_section_items(viewer: Viewer) -> Mapping[str, int]:
     services = current_services()
     counts = dict[str, int]()
     with suppress(StillStarting):
-        requests = list_visible_approval_requests(viewer)
-        counts["Approvals"] = sum(request.status is ApprovalStatus.PENDING for request in requests)
+        counts["Approvals"] = count_pending_approvals(viewer)
         if viewer.read_access.is_restricted:  # counting would check every certificate against the patterns
             return counts
         if viewer.sees_all:
@@ -183,6 +182,11 @@ async def _count_section_items(viewer: Viewer) -> Mapping[str, int]:
             counts["Certificates"] = services.certificates.count_for_owner(viewer.owner)
         counts["Hosts"] = (await services.hosts.count_hosts(viewer.read_access)).total
     return counts
+
+
+def count_pending_approvals(viewer: Viewer) -> int:
+    """Count the pending approval requests that the viewer may see."""
+    return sum(request.status is ApprovalStatus.PENDING for request in list_visible_approval_requests(viewer))
 
 
 def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:

@@ -1,62 +1,71 @@
-"""`/ui/`: the Overview page, with alerts, upcoming renewals, the cluster's health and running orders."""
+"""`/ui/`: the Overview page, with the overall status, key figures, alerts, expiries and running orders."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
-from itertools import takewhile
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_services
+from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import audit_and_require_scope
 from acme_manager.api.views.cluster import ClusterStatusView
 from acme_manager.api.views.overview import (
     MAX_GROUPED_CERTIFICATES,
     FirstPredictedOutage,
+    VisibleAlerts,
     collect_visible_alerts,
     compute_overall_severity,
     dismiss_failed_requests,
     list_unfinished_operations,
     retry_failed_certificates,
 )
-from acme_manager.domain.alerts import Alert
+from acme_manager.domain.approval import ApprovalStatus
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.forecast import NEVER, OutageForecast
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.status_labels import CONDITION_BADGES
-from acme_manager.domain.times import parse_timestamp
+from acme_manager.domain.titles import build_page_url
 from acme_manager.domain.token import Scope
-from acme_manager.services.activity.attempts import FAILED, REMOVED
+from acme_manager.services.activity.attempts import REMOVED
 from acme_manager.services.alerts.grouping import (
     CertificateProblem,
-    CertificateProblemGroup,
     group_overview_problems,
 )
-from acme_manager.services.catalogue.views import DashboardOverview, RenewalCalendarDay
+from acme_manager.services.catalogue.expiry import EXPIRING_SOON_DAYS, ExpirySummary
+from acme_manager.services.catalogue.host_status import HostState
+from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
+from acme_manager.services.limits.budgets import IssuerBudget
 from acme_manager.web.certificate import build_issuance_progress_steps
 from acme_manager.web.certificate_changes import (
-    build_retry_request_url,
     parse_certificate_id,
 )
-from acme_manager.web.filters import count_conditions_by_label, format_count
+from acme_manager.web.expiry_chart import ExpiryChart
+from acme_manager.web.filters import format_count
 from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.insights import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
-from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page_or_json
+from acme_manager.web.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
+from acme_manager.web.menu import count_pending_approvals
+from acme_manager.web.overview_alerts import build_alert_rows
+from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page, wants_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_home", __name__, url_prefix="/ui")
 
-_MAX_PROBLEM_GROUPS = 8
-_MAX_UPCOMING_RENEWALS = 12
-_MAX_RUNNING_ORDERS = 8
-_MAX_LOW_RATE_LIMITS = 3
+_MAX_LISTED_ORDERS = 5
 _LOW_RATE_LIMIT_FRACTION = 0.2  # a rate limit is shown once no more than this remains
-_HISTOGRAM_DAYS = 30
+_FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
+
+
+class KeyFigure(msgspec.Struct, frozen=True):
+    """A number at the top of the page. `link` lists exactly the items that it counts."""
+
+    value: int
+    label: str
+    link: str
+    severity: Severity
+    detail: str
 
 
 @routes.get("")
@@ -67,64 +76,112 @@ async def redirect_to_trailing_slash() -> Response:
 
 @routes.get("/")
 async def show_overview_page() -> Response:
-    """Show the Overview page."""
+    """Show the Overview page, or return its data as JSON."""
     viewer = await get_current_viewer()
-    app_services = current_services()
-    overview = await app_services.catalogue.build_overview(
-        viewer.read_access, upcoming_count=_MAX_UPCOMING_RENEWALS, days=_HISTOGRAM_DAYS, zone=get_browser_time_zone()
-    )
+    services = current_services()
+    zone = get_browser_time_zone()
+    overview = await services.catalogue.build_overview(viewer.read_access, zone=zone)
     visible = await collect_visible_alerts(viewer, overview)
-    alerts = visible.alerts
-    groups = visible.groups
-    forecast = visible.forecast
-    budgets = visible.budgets
-    first_outage = forecast.first
-    oidc = app_services.settings.config.ui.oidc
-    may_own_personal_certificates = bool(oidc and oidc.own_username_scope) and viewer.owner not in {"", viewer.name}
-    context: dict[str, Any] = {
-        "overview": overview,
-        "needs": len(groups) + len(alerts),
-        "tone": compute_overall_severity(overview, visible),
-        "basis": _summarize_deployment_status(overview),
-        "id_of": CertificateId.from_key,
-        "states": count_conditions_by_label(overview.counts),
-        "outage": FirstPredictedOutage(
-            forecast, first_outage, await app_services.forecasts.explain_outage(first_outage, alerts)
+    outage = await _explain_first_outage(visible)
+    if wants_json():
+        return json_response(await _build_overview_json(viewer, overview, visible, outage))
+    expiry = await services.catalogue.summarize_expiry(viewer.read_access, zone)
+    return await render_page(
+        "home.html",
+        viewer,
+        overview=overview,
+        severity=compute_overall_severity(overview, visible),
+        deployment_summary=_summarize_deployment_status(overview),
+        outage=outage,
+        key_figures=await _build_key_figures(viewer, overview, expiry),
+        alert_count=len(visible.groups) + len(visible.alerts),
+        alert_rows=build_alert_rows(viewer, visible),
+        expiry=expiry,
+        chart=ExpiryChart(expiry),
+        next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),
+        orders=[(order, _describe_current_step(order)) for order in overview.running[:_MAX_LISTED_ORDERS]],
+        operations=await list_unfinished_operations(viewer),
+        low_budgets={name: budget for name, budget in visible.budgets.items() if _is_running_low(budget)},
+        cluster=ClusterStatusView(),
+        storage_error=services.health.latest.get("storage"),
+        has_receivers=bool(services.notifier.receivers),
+        lacks_receivers=viewer.oversees and bool(services.notifier.owners_without_receiver(())),
+        hidden_personal_count=_count_hidden_personal_certificates(viewer),
+    )
+
+
+async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:
+    outage = visible.forecast.first
+    if outage is None:
+        return None
+    cause = await current_services().forecasts.explain_outage(outage, visible.alerts)
+    return FirstPredictedOutage(visible.forecast, outage, cause)
+
+
+async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry: ExpirySummary) -> Sequence[KeyFigure]:
+    expired_detail = "including on hosts"
+    if expiry.expired_on_host:
+        expired_detail = f"{expiry.expired_on_host:,} renewed, but not deployed"
+    failed_detail = "failed or overdue"
+    failed_request_count = sum(request.attempt.outcome != REMOVED for request in overview.requests)
+    if failed_request_count:
+        failed_detail = f"and {format_count(failed_request_count, 'failed request')}"
+    return [
+        KeyFigure(
+            expiry.expired, "Expired", build_page_url("certificates", expired="yes"), Severity.BAD, expired_detail
+        ),
+        KeyFigure(
+            expiry.expiring_soon,
+            f"Expiring in {EXPIRING_SOON_DAYS} days",
+            build_page_url("certificates", expiring=EXPIRING_SOON_DAYS, sort="expires"),
+            Severity.WARN if expiry.expiring_soon_with_problem else Severity.QUIET,
+            f"{expiry.expiring_soon_with_problem or 'none'} with a problem",
+        ),
+        KeyFigure(
+            sum(overview.counts[code] for code in _FAILED_RENEWAL_CODES),
+            "Failed renewals",
+            build_page_url("certificates", condition=list(_FAILED_RENEWAL_CODES)),
+            Severity.BAD,
+            failed_detail,
+        ),
+        await _build_approval_or_host_figure(viewer),
+    ]
+
+
+async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
+    services = current_services()
+    if viewer.has_scope(Scope.READ) and services.approvals.is_in_use():
+        link = build_page_url("approvals", status=ApprovalStatus.PENDING)
+        return KeyFigure(
+            count_pending_approvals(viewer), "Pending approval", link, Severity.WARN, "for protected names"
         )
-        if first_outage
-        else None,
-        "problems": sort_problems_by_urgency(alerts, groups, forecast, max_groups=_MAX_PROBLEM_GROUPS),
-        "more_causes": max(0, len(groups) - _MAX_PROBLEM_GROUPS),
-        "unread": overview.wrong_total - len(overview.wrong),
-        "troubles": alerts,
-        "next_due": next((upcoming.plan.due for upcoming in overview.following if upcoming.plan is not None), None),
-        "fleet": HeatmapLayout(overview.total),
-        "ahead": MAX_HEATMAP_DAYS_AHEAD,
-        "days": RenewalHistogram(overview.days),
-        "last_day": overview.days[-1].date,
-        "cluster": ClusterStatusView(),
-        "worker_runs": app_services.worker_runs.latest_runs() if viewer.sees_all else (),
-        "budgets": budgets,
-        "scarce": {
-            name: budget
-            for name, budget in budgets.items()
-            if budget.pauses or any(level.left <= level.count * _LOW_RATE_LIMIT_FRACTION for level in budget.levels)
-        },
-        "low": _MAX_LOW_RATE_LIMITS,
-        "tones": {code: severity for code, (severity, _label) in CONDITION_BADGES.items()},
-        "running": [
-            (work, build_issuance_progress_steps(work.attempt.outcome, dict(work.attempt.steps)))
-            for work in overview.running[:_MAX_RUNNING_ORDERS]
-        ],
-        "more_running": max(0, len(overview.running) - _MAX_RUNNING_ORDERS),
-        "operations": await list_unfinished_operations(viewer),
-        "may_create": viewer.has_scope(Scope.CREATE),
-        "former": app_services.certificates.count_for_owner(viewer.name) if may_own_personal_certificates else 0,
-        "storage": app_services.health.latest.get("storage"),
-        "untold": viewer.oversees and app_services.notifier.owners_without_receiver(()),
-        "told": app_services.notifier.receivers,
-    }
-    return await render_page_or_json("home.html", viewer, _build_overview_json(context, groups), **context)
+    totals = await services.hosts.count_hosts(viewer.read_access)
+    return KeyFigure(
+        totals.by_state[HostState.ATTENTION],
+        "Hosts with problems",
+        build_page_url("hosts", status=HostState.ATTENTION),
+        Severity.WARN,
+        f"of {totals.total:,}, and {totals.by_state[HostState.OFFLINE]:,} offline",
+    )
+
+
+def _describe_current_step(order: IssuanceAttemptEntry) -> str:
+    """Return how far an order is, such as `Step 3 of 6`."""
+    steps = build_issuance_progress_steps(order.attempt.outcome, dict(order.attempt.steps))
+    current = next((number for number, step in enumerate(steps, 1) if step["state"] == "now"), len(steps))
+    return f"Step {current} of {len(steps)}"
+
+
+def _is_running_low(budget: IssuerBudget) -> bool:
+    return bool(budget.pauses) or any(level.left <= level.count * _LOW_RATE_LIMIT_FRACTION for level in budget.levels)
+
+
+def _count_hidden_personal_certificates(viewer: Viewer) -> int:
+    """Count the certificates that an SSO user requested under their own name, before they acted for a team."""
+    oidc = current_services().settings.config.ui.oidc
+    if not oidc or not oidc.own_username_scope or viewer.owner in {"", viewer.name}:
+        return 0
+    return current_services().certificates.count_for_owner(viewer.name)
 
 
 def _summarize_deployment_status(overview: DashboardOverview) -> str:
@@ -172,21 +229,21 @@ async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: Certificat
     return next((group.cases for group in groups if any(case.id == certificate_id for case in group.cases)), ())
 
 
-def _build_overview_json(context: Mapping[str, Any], groups: Sequence[CertificateProblemGroup]) -> dict[str, Any]:
-    """Return the page's data for API clients. It contains nothing that the page doesn't show."""
-    overview: DashboardOverview = context["overview"]
-    alerts: Sequence[Alert] = context["troubles"]
+async def _build_overview_json(
+    viewer: Viewer, overview: DashboardOverview, visible: VisibleAlerts, outage: FirstPredictedOutage | None
+) -> dict[str, Any]:
     return {
-        "in_order": not context["needs"],
+        "in_order": not visible.alerts and not visible.groups,
         "at": overview.at,
         "total": overview.total,
         "seen": overview.seen,
         "counts": overview.counts,
-        "outage": context["outage"] and vars(context["outage"]),
-        "troubles": alerts,
+        "outage": vars(outage) if outage else None,
+        "troubles": visible.alerts,
         "wrong_total": overview.wrong_total,
         "wrong": [
-            {"certificates": [case.id for case in group.cases], "condition": group.condition} for group in groups
+            {"certificates": [case.id for case in group.cases], "condition": group.condition}
+            for group in visible.groups
         ],
         "fleet": HeatmapLayout(overview.total),
         "ahead": MAX_HEATMAP_DAYS_AHEAD,
@@ -201,9 +258,9 @@ def _build_overview_json(context: Mapping[str, Any], groups: Sequence[Certificat
             if upcoming.timeline is not None
         ],
         "days": overview.days,
-        "cluster": vars(context["cluster"]),
-        "passes": context["worker_runs"],
-        "budgets": context["budgets"],
+        "cluster": vars(ClusterStatusView()),
+        "passes": current_services().worker_runs.latest_runs() if viewer.sees_all else (),
+        "budgets": visible.budgets,
         "running": [{"certificate": work.id, "attempt": work.attempt} for work in overview.running],
         "operations": [
             {
@@ -213,110 +270,6 @@ def _build_overview_json(context: Mapping[str, Any], groups: Sequence[Certificat
                 "total": progress.total,
                 "left": progress.left,
             }
-            for operation, progress in context["operations"]
+            for operation, progress in await list_unfinished_operations(viewer)
         ],
     }
-
-
-class OverviewProblem(msgspec.Struct, frozen=True, kw_only=True):
-    """A row in the list of problems: an alert or a group of certificates. `by` is when it would cause an outage."""
-
-    by: datetime | None
-    tone: Severity
-    alert: Alert | None = None
-    group: CertificateProblemGroup | None = None
-
-    @property
-    def failure_details(self) -> CertificateFailureDetails | None:
-        """The failure details of the group's first certificate."""
-        return CertificateFailureDetails(self.group.first.id) if self.group else None
-
-
-def sort_problems_by_urgency(
-    alerts: Iterable[Alert], groups: Iterable[CertificateProblemGroup], forecast: OutageForecast, *, max_groups: int
-) -> Sequence[OverviewProblem]:
-    """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
-    problems = [OverviewProblem(by=alert.by, tone=alert.tone, alert=alert) for alert in alerts]
-    for group in groups:
-        outage_time = forecast.find_first_outage_time((), (case.id.key for case in group.cases))
-        problems.append(OverviewProblem(by=outage_time, tone=group.condition.tone, group=group))
-    problems.sort(key=lambda problem: (problem.by.timestamp() if problem.by else NEVER, problem.tone.rank))
-    listed_groups = [problem for problem in problems if problem.group is not None][:max_groups]
-    return [problem for problem in problems if problem.group is None or problem in listed_groups]
-
-
-class CertificateFailureDetails:
-    """Details of a certificate's failures: since when, the CA's error message, and the DNS servers' responses."""
-
-    def __init__(self, certificate_id: CertificateId) -> None:
-        attempts = current_services().attempts.latest_attempts(certificate_id)
-        outcome = attempts[0].get("outcome") if attempts else ""
-        failed = []
-        if outcome in {FAILED, REMOVED}:
-            failed = list(takewhile(lambda attempt: attempt.get("outcome") == outcome, attempts))
-        last_failure: Mapping[str, Any] = failed[0] if failed else {}
-        self.seen = [  # record name, DNS server, response
-            (record.get("name", ""), server.get("server", ""), server.get("words", ""))
-            for record in last_failure.get("records", ())
-            for server in record.get("servers", ())
-            if not server.get("complete")
-        ]
-        self.since = parse_timestamp(failed[-1].get("began")) if failed else None
-        self.problem = str(last_failure.get("problem", ""))
-        self.again = build_retry_request_url(certificate_id)  # the request form, filled in with the same input
-
-
-MAX_COLUMN_HEIGHT = 100  # of the planned renewals on the busiest day
-HISTOGRAM_HEIGHT = 120  # leaves space for bulk operations above the tallest column
-# The pitch of the columns includes the gap.
-_COLUMN_PITCH = 10
-_COLUMN_GAP = 2
-
-
-class HistogramColumn(msgspec.Struct, frozen=True, kw_only=True):
-    """One day in the histogram: left edge, width, the top edge and height of each segment, and a description."""
-
-    x: int
-    width: int
-    parts: Mapping[str, tuple[int, int]]
-    words: str
-
-
-class RenewalHistogram:
-    """Renewals per day, split into planned renewals and renewals that bulk operations force.
-
-    `busiest` is the day with the most planned renewals. A column that isn't empty is always high enough to be visible.
-    Planned renewals set the scale, and forced renewals are clipped: a bulk operation on thousands of certificates would
-    flatten the other columns.
-    """
-
-    def __init__(self, days: Sequence[RenewalCalendarDay]) -> None:
-        planned = [day.renewals - day.forced for day in days]
-        peak = max(planned, default=0)
-        self.total = sum(planned)
-        self.forced = sum(day.forced for day in days)
-        self.busiest = days[planned.index(peak)] if peak else None
-        self.width = max(_COLUMN_PITCH, len(days) * _COLUMN_PITCH - _COLUMN_GAP)
-        self.columns = list[HistogramColumn]()
-        for index, (day, planned_count) in enumerate(zip(days, planned, strict=True)):
-            height = _scale_column_height(planned_count, peak)
-            top = HISTOGRAM_HEIGHT - height
-            forced_height = min(_scale_column_height(day.forced, peak or day.forced), top)
-            parts = {"planned": (top, height), "forced": (top - forced_height, forced_height)}
-            visible_parts = {kind: part for kind, part in parts.items() if part[1]}
-            description = f"{day.date:%a %-d %b}: {planned_count:,}"
-            if day.forced:
-                description += f", and {day.forced:,} in bulk operations"
-            self.columns.append(
-                HistogramColumn(
-                    x=index * _COLUMN_PITCH, width=_COLUMN_PITCH - _COLUMN_GAP, parts=visible_parts, words=description
-                )
-            )
-        self.words = f"Planned renewals in the next {len(days)} days: {self.total:,} in total"
-        if self.busiest is not None:
-            self.words += f", {planned[0]:,} today, at most {peak:,} on {self.busiest.date:%-d %b}"
-        self.words += f"; {self.forced:,} more in bulk operations." if self.forced else "."
-
-
-def _scale_column_height(renewals: int, peak_renewals: int) -> int:
-    return max(4, round(MAX_COLUMN_HEIGHT * renewals / peak_renewals)) if renewals else 0

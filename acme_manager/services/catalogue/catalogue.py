@@ -25,6 +25,7 @@ from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.errors import CertificateNotFound
 from acme_manager.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
 from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.catalogue.expiry import ExpirySummary, summarize_expiry
 from acme_manager.services.catalogue.row import (
     SORT_KEYS,
     CatalogueRow,
@@ -358,6 +359,11 @@ class CertificateCatalogue:
             running=self._list_running_attempts(access, now),
             days=await build_renewal_calendar(visible, now.astimezone(zone), days),
         )
+
+    async def summarize_expiry(self, access: CertificateAccessFilter, zone: tzinfo) -> ExpirySummary:
+        """Count the visible certificates by when they expire, in weeks that start today in the time zone `zone`."""
+        now = await self._rows.refresh_dirty_rows()
+        return await summarize_expiry(self._rows.list_visible_rows(access), now.astimezone(zone))
 
     async def build_crypto_inventory(self, access: CertificateAccessFilter) -> CryptoInventory:
         """Count the certificates by their properties."""

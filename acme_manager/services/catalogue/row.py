@@ -69,6 +69,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     challenge: str  # `dns: <provider>`, `http: <provider>`
     expires: float
     issued: float
+    expires_in_use: float = NEVER  # earlier than `expires` if a host still has an older version
     due: float = NEVER
     overdue_at: float = 0.0  # 0 if no renewal is planned
     code: ConditionCode = ConditionCode.UNKNOWN
@@ -106,6 +107,9 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
         """Store the certificate's condition, and when its renewal is due and overdue."""
         plan = facts.plan
         late = facts.overdue_at
+        self.expires_in_use = self.expires
+        if facts.predecessor_end is not None:
+            self.expires_in_use = min(self.expires, facts.predecessor_end.timestamp())
         self.code = condition.code
         self.has_problem = condition.tone.needs_attention
         self.urgency = condition.urgency

@@ -40,8 +40,9 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     `q` contains words that must all occur somewhere. `labels` are required names, each with the required value or None
     for any value. `expiring` is in days from now; `expires` is the first and last expiry time (Unix seconds). `traits`
     maps names from FILTER_PROPERTIES to a value, or to EMPTY_FILTER_VALUE. `weakness` is a key of WEAKNESSES.
-    `reported` selects by whether a host reports the certificate. `sort` is a key of SORT_KEYS. `domain`, `name`,
-    `serial` and `fingerprint` must match exactly, in their stored form.
+    `expired` selects certificates that have expired, or of which a host serves an expired version. `reported` selects
+    by whether a host reports the certificate. `sort` is a key of SORT_KEYS. `domain`, `name`, `serial` and
+    `fingerprint` must match exactly, in their stored form.
     """
 
     q: str = ""
@@ -51,6 +52,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     fingerprint: str = ""
     conditions: frozenset[ConditionCode] = frozenset()
     labels: LabelFilter = ()
+    expired: bool = False
     expiring: float | None = None
     expires: tuple[float, float] | None = None
     traits: Mapping[str, str] = {}
@@ -78,6 +80,8 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         for name, value in self.traits.items():
             trait = FILTER_PROPERTIES[name]
             rows = [row for row in rows if (trait(row) or EMPTY_FILTER_VALUE) == value]
+        if self.expired:
+            rows = [row for row in rows if row.expires_in_use <= now]
         if self.expiring is not None:
             until = now + self.expiring * _SECONDS_PER_DAY
             rows = [row for row in rows if row.expires <= until]

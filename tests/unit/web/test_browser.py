@@ -17,7 +17,7 @@ async def test_browser_logs_in_and_out_and_shows_the_user() -> None:
         assert "API Key not valid" in refused.said
 
         admin = await administrator(api)
-        assert (await admin.get()).root.one("h1").text == "Ready for your first certificate"
+        assert (await admin.get()).id("status-title").text == "Ready for your first certificate"
         assert "Administrator" in (await admin.get()).id("account-menu").text
 
         alice = await owner(api, Scope.READ)

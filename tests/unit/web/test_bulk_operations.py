@@ -128,7 +128,7 @@ async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
         assert "second 1 no known rate limit" in preview.id("by-issuer").text
         started = await admin.submit(preview.form("operation-start"), typed="1")
         assert "New issuer second" in (await admin.follow(started)).text
-        assert "Move 1 certificate" in (await admin.get()).id("happening").text
+        assert "Move 1 certificate" in (await admin.get()).id("progress").text
 
 
 async def test_long_list_of_serial_numbers_can_be_pasted() -> None:

@@ -33,7 +33,7 @@ from tests.unit.services.world import ALICE, NOW, certificate_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
 ALL = "All 3 certificates are deployed"
-HEAVIEST = 60_000  # bytes of the page in the worst case; style sheet and script add 15,000
+HEAVIEST = 60_000  # bytes of the page in the worst case
 
 
 @asynccontextmanager
@@ -46,8 +46,11 @@ async def in_disorder(number: int = 300) -> AsyncIterator[Api]:
 
 def alerts_by_title(page: Page) -> dict[str, Any]:
     """Return the alerts on a page by title."""
-    items = page.id("wrong").one("ul", class_="wrong").parts
-    return {one.one("h3").text: one for one in items if not isinstance(one, str) and one.all("h3")}
+    return {row.one("h3").text: row for row in page.id("alerts").all("li", class_="alert")}
+
+
+def status_title(page: Page) -> str:
+    return page.id("status-title").text
 
 
 def public(settings: Settings) -> None:
@@ -79,16 +82,48 @@ async def test_healthy_overview_shows_next_renewals() -> None:
                     one.owner, AgentHostReport(host=f"of-{one.domain}", certificates=(shows,))
                 )
             page = await admin.get()
-            assert page.root.one("h1").text == title
-            assert tone in page.id("summary")["class"]
-        assert "3 certificates, verified within the last day, next renewal in" in page.id("summary").text
-        assert not page.id("wrong").all("li")
-        assert page.id("upcoming").one("img")["alt"].endswith("from the first to expire to the last: 3 deployed")
-        assert page.id("upcoming").one("svg", class_="histogram")["aria-label"].startswith("Planned renewals in the")
-        assert "1 node, leader alone, storage available" in page.id("cluster").text
-        assert "23 Dec" in page.id("upcoming").text
-        admin.keep("acme_manager_zone", "Pacific/Kiritimati")  # a time zone in which it is already tomorrow
-        assert "24 Dec" in (await admin.get()).id("upcoming").text
+            assert page.id("status").text == f"No active alerts {title}."
+            assert tone in page.id("status")["class"]
+        assert "3 certificates. Next renewal in" in page.id("expiry").text
+        assert not page.id("alerts").all("li")
+        assert "Cluster Leader: alone 1 node Storage Available" in page.id("system").text
+
+
+async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_count() -> None:
+    async with open_api() as api:
+        state = api.world.state
+        ages = {"expired": 91, "failing": 85, "soon": 65, "also-soon": 65, "fresh": 1, "undeployed": 10}
+        for name, age in ages.items():
+            state.publish_certificate(certificate(f"{name}.example", issuer="test", age=age))
+        state.publish_certificate(certificate("other.example", "bob", issuer="test", age=91))
+        failure = RenewalState(leaf="of failing.example", failures=2, error="no", cause="dns")
+        state.publish_renewal_state("alice/test/failing.example", failure)
+        probe = ServedCertificateProbe(ok=False, serial="0a", not_after=format_rfc3339(NOW - timedelta(days=1)))
+        installed = InstalledCertificate(issuer="test", domain="undeployed.example", fingerprint="old", served=probe)
+        api.services.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=(installed,)))
+        alice = await owner(api)
+
+        async def list_names(link: str) -> set[str]:
+            return {record["domain"].removesuffix(".example") for record in (await alice.json(link)).json}
+
+        page = await alice.get()
+        *certificate_figures, host_figure = page.id("key-figures").all("a")
+        assert [(figure.text, await list_names(figure["href"])) for figure in certificate_figures] == [
+            ("Expired 2 1 renewed, but not deployed", {"expired", "undeployed"}),
+            ("Expiring in 30 days 4 2 with a problem", {"expired", "failing", "soon", "also-soon"}),
+            ("Failed renewals 1 failed or overdue", {"failing"}),
+        ]
+        assert host_figure.text == "Hosts with problems 1 of 1, and 0 offline"
+        assert "lb-1" in (await alice.get(host_figure["href"])).text
+        columns = page.id("expiry").one("svg").all("a")
+        assert [(column["aria-label"], await list_names(column["href"])) for column in columns] == [
+            ("Week from 24 Nov: 1 certificate expires, 1 with a problem", {"failing"}),
+            ("Week from 15 Dec: 2 certificates expire", {"soon", "also-soon"}),
+            ("Week from 9 Feb: 1 certificate expires, 1 with a problem", {"undeployed"}),
+            ("Week from 16 Feb: 1 certificate expires", {"fresh"}),
+        ]
+        alice.keep("acme_manager_zone", "Pacific/Kiritimati")  # a time zone in which it is already tomorrow
+        assert "Week from 25 Nov" in (await alice.get()).id("expiry").text
 
 
 async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> None:
@@ -106,13 +141,13 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
         page = await admin.get()
         (problem,) = alerts_by_title(page).values()
         assert get_runbook_entry("deleted").format_title("web-1", "example.com") in problem.text
-        assert "outage expected in 60 days" in problem.text
-        assert page.root.one("h1").text.startswith("Outage expected in")
+        assert "Outage expected in 60 days" in problem.text
+        assert status_title(page).startswith("Outage expected in")
         await admin.submit(page.form("certificate-restore"))
-        assert not (await admin.get()).id("wrong").all("li")
+        assert not (await admin.get()).id("alerts").all("li")
         api.world.state.unpublish_certificate(known.id.key)
         api.world.state.publish_certificate(msgspec.structs.replace(known, owner="bob"))  # the current owner
-        assert not (await admin.get()).id("wrong").all("li")
+        assert not (await admin.get()).id("alerts").all("li")
 
 
 async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -> None:
@@ -127,28 +162,28 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             )
             api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             page = await admin.get()
-            assert len(page.id("wrong").all("li")) == troubles, page.id("wrong").text
-            assert ("outage expected in 13 days" in page.text) == bool(troubles)
+            assert len(page.id("alerts").all("li")) == troubles, page.id("alerts").text
+            assert ("Outage expected in 13 days" in page.text) == bool(troubles)
 
 
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
         alerts = alerts_by_title(page)
-        assert page.root.one("h1").text == "Outage in progress: clients see certificate errors"
-        assert f"{len(alerts)} alerts need attention" in page.id("summary").text
-        unreachable = next(one for title, one in alerts.items() if "and 37 more" in title)
+        assert status_title(page) == "Outage in progress"
+        assert page.id("alerts-title").text == f"Alerts {len(alerts)}"
+        unreachable = next(one for title, one in alerts.items() if "and 39 more" in title)
         assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
         assert "next attempt in" in unreachable.text
-        assert unreachable.one("a", class_="button")["href"] == "certificates?condition=failing&issuer=test"
+        assert unreachable.one("h3").one("a")["href"] == "certificates?condition=failing&issuer=test"
         unknown = next(one for title, one in alerts.items() if title.startswith("Unknown expiry"))
         assert unknown.one("form")["action"] == "certificate-renew"
         assert [field["name"] for field in unknown.all("input")] == ["form_token", "owner", "issuer", "domain"]
         dns = next(one for one in alerts.values() if "NXDOMAIN" in one.text)
         assert "ns1.example (192.0.2.1): has no such record" in dns.text
-        asked = next(one for title, one in alerts.items() if title == "Request failed new.shop.example")
+        asked = next(one for title, one in alerts.items() if title == "Request failed: new.shop.example")
         again = "certificate-request?owner=team01&domain=new.shop.example&issuer=test"
-        assert asked.one("a", class_="button")["href"] == again
+        assert asked.one(class_="alert-action").one("a")["href"] == again
 
 
 async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> None:
@@ -176,10 +211,10 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
         await world.reconciler.resync()
         home = await admin.get()
         (problem,) = alerts_by_title(home).values()
-        assert "and 1 more" not in problem.text
+        assert "3 removed from storage:" in problem.text
         assert all(f"{n}.example" in problem.text for n in range(3))
         home = await admin.follow(await admin.submit(home.form("certificates-dismiss")))
-        assert not home.id("wrong").all("li")
+        assert not home.id("alerts").all("li")
 
 
 async def test_manually_restored_secret_raises_no_alert() -> None:
@@ -194,7 +229,7 @@ async def test_manually_restored_secret_raises_no_alert() -> None:
         assert "1 alert needs attention" in (await admin.get()).text
         await world.storage.put(key, secret.value, expected=0)
         await world.reconciler.resync()
-        assert not (await admin.get()).id("wrong").all("li")
+        assert not (await admin.get()).id("alerts").all("li")
 
 
 async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
@@ -220,7 +255,7 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
         page = await admin.get()
         ((title, alerts),) = alerts_by_title(page).items()
         assert title == "Zone nowhere.example: 4 certificates"
-        assert "1 expired 2 renewal failed 1 request failed" in alerts.text
+        assert "1 expired, 2 renewal failed, 1 request failed" in alerts.text
         assert "Retry all 4" in alerts.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))
         assert not any(one.failures for _, one in state.renewals.items())
@@ -241,9 +276,8 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         old = [InstalledCertificate(issuer="test", domain=name, fingerprint="before") for name in names]
         api.services.reports.accept_report("alice", AgentHostReport(host="lb-1", certificates=tuple(old)))
         page = await (await administrator(api)).get()
-        assert page.root.one("h1").text.startswith("Outage expected in ")
-        assert "UTC, a.example on lb-1 will expire" in page.id("summary").text
-        assert "1 alert needs attention" in page.id("summary").text
+        assert status_title(page).startswith("Outage expected in ")
+        assert "UTC, a.example on lb-1 will expire" in page.id("status").text
         assert list(alerts_by_title(page)) == ["lb-1 serves 3 old certificates"]
 
 
@@ -251,12 +285,12 @@ async def test_alerts_are_ordered_by_user_impact() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
         titles = list(alerts_by_title(page))
-        assert titles[0].startswith("Expired ")
-        assert "causing an outage" in alerts_by_title(page)[titles[0]].text
+        assert titles[0].startswith("Expired: ")
+        assert "Causing an outage" in alerts_by_title(page)[titles[0]].text
         assert titles[1] == "Storage is unavailable"
-        assert "outage expected in" in alerts_by_title(page)[titles[1]].text
+        assert "Outage expected in" in alerts_by_title(page)[titles[1]].text
         assert titles.index("The new config.yml can't be applied") > max(
-            number for number, title in enumerate(titles) if "outage expected in" in alerts_by_title(page)[title].text
+            number for number, title in enumerate(titles) if "Outage expected in" in alerts_by_title(page)[title].text
         )
 
 
@@ -278,8 +312,8 @@ async def test_node_alerts_have_plain_descriptions() -> None:
         assert "This node can't reach the leader" in alerts
         api.world.cluster.leading = False
         page = await (await administrator(api)).get()
-        assert "outage expected in" in alerts_by_title(page)["The cluster has no leader"].text
-        assert "no leader" in page.id("cluster").text
+        assert "Outage expected in" in alerts_by_title(page)["The cluster has no leader"].text
+        assert "No leader" in page.id("system").text
 
 
 async def test_missing_server_certificate_is_one_named_alert() -> None:
@@ -296,7 +330,7 @@ async def test_missing_server_certificate_is_one_named_alert() -> None:
                 SERVER_CALLER, certificate_params(domain="acme.example.com", name=API_CERTIFICATE_NAME)
             )
         admin = await administrator(api)
-        assert list(alerts_by_title(await admin.get())) == ["Request failed acme.example.com"]
+        assert list(alerts_by_title(await admin.get())) == ["Request failed: acme.example.com"]
         await api.services.dependencies.run_probe(unordered)  # which only the leader knows
         assert list(alerts_by_title(await admin.get())) == ["The server has no TLS certificate for acme.example.com"]
 
@@ -321,15 +355,14 @@ async def test_foreign_and_restored_storage_are_reported_for_all_nodes() -> None
 async def test_page_shows_running_work_and_ca_capacity() -> None:
     async with in_disorder() as api:
         page = await (await administrator(api)).get()
-        happening = page.id("happening")
-        assert len(happening.all("ol", class_="steps")) == 3
-        assert happening.all("li", class_="now")[0].text == "validated (in progress)"
-        assert "0 of 300 new orders left, one more available in" in page.id("room").text
+        steps = [badge.text for badge in page.id("progress").all(class_="status") if badge.text.startswith("Step")]
+        assert (len(steps), steps[0]) == (3, "Step 3 of 6")
+        assert "0 of 300 new orders left, one more available in" in page.id("limits").text
         ((id, operation),) = api.world.state.operations.items()
         for kind in BulkOperationKind:
             api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
             page = await (await administrator(api)).get()
-            assert f"{kind.capitalize()} 60 certificates" in page.id("happening").text
+            assert f"{kind.capitalize()} 60 certificates" in page.id("progress").text
 
 
 async def test_owner_sees_no_data_of_other_owners() -> None:
@@ -353,7 +386,7 @@ async def test_public_mode_shows_everything_without_buttons() -> None:
     async with in_disorder() as api:
         public(api.services.settings)
         page = await Browser(api).get()
-        assert "alerts need attention" in page.id("summary").text
+        assert len(alerts_by_title(page)) > 1
         assert page.root.all("form", method="post") == []
         assert "The new config.yml can't be applied" not in alerts_by_title(page)
 
@@ -361,10 +394,15 @@ async def test_public_mode_shows_everything_without_buttons() -> None:
 async def test_empty_overview_shows_first_steps() -> None:
     async with open_api() as api:
         admin = await (await administrator(api)).get()
-        assert admin.id("first").one("a")["href"] == "certificate-request"
+        assert [link["href"] for link in admin.id("overview-main").all("a")] == [
+            "certificate-request",
+            "host-add",
+            "notifications",
+            "findings",
+        ]
         reader = await (await owner(api, Scope.READ)).get()
-        assert not reader.id("first").all("a")
-        assert "Ask an administrator" in reader.id("first").text
+        assert not reader.id("overview-main").all("a")
+        assert "Ask an administrator" in reader.id("overview-main").text
 
 
 async def test_page_stays_small_in_worst_case_and_matches_json() -> None:

@@ -53,10 +53,7 @@ def check_headers(page: Page) -> None:
 def check_markup(page: Page) -> None:
     """Assert that a page can run or fetch nothing but the UI's own scripts and style sheet."""
     elements = page.root.all()
-    assert {script["src"].partition("?")[0] for script in page.root.all("script")} <= {
-        "static/app.js",
-        "static/fleet.js",
-    }
+    assert {script["src"].partition("?")[0] for script in page.root.all("script")} <= {"static/app.js"}
     assert not any(script.text for script in page.root.all("script"))
     assert not {element.tag for element in elements} & {"style", "iframe", "object", "embed", "base", "frame", "applet"}
     for element in elements:

@@ -11,7 +11,7 @@ let updateIsPostponed = false;
 
 // Prepares HTML from the server for a browser with JavaScript.
 function enhance(root) {
-  for (const control of root.querySelectorAll("[data-copy], [data-all], [data-dismiss], .ahead")) control.hidden = false;
+  for (const control of root.querySelectorAll("[data-copy], [data-all], [data-dismiss]")) control.hidden = false;
   correctServerUrl(root);
   setUpToasts(root);
 }

@@ -8,7 +8,7 @@ import pytest
 
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.times import format_go_time
-from acme_manager.web.insights import HeatmapLayout, encode_heatmap_png
+from acme_manager.web.heatmap import HeatmapLayout, encode_heatmap_png
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW

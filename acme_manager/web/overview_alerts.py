@@ -1,0 +1,173 @@
+"""The rows of the Overview page's alert list: their order, their actions, and the details of failures."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import takewhile
+from typing import Any
+
+import msgspec
+
+from acme_manager.api.request import current_services
+from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.overview import VisibleAlerts
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.forecast import NEVER
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.times import parse_timestamp
+from acme_manager.domain.titles import build_certificate_page_url, build_certificate_query_params, build_page_url
+from acme_manager.domain.token import Scope
+from acme_manager.services.activity.attempts import FAILED, REMOVED
+from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.web.certificate_changes import build_retry_request_url
+
+MAX_LISTED_GROUPS = 8
+_RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
+_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
+_PAGE_LINK_TEXTS = {
+    "dns": "View DNS providers",
+    "findings": "View certificates",
+    "ratelimits": "View rate limits",
+}
+
+
+class AlertAction(msgspec.Struct, frozen=True):
+    """A link to `address`, or a button that posts `fields` to it."""
+
+    text: str
+    address: str
+    fields: Mapping[str, str] | None = None
+
+
+class FailureHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """When the attempts began to fail, the response of the CA, and the (record, server, answer) of DNS checks."""
+
+    since: datetime | None
+    ca_response: str
+    dns_answers: Sequence[tuple[str, str, str]]
+
+
+class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
+    """An `alert`, or a `group` of certificates with the same problem. The first of the `actions` is the main one."""
+
+    key: str
+    severity: Severity
+    outage_at: datetime | None
+    link: str
+    actions: Sequence[AlertAction]
+    alert: Alert | None = None
+    group: CertificateProblemGroup | None = None
+    history: FailureHistory | None = None
+
+
+def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
+    """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
+    rows = [_build_alert_row(viewer, alert) for alert in visible.alerts]
+    groups = [
+        (visible.forecast.find_first_outage_time((), (case.id.key for case in group.cases)), group)
+        for group in visible.groups
+    ]
+    groups.sort(key=lambda entry: _rank_urgency(entry[0], entry[1].condition.tone))
+    rows += [_build_group_row(viewer, group, outage_at) for outage_at, group in groups[:MAX_LISTED_GROUPS]]
+    return sorted(rows, key=lambda row: _rank_urgency(row.outage_at, row.severity))
+
+
+def _rank_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:
+    return outage_at.timestamp() if outage_at else NEVER, severity.rank
+
+
+def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
+    actions = []
+    if alert.deleted:
+        deleted_id = CertificateId.from_key(alert.deleted)
+        if _may_change(viewer, Scope.DELETE, deleted_id):
+            actions.append(AlertAction("Restore", "certificate-restore", build_certificate_query_params(deleted_id)))
+    if alert.page:
+        link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
+        actions.append(AlertAction(alert.action or link_text, alert.page))
+    return AlertRow(
+        key=alert.key, severity=alert.tone, outage_at=alert.by, link=alert.page, actions=actions, alert=alert
+    )
+
+
+def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertRow:
+    if len(group.kept) > 1:
+        link = build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
+    else:
+        link = build_certificate_page_url(group.first.id)
+    if group.count == 1:
+        actions = list(_list_certificate_actions(viewer, group))
+    else:
+        actions = list(_list_group_actions(viewer, group, link))
+    remedy = group.condition.remedy
+    if remedy is ConditionRemedy.DNS:
+        actions.append(AlertAction("View DNS providers", "dns"))
+    elif remedy is ConditionRemedy.ISSUER:
+        actions.append(AlertAction("View issuers", "issuers"))
+    elif remedy is ConditionRemedy.OPERATION and viewer.admin:
+        actions.append(AlertAction("View bulk operations", "operations"))
+    return AlertRow(
+        key=group.first.id.key,
+        severity=group.condition.tone,
+        outage_at=outage_at,
+        link=link,
+        actions=actions,
+        group=group,
+        history=_read_failure_history(group.first.id),
+    )
+
+
+def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) -> Iterator[AlertAction]:
+    certificate_id = group.first.id
+    condition = group.condition
+    fields = build_certificate_query_params(certificate_id)
+    if not group.first.kept:
+        if _may_change(viewer, Scope.CREATE, certificate_id):
+            text = "Edit the request" if condition.code is ConditionCode.REQUEST_FAILED else "Request again"
+            yield AlertAction(text, build_retry_request_url(certificate_id))
+            yield AlertAction("Dismiss", "certificate-dismiss", fields)
+        return
+    if _may_change(viewer, Scope.UPDATE, certificate_id):
+        if condition.remedy is ConditionRemedy.CHANGE:
+            yield AlertAction("Edit certificate", build_certificate_page_url(certificate_id, "certificate-update"))
+        is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
+        if is_retryable and not condition.under_way:
+            yield AlertAction("Retry now", "certificate-renew", fields)
+    yield AlertAction("View certificate", build_certificate_page_url(certificate_id))
+
+
+def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_link: str) -> Iterator[AlertAction]:
+    fields = build_certificate_query_params(group.first.id)
+    if group.retryable_cases and _may_change(viewer, Scope.UPDATE, group.first.id):
+        yield AlertAction(f"Retry all {len(group.retryable_cases):,}", "certificates-retry", fields)
+    if len(group.kept) > 1:
+        yield AlertAction(f"View all {len(group.kept):,}", list_link)
+    if not group.kept and _may_change(viewer, Scope.CREATE, group.first.id):
+        yield AlertAction(f"Dismiss all {group.count:,}", "certificates-dismiss", fields)
+
+
+def _may_change(viewer: Viewer, scope: Scope, certificate_id: CertificateId) -> bool:
+    """Return True if the viewer has the scope for the certificate, and a session with which to submit forms."""
+    return viewer.session is not None and viewer.can_change_certificate(scope, certificate_id)
+
+
+def _read_failure_history(certificate_id: CertificateId) -> FailureHistory:
+    attempts = current_services().attempts.latest_attempts(certificate_id)
+    outcome = attempts[0].get("outcome") if attempts else ""
+    failures = []
+    if outcome in {FAILED, REMOVED}:
+        failures = list(takewhile(lambda attempt: attempt.get("outcome") == outcome, attempts))
+    last_failure: Mapping[str, Any] = failures[0] if failures else {}
+    return FailureHistory(
+        since=parse_timestamp(failures[-1].get("began")) if failures else None,
+        ca_response=str(last_failure.get("problem", "")),
+        dns_answers=[
+            (record.get("name", ""), server.get("server", ""), server.get("words", ""))
+            for record in last_failure.get("records", ())
+            for server in record.get("servers", ())
+            if not server.get("complete")
+        ],
+    )
