@@ -261,7 +261,12 @@ storage:
     secret_engine: "secret"          # where the KV version 2 engine is mounted
     certificate_prefix: "certificates"
     token_prefix: "tokens"           # default: token
-    # mount_path: "approle"          # where the AppRole method is mounted
+    # mount_path: "approle"          # where the auth method is mounted
+
+    # In a Kubernetes pod, log in with the service account instead of role_id and secret_id. The default of mount_path
+    # is then "kubernetes".
+    # kubernetes_role: acme-manager
+    # kubernetes_token_file: /var/run/secrets/kubernetes.io/serviceaccount/token
 
     # Leave this unset (the default) if secret_id is a plain secret ID.
     # If secret_id is a response-wrapping token, set this to the Vault path that created the token.
@@ -285,6 +290,9 @@ storage:
   #   secret_file: /etc/acme-manager/storage.secret   # the same on all nodes: openssl rand -base64 32
   #   previous_secret_file: /etc/…/old.secret         # only while you rotate the secret
   #   members: [10.0.0.1, 10.0.0.2, 10.0.0.3]         # Default: this node, and the nodes in -ring.join-members
+  #   kubernetes:                                     # instead of members: the pods of this pod's StatefulSet
+  #     service: acme-manager-ring.default.svc.cluster.local   # the headless Service
+  #     service_account_path: /var/run/secrets/kubernetes.io/serviceaccount
   #   port: 8200                                      # other nodes connect to this port and port + 1
   #   snapshot_path: /backup/storage                  # directory for scheduled snapshots. Default: no snapshots
   #   snapshot_interval: 24h

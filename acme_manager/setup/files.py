@@ -171,7 +171,8 @@ def write_config_file_atomically(path: Path, content: bytes) -> None:
     """Replace a file atomically, keeping its owner and mode. A new file gets the group of its directory.
 
     If a package or an administrator prepared the directory for a non-root server, that group is the server's, so a file
-    that root creates is readable by the group.
+    that root creates is readable by the group. So is any new file in a container, which may run as any user of the
+    group.
     """
     path = path.resolve()
     with open_for_atomic_replace(path) as file:
@@ -183,7 +184,8 @@ def write_config_file_atomically(path: Path, content: bytes) -> None:
         else:
             owner = os.geteuid()
             group = path.parent.stat().st_gid
-            mode = 0o640 if owner == 0 and group != 0 else 0o600
+            is_for_group = (owner == 0 and group != 0) or is_in_container()
+            mode = 0o640 if is_for_group else 0o600
         with suppress(PermissionError):  # only root may change a file's owner
             os.fchown(file.fileno(), owner, group)
         os.fchmod(file.fileno(), mode)

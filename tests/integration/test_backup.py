@@ -50,6 +50,15 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             placeholders["FILE"] = str(file)
             await eventually(lambda: is_audited(node, "storage.backup"))
 
+        with case("storage that no node has used"):
+            config_file = node.folder / "config.yml"
+            config_text = config_file.read_text()
+            config_file.write_text(config_text.replace("prefix: certificates", "prefix: certificates/unused"))
+            backup = ["backup", str(backups), f"-backup.recipient={placeholders['age1…']}"]
+            assert "no node has used the storage below" in await run(node, backup, fails=True)
+            config_file.write_text(config_text)
+            assert list(backups.iterdir()) == [file]
+
         with case("the age program reads it"):
             call("age", "-d", "-i", str(key), "-o", str(tmp_path / "plain"), str(file))
             versions = versions_in(tmp_path / "plain", "alice/pebble/first.example.test")

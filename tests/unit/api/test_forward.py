@@ -692,15 +692,16 @@ async def test_handover_waits_for_writes_in_progress(
 ) -> None:
     gate = held_requests.WriteGate()
 
-    async def write() -> None:
+    async def write(task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         with gate.track_write():
+            task_status.started()
             await trio.sleep(write_seconds)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(write)
-        await trio.testing.wait_all_tasks_blocked()
+        await nursery.start(write)
+        started_at = trio.current_time()
         async with gate.close(20):
-            assert (trio.current_time(), gate.is_open) == (closed_after, False)
+            assert (trio.current_time() - started_at, gate.is_open) == (pytest.approx(closed_after), False)
         assert gate.is_open
 
 

@@ -66,13 +66,15 @@ def test_uncommented_example_config_loads(tmp_path: Path) -> None:
     bundle.write_text("-----BEGIN CERTIFICATE-----\n")
     text = re.sub(r"/etc/acme-manager/\S+\.pem", str(bundle), text)
     path.write_text(text)
-    with pytest.raises(ConfigInvalid) as caught:  # the plugin that it shows is not there, and it has two storages
+    with pytest.raises(
+        ConfigInvalid
+    ) as caught:  # the plugin that it shows is not there, and it shows alternatives together
         load_config(path, {}, strict=True)
     assert {error.where for error in caught.value.validation_errors} == {
         "common.plugins[0].path",
         "common.plugins[0].checksum",
         "storage.embedded",
-        "storage.embedded.secret_file",
+        "storage.embedded.members",
     }
     content = yaml.safe_load(text)
     documented = content["common"]

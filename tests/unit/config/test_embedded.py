@@ -88,3 +88,23 @@ def test_members_are_addresses(tmp_path: Path, members: str) -> None:
         tmp_path, f"{{embedded: {{members: {members}}}}}", {"ACME_MANAGER_STORAGE_SECRET": ENCODED}
     )
     assert list(errors) == ["storage.embedded.members"]
+
+
+VAULT_WITHOUT_LOGIN = "vault: {url: 'https://vault.example', secret_engine: secret, certificate_prefix: certificates"
+SERVICE = "service: ring.certs.svc.cluster.local"
+
+
+@pytest.mark.parametrize(
+    ("storage", "keys"),
+    [
+        ("embedded: {kubernetes: {service: ring}}", {"embedded.kubernetes.service"}),
+        ("embedded: {kubernetes: {}}", {"embedded.kubernetes.service"}),
+        (f"embedded: {{members: [node1], kubernetes: {{{SERVICE}}}}}", {"embedded.members"}),
+        (f"{VAULT_WITHOUT_LOGIN}}}", {"vault.role_id", "vault.secret_id"}),
+        (f"{VAULT_WITHOUT_LOGIN}, kubernetes_role: role, secret_id: secret}}", {"vault.secret_id"}),
+    ],
+)
+def test_kubernetes_settings_must_be_complete_and_exclude_alternatives(
+    tmp_path: Path, storage: str, keys: set[str]
+) -> None:
+    assert set(validation_errors(tmp_path, f"{{{storage}}}", {})) == {f"storage.{key}" for key in keys}
