@@ -9,12 +9,12 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.api.request import current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import list_visible_approval_requests
 from acme_manager.domain.approval import ApprovalStatus
-from acme_manager.domain.condition import Severity
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StillStarting
-from acme_manager.web.viewer import Viewer
 
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",

@@ -1,25 +1,24 @@
-"""Renders pages, their data as JSON or CSV, and error pages."""
+"""Renders pages, their data as JSON, and error pages."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, tzinfo
-from itertools import chain
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import structlog
 import trio
-from quart import Response, current_app, g
+from quart import Response, g
 
+from acme_manager.api.endpoint import get_public_server_url
 from acme_manager.api.problem_kinds import get_problem_kind
-from acme_manager.api.request import ApiRequest, current_request, current_services, redact_request_credentials
-from acme_manager.api.responses import build_chunked_response, json_response
-from acme_manager.api.tls import ServerTlsManager
+from acme_manager.api.request import current_request, current_services, redact_request_credentials
+from acme_manager.api.responses import json_response
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.calendar import parse_time_zone
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell, escape_spreadsheet_cell
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.domain.titles import build_page_url
 from acme_manager.errors import (
@@ -35,12 +34,11 @@ from acme_manager.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.util.concurrency import flatten_exception_group
 from acme_manager.web.menu import build_navigation, get_manual_link
 from acme_manager.web.templates import FLASH_MESSAGES, render_template
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
-TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 _THEMES = frozenset({"dark", "light"})
 _INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
 _MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
@@ -60,20 +58,6 @@ _REPLICATION_TIMEOUT_SECONDS = 3.0  # nodes usually inform each other in less th
 def wants_json() -> bool:
     """Return whether `Accept` contains `application/json`, the same test as in the Go implementation."""
     return "application/json" in current_request().headers.get("Accept", "")
-
-
-def get_csv_byte_order_mark() -> str:
-    """Return a byte order mark for browsers, else an empty string. Without one, Excel garbles letters like ü."""
-    return "\ufeff" if "text/html" in current_request().headers.get("Accept", "") else ""
-
-
-def make_csv_download(name: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Response:
-    """Return a table as a CSV download that is safe to open in a spreadsheet."""
-    byte_order_mark = get_csv_byte_order_mark()
-    format_cell = escape_spreadsheet_cell if byte_order_mark else escape_csv_cell
-    lines = (encode_csv_rows([[format_cell(str(value)) for value in row]]) for row in chain((columns,), rows))
-    headers = {"Content-Disposition": f'attachment; filename="{name}.csv"'}
-    return build_chunked_response(chain((byte_order_mark.encode(),), lines), headers, "text/csv; charset=utf-8")
 
 
 def get_browser_time_zone() -> tzinfo:
@@ -127,33 +111,6 @@ async def render_page(
 async def render_page_or_json(template: str, viewer: Viewer, data: Any, **context: Any) -> Response:
     """Render the page, or return `data` if the client asks for JSON."""
     return json_response(data) if wants_json() else await render_page(template, viewer, **context)
-
-
-def get_public_server_url() -> str:
-    """Return this server's URL as users see it: `ui.external_url`, or else the URL of the request.
-
-    A proxy may hide the request's real URL, so the page's script corrects it (`data-address`).
-    """
-    request = current_request()
-    scheme = "https" if is_browser_using_tls(request) else "http"
-    return current_services().settings.config.ui.external_url or f"{scheme}://{request.host}"
-
-
-def get_server_key_pin() -> str:
-    """Return the pin of the key that this server presents at its public URL.
-
-    The pin is empty if a CA has issued the certificate, or if a proxy terminates TLS.
-    """
-    request = current_request()
-    tls = cast("ServerTlsManager | None", current_app.extensions.get(TLS_EXTENSION))
-    is_direct = not request.is_proxied and get_public_server_url() == f"https://{request.host}"
-    return tls.identity.pin if is_direct and tls and tls.identity else ""
-
-
-def is_browser_using_tls(request: ApiRequest) -> bool:
-    """Return whether the browser uses TLS, to us or to the first proxy. A false header only harms its sender."""
-    external_url = current_services().settings.config.ui.external_url
-    return "https" in {request.scheme, request.forwarded_scheme} or external_url.startswith("https:")
 
 
 def get_query_number(name: str) -> int:

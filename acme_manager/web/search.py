@@ -10,10 +10,12 @@ from quart import Blueprint, Response
 
 from acme_manager.api.issuers import make_issuer_filter
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.severity import Severity
+from acme_manager.domain.status_labels import get_condition_label
 from acme_manager.domain.titles import (
     build_certificate_page_url,
     build_page_url,
@@ -24,10 +26,9 @@ from acme_manager.domain.token import Token
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.views import correct_search_typos
 from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.filters import get_condition_label
 from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
 from acme_manager.web.page import render_page_or_json
-from acme_manager.web.viewer import Viewer, get_current_viewer
+from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
 

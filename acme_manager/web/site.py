@@ -9,6 +9,7 @@ from werkzeug.wrappers import Response as WerkzeugResponse
 from acme_manager.acme_server.api import ROUTES as ACME_ROUTES
 from acme_manager.acme_server.server import APP_EXTENSION_KEY, AcmeServer
 from acme_manager.api.app import ApiApplication, ApiLimits
+from acme_manager.api.endpoint import TLS_EXTENSION
 from acme_manager.api.forward import LeaderForwarder
 from acme_manager.api.request import ApiRequest, current_request
 from acme_manager.api.tls import ServerTlsManager
@@ -43,7 +44,7 @@ from acme_manager.web import (
     teams,
     tokens,
 )
-from acme_manager.web.page import TLS_EXTENSION, render_error_page, wants_json
+from acme_manager.web.page import render_error_page, wants_json
 
 # Forbid resources from other hosts, inline scripts and styles, and framing.
 SECURITY_HEADERS = {

@@ -282,7 +282,8 @@ async def test_discovered_certificate_is_imported_reported_and_ignored(tmp_path)
 
 async def test_discovery_alert_is_hidden_from_a_token_that_may_not_see_the_certificate(tmp_path):
     async with open_scene(tmp_path) as scene:
-        found = DiscoveryReportItem(certificate=pem(make_certificate(DOMAIN, DOMAIN, by="Another CA")), place="lb:443")
+        certificate = make_certificate(DOMAIN, DOMAIN, "old.shop.example", by="Another CA")
+        found = DiscoveryReportItem(certificate=pem(certificate), place="lb:443")
         await scene.services.discovery.record_submission("shop", DiscoveryReport(by="scanner", found=(found,)))
         scene.services.clock.at += timedelta(days=1)
         await scene.services.discovery.refresh_notifications()
