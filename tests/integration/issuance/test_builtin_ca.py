@@ -42,7 +42,7 @@ from tests.integration.site import case, eventually, names
 from tests.integration.storage.roles import make_role, set_policy
 from tests.parts.agent import Agent, agent_of
 from tests.parts.embedded import open_embedded_cluster
-from tests.parts.manual import run_blocks
+from tests.parts.manual import run_blocks, save_login
 from tests.parts.nginx import nginx
 from tests.parts.node import API_KEY
 from tests.parts.openbao import openbao
@@ -86,7 +86,8 @@ async def test_private_ca_authenticates_services_until_revocation(tmp_path: Path
                 return {issuer["name"] for issuer in issuers if issuer.get("health", {}).get("ok")} == PURPOSES.keys()
 
             await eventually(healthy)
-            await run_blocks([FIRST_CERTIFICATE], tmp_path, {"URL": running.url, "API_KEY": API_KEY})
+            save_login(tmp_path, {"URL": running.url, "API_KEY": API_KEY})
+            await run_blocks([FIRST_CERTIFICATE], tmp_path, {})
             agent, hook_log = agent_of(tmp_path, running.url, token), tmp_path / "told"
             entries = [
                 {**CLIENT, "issuer": role, "san": f"127.0.0.1,{SPIFFE_ID}", "formats": ["combined"]}

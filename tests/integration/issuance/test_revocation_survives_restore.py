@@ -114,9 +114,9 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             assert "Revocation Date" in await run_commands(FIND_IN_CRL, site)
         with case("the manual: send a host's CRLs"):
             shutil.copy(site.crl_file, tmp_path / "CA.crl")
-            assert (await run_commands(SEND_CRLS, site)).count('"restored":0') == len(site.installed_crls())
+            assert await run_commands(SEND_CRLS, site) == "Restored 0 revocations.\n"
         with case("the manual: a leaked root"):
-            await run_commands(ROTATE_ROOT.replace(r"\"$old\"", r"\"$old\", \"force\": true"), site)
+            await run_commands(ROTATE_ROOT.replace('"$old"', '"$old" --force'), site)
             renewed = await site.issue("renewed")
             await run_agent(site)
             assert await site.accepts_each(clients[0], renewed) == [False, True]
@@ -141,8 +141,8 @@ async def lose_everything_and_restore(site: MutualTls) -> None:
 async def run_commands(commands: str, site: MutualTls) -> str:
     environ = {
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
-        "URL": site.node.url,
-        "API_KEY": AS_ADMINISTRATOR["X-API-Key"],
+        "ACME_MANAGER_URL": site.node.url,
+        "ACME_MANAGER_API_KEY": AS_ADMINISTRATOR["X-API-Key"],
     }
     with trio.fail_after(PATIENCE):
         done = await trio.run_process(
