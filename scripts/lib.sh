@@ -79,6 +79,19 @@ unpack() { # package...
     done
 }
 
+# Install packages from conda-forge into a folder, unless the folder has them from an earlier call. Extends PATH.
+conda_install() { # folder package...
+    local folder=$1
+    shift
+    if [ "$(cat "$folder/.installed" 2>/dev/null)" != "$*" ]; then
+        command -v micromamba >/dev/null || fail "please install micromamba, which gets these packages from conda-forge: $*"
+        printf 'installing %s into %s\n' "$*" "$folder" >&2
+        micromamba create --quiet --yes --prefix "$folder" --override-channels --channel conda-forge "$@" >&2
+        printf '%s\n' "$*" >"$folder/.installed"
+    fi
+    PATH=$folder/bin:$PATH
+}
+
 # Find a Python that is new enough: $PYTHON if set, otherwise the first one found.
 find_python() {
     local candidate

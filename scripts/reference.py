@@ -266,7 +266,6 @@ SHIPPED_FILES: Mapping[str, Mapping[str, str]] = {
     "docs/reference/examples.md": {
         "Vault policy": "config/vault-policy.hcl",
         "Docker Compose": "config/containers/compose.yaml",
-        "Kubernetes manifest": "config/kubernetes/acme-manager.yaml",
     },
 }
 """The files that the manual shows in full, by page and by the heading above the code block."""

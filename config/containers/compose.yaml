@@ -1,21 +1,22 @@
 # Three nodes on one host, each with its own OpenBao. Write their common configuration, then start them:
 #
-#     docker compose -f config/containers/compose.yaml run --rm node1 init
-#     docker compose -f config/containers/compose.yaml up --detach
+#     docker compose run --rm node1 init
+#     docker compose up --detach --wait
 #
-# The API is at https://127.0.0.1:8989, 8990 and 8991.
+# The API is at https://127.0.0.1:8989, 8990 and 8991. Set ACME_MANAGER_IMAGE to use another image.
 name: acme-manager
 
 x-node: &node
-  image: ${ACME_MANAGER_IMAGE:-acme-manager}
+  image: ${ACME_MANAGER_IMAGE:-localhost/acme-manager-with-openbao:0.1.0}
   restart: unless-stopped
   stop_grace_period: 75s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: ["/tmp:exec"] # plugins run there
-  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # or it grows for ever
-  healthcheck: {test: [CMD, acme-manager-server, -health], interval: 30s, timeout: 10s, start_period: 60s}
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "5"}} # by default, the log has no size limit
+  # Healthy means that the node counts towards the quorum. After `up --wait`, it is safe to restart the next node.
+  healthcheck: {test: [CMD, acme-manager-server, -health, -health.rollout], interval: 10s, timeout: 10s, start_period: 3m}
 
 services:
   node1:

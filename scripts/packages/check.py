@@ -109,6 +109,7 @@ $inside /usr/lib/acme-manager-server/bin/python3 -I /tmp/start.py dns
 server="$inside /usr/bin/acme-manager-server"
 config=-config-path=/etc/acme-manager/config.yml
 $server -version
+$inside /usr/bin/acme-manager --help >/dev/null
 $server init $config -contact=me@example.test -ca=https://localhost/dir -issuer=test -check=false </dev/null
 $server $config &
 for _ in $(seq 180); do $server -health && break; sleep 1; done

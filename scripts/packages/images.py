@@ -1,4 +1,4 @@
-"""Builds the server's container images: Debian's Python and the packaged files, with no shell or package manager.
+"""Builds the container images: Debian's Python and the packaged files, with no shell or package manager.
 
 This module writes the OCI image archives itself, because the output of image build tools is not reproducible.
 """
@@ -21,12 +21,18 @@ import msgspec
 _SUITE = "trixie"
 _INCLUDED = "base-files,python3-minimal,libpython3-stdlib,ca-certificates,netbase,util-linux"
 _USER_ID = 10001  # any other user works too, if it is in the group root or mounts its own data folder
-_DATA = "var/lib/acme-manager"
-_HOME = "usr/lib/acme-manager-server"
-_SERVER = "/usr/bin/acme-manager-server"
 _MEDIA = "application/vnd.oci.image"
 
-_PROGRAMS = ("acme-manager-server", "prlimit", "python3")  # kept in /usr/bin; prlimit starts plugins
+# No registry has the images. With this host name, an engine never pulls a stranger's image of the same name.
+REGISTRY = "localhost"
+
+_SYSTEM_PROGRAMS = ("prlimit", "python3")  # kept in /usr/bin; prlimit starts plugins
+
+_SERVER_INSTALL_HINTS = {
+    "agent": "mount a folder with those of a release, and name it: -server.agent-packages",
+    "embedded": "use the image acme-manager-with-openbao",
+    "lego": "build an image with it: config/containers/Containerfile, --build-arg LOCK=lego.lock",
+}
 
 # Files that the Debian packages install but the image does not use.
 _UNUSED_PATH_PATTERNS = (
@@ -35,8 +41,38 @@ _UNUSED_PATH_PATTERNS = (
     *("usr/lib/systemd", "usr/lib/sysusers.d", "usr/share/python3/runtime.d", "var/lib/apt", "var/lib/dpkg/info"),
     *("var/cache/*", "var/log/*", "var/lib/pam", "usr/lib/*/perl*", "usr/lib/*/security", "usr/sbin/*", "dev/*"),
     *("etc/apt", "etc/cron.daily", "etc/default", "etc/dpkg", "etc/logrotate.d", "etc/pam*", "etc/security"),
-    *("usr/lib/*/libpam*", "usr/lib/*/libsystemd*", "usr/libexec/dpkg", "usr/share/dpkg", f"{_HOME}/compile"),
+    *("usr/lib/*/libpam*", "usr/lib/*/libsystemd*", "usr/libexec/dpkg", "usr/share/dpkg", "usr/lib/acme-*/compile"),
 )
+
+
+class ImageProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """The program that an image runs. `install_hints` tell users how to add each optional part to the image."""
+
+    package: str
+    data_folder: str
+    arguments: tuple[str, ...]
+    ports: tuple[str, ...]
+    install_hints: Mapping[str, str] = {}
+
+
+SERVER = ImageProgram(
+    package="acme-manager-server",
+    data_folder="var/lib/acme-manager",
+    arguments=("-config-path=/etc/acme-manager/config.yml",),
+    ports=("8989/tcp", "7946/tcp", "7946/udp"),
+    install_hints=_SERVER_INSTALL_HINTS,
+)
+AGENT = ImageProgram(
+    package="acme-manager-client",
+    data_folder="var/lib/acme-manager-client",
+    arguments=("-client.config-path=/etc/acme-manager/client-config.yml",),
+    ports=("8989/tcp",),
+)
+
+
+def format_tag(version: str) -> str:
+    """Return the image tag of a version. A tag can't contain a plus sign."""
+    return version.replace("+", "-")
 
 
 def get_native_architecture() -> str:
@@ -61,19 +97,37 @@ class Layer(msgspec.Struct, frozen=True):
         """Archive a folder."""
         with TemporaryDirectory() as folder:
             archive = Path(folder, "layer")
-            _write_reproducible_tar(root, archive, epoch)
+            write_reproducible_tar(root, archive, epoch)
             content = archive.read_bytes()
         return cls(gzip.compress(content, 6 if compressed else 0, mtime=0), _compute_digest(content))
 
 
-def build_server_layer(base: Path, package: Path, epoch: int, *, compressed: bool) -> Layer:
-    """Return the layer with the server's package. Requires root, and runs only the image's Python, to compile."""
+class Image(msgspec.Struct, frozen=True, kw_only=True):
+    """A container image, with its lowest layer first."""
+
+    name: str
+    version: str
+    revision: str
+    program: ImageProgram
+    layers: tuple[Layer, ...]
+
+    @property
+    def reference(self) -> str:
+        """The full name and the tag."""
+        return f"{REGISTRY}/{self.name}:{format_tag(self.version)}"
+
+
+def build_program_layer(
+    base: Path, program: ImageProgram, packages: Sequence[Path], epoch: int, *, compressed: bool
+) -> Layer:
+    """Return a layer with Debian's files and packages. Requires root, and runs only the image's Python, to compile."""
     with TemporaryDirectory() as folder:
         root = Path(folder, "root")
         root.mkdir(mode=0o755)
         subprocess.run(["tar", "--extract", f"--file={base}", f"--directory={root}", "--exclude=./dev/*"], check=True)
-        _extract_deb(package, root)
-        _finalize_root_filesystem(root)
+        for package in packages:
+            _extract_deb(package, root)
+        _finalize_root_filesystem(root, program)
         return Layer.of(root, epoch, compressed=compressed)
 
 
@@ -83,7 +137,7 @@ def build_addon_layer(package: Path, epoch: int, *, compressed: bool) -> Layer:
         root = Path(folder, "root")
         root.mkdir(mode=0o755)
         _extract_deb(package, root)
-        shutil.rmtree(root / "usr/share")  # only documentation
+        shutil.rmtree(root / "usr/share/doc")
         return Layer.of(root, epoch, compressed=compressed)
 
 
@@ -92,52 +146,51 @@ def _extract_deb(package: Path, root: Path) -> None:
     subprocess.run(["tar", "--extract", "--keep-directory-symlink"], cwd=root, input=files, check=True)
 
 
-def _finalize_root_filesystem(root: Path) -> None:
+def _finalize_root_filesystem(root: Path, program: ImageProgram) -> None:
     """Perform the steps of Debian's maintainer scripts, remove unused files, and compile the bytecode."""
     authorities = sorted((root / "usr/share/ca-certificates").rglob("*.crt"))
     bundle = root / "etc/ssl/certs/ca-certificates.crt"
     bundle.parent.mkdir(parents=True, exist_ok=True)
     bundle.write_bytes(b"".join(certificate.read_bytes() for certificate in authorities))
-    for pattern in _UNUSED_PATH_PATTERNS:
-        for path in root.glob(pattern):
-            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     python = (root / "usr/bin/python3").readlink().name
-    for path in (root / "usr/bin").iterdir():
-        if path.name not in (*_PROGRAMS, python):
-            path.unlink()
-    number = python.removeprefix("python").replace(".", "")
-    for module in (root / _HOME).rglob("*.cpython-*.so"):
-        if f".cpython-{number}-" not in module.name:
-            module.unlink()
-    (root / "etc/passwd").write_text(f"root:x:0:0:root:/:\nacme-manager:x:{_USER_ID}:0:ACME Manager:/{_DATA}:\n")
+    _remove_unused_files(root, python)
+    user = f"acme-manager:x:{_USER_ID}:0:ACME Manager:/{program.data_folder}:"
+    (root / "etc/passwd").write_text(f"root:x:0:0:root:/:\n{user}\n")
     (root / "etc/group").write_text("root:x:0:\n")
-    (root / _DATA).mkdir()
-    for folder in (root / _DATA, root / "etc/acme-manager"):  # volumes there begin with this owner
+    (root / program.data_folder).mkdir()
+    for folder in (root / program.data_folder, root / "etc/acme-manager"):  # volumes there begin with this owner
         folder.chmod(0o770)
         shutil.chown(folder, _USER_ID, 0)
-    parts = {
-        "agent": "mount a folder with those of a release, and name it: -server.agent-packages",
-        "embedded": "use the image acme-manager-with-openbao",
-        "lego": "build an image with it: config/containers/Containerfile, --build-arg LOCK=lego.lock",
-    }
-    (root / "usr/share/acme-manager-server/parts.json").write_text(json.dumps(parts))
+    if program.install_hints:
+        (root / "usr/share" / program.package / "parts.json").write_text(json.dumps(program.install_hints))
     # Timestamp-independent bytecode is valid in any copy of the image, where it could not be rewritten.
-    compiler = [f"/{_HOME}/bin/python3", "-IS", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"]
-    subprocess.run(["chroot", root, *compiler, f"/{_HOME}/lib/python3", f"/usr/lib/{python}"], check=True)
+    compiler = ["/usr/bin/python3", "-IS", "-m", "compileall", "-q", "--invalidation-mode=unchecked-hash"]
+    libraries = [f"/{path.relative_to(root)}" for path in sorted(root.glob("usr/lib/acme-manager*/lib/python3"))]
+    subprocess.run(["chroot", root, *compiler, *libraries, f"/usr/lib/{python}"], check=True)
 
 
-def write_oci_archive(layers: Sequence[Layer], archive: Path, labels: Mapping[str, str], epoch: int) -> None:
+def _remove_unused_files(root: Path, python: str) -> None:
+    """Remove documentation, system tools, and compiled modules for Python versions other than `python`."""
+    for pattern in _UNUSED_PATH_PATTERNS:
+        for path in root.glob(pattern):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+    for path in (root / "usr/bin").iterdir():
+        if path.name not in (*_SYSTEM_PROGRAMS, python) and not path.name.startswith("acme-manager"):
+            path.unlink()
+    version_digits = python.removeprefix("python").replace(".", "")
+    for module in root.glob("usr/lib/acme-manager*/lib/python3/**/*.cpython-*.so"):
+        if f".cpython-{version_digits}-" not in module.name:
+            module.unlink()
+
+
+def write_oci_archive(image: Image, archive: Path, epoch: int) -> None:
     """Archive an image layout: https://github.com/opencontainers/image-spec."""
     with TemporaryDirectory() as folder:
-        _write_image_layout(layers, Path(folder), labels, epoch)
-        _write_reproducible_tar(Path(folder), archive, epoch)
-
-
-def read_config_digest(archive: Path) -> str:
-    """Return the digest of the image's configuration, which identifies the image regardless of compression."""
-    with TemporaryDirectory() as folder:
-        extract_image(archive, Path(folder))
-        return str(_read_manifest(Path(folder))["config"]["digest"])
+        _write_image_layout(image, Path(folder), epoch)
+        write_reproducible_tar(Path(folder), archive, epoch)
 
 
 def list_layer_paths(image: Path) -> list[Path]:
@@ -159,39 +212,59 @@ def _get_blob_path(image: Path, digest: str) -> Path:
     return image / "blobs" / digest.replace(":", "/")
 
 
-def _write_image_layout(layers: Sequence[Layer], image: Path, labels: Mapping[str, str], epoch: int) -> None:
-    (image / "blobs/sha256").mkdir(parents=True)
+def _write_image_layout(image: Image, folder: Path, epoch: int) -> None:
+    (folder / "blobs/sha256").mkdir(parents=True)
+    config = _write_blob(folder, f"{_MEDIA}.config.v1+json", _encode_json(_build_image_config(image, epoch)))
+    layers = [_write_blob(folder, f"{_MEDIA}.layer.v1.tar+gzip", layer.content) for layer in image.layers]
+    manifest = {"schemaVersion": 2, "mediaType": f"{_MEDIA}.manifest.v1+json", "config": config, "layers": layers}
+    descriptor = _write_blob(folder, f"{_MEDIA}.manifest.v1+json", _encode_json(manifest))
+    descriptor["annotations"] = {
+        "org.opencontainers.image.ref.name": image.reference,
+        "io.containerd.image.name": image.reference,
+    }
+    (folder / "index.json").write_bytes(_encode_json({"schemaVersion": 2, "manifests": [descriptor]}))
+    (folder / "oci-layout").write_bytes(_encode_json({"imageLayoutVersion": "1.0.0"}))
+    # Before version 25, `docker load` reads only this file, and not the index.
+    docker_manifest = {
+        "Config": str(_get_blob_path(Path(), config["digest"])),
+        "RepoTags": [image.reference],
+        "Layers": [str(_get_blob_path(Path(), layer["digest"])) for layer in layers],
+    }
+    (folder / "manifest.json").write_bytes(_encode_json([docker_manifest]))
+
+
+def _build_image_config(image: Image, epoch: int) -> dict[str, Any]:
     created = datetime.fromtimestamp(epoch, UTC).isoformat()
+    program = image.program
     settings = {
         "User": f"{_USER_ID}:0",
-        "ExposedPorts": {"8989/tcp": {}, "7946/tcp": {}, "7946/udp": {}},
-        "Env": ["PATH=/usr/bin", "SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt", "PYTHONDONTWRITEBYTECODE=1"],
-        "Entrypoint": [_SERVER],
-        "Cmd": ["-config-path=/etc/acme-manager/config.yml"],
-        "Volumes": {f"/{_DATA}": {}},
+        "ExposedPorts": {port: {} for port in program.ports},
+        "Env": [
+            "PATH=/usr/bin",
+            "SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt",
+            "PYTHONDONTWRITEBYTECODE=1",
+            "ACME_MANAGER_CONTAINER=1",
+        ],
+        "Entrypoint": [f"/usr/bin/{program.package}"],
+        "Cmd": program.arguments,
+        "Volumes": {f"/{program.data_folder}": {}},
         "WorkingDir": "/etc/acme-manager",
-        "Labels": dict(labels),
+        "Labels": {
+            "org.opencontainers.image.title": image.name,
+            "org.opencontainers.image.version": image.version,
+            "org.opencontainers.image.revision": image.revision,
+            "org.opencontainers.image.licenses": "Apache-2.0",
+        },
         "StopSignal": "SIGTERM",
     }
-    config = {
+    return {
         "created": created,
         "architecture": get_native_architecture(),
         "os": "linux",
         "config": settings,
-        "rootfs": {"type": "layers", "diff_ids": [layer.identity for layer in layers]},
-        "history": [{"created": created, "created_by": "scripts/release"} for _ in layers],
+        "rootfs": {"type": "layers", "diff_ids": [layer.identity for layer in image.layers]},
+        "history": [{"created": created, "created_by": "scripts/release"} for _ in image.layers],
     }
-    manifest = {
-        "schemaVersion": 2,
-        "mediaType": f"{_MEDIA}.manifest.v1+json",
-        "config": _write_blob(image, f"{_MEDIA}.config.v1+json", _encode_json(config)),
-        "layers": [_write_blob(image, f"{_MEDIA}.layer.v1.tar+gzip", layer.content) for layer in layers],
-    }
-    descriptor = _write_blob(image, f"{_MEDIA}.manifest.v1+json", _encode_json(manifest))
-    name = labels["org.opencontainers.image.version"].replace("+", "-")  # a tag can't have a plus
-    descriptor["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (image / "index.json").write_bytes(_encode_json({"schemaVersion": 2, "manifests": [descriptor]}))
-    (image / "oci-layout").write_bytes(_encode_json({"imageLayoutVersion": "1.0.0"}))
 
 
 def _write_blob(image: Path, media: str, content: bytes) -> dict[str, Any]:
@@ -209,7 +282,7 @@ def _encode_json(value: Any) -> bytes:
     return json.dumps(value, sort_keys=True).encode()
 
 
-def _write_reproducible_tar(folder: Path, archive: Path, epoch: int) -> None:
-    """Archive a folder so that the bytes do not depend on the time or the host."""
+def write_reproducible_tar(folder: Path, archive: Path, epoch: int, member: str = ".") -> None:
+    """Archive a folder, or one member of it, so that the bytes do not depend on the time or the host."""
     command = ["tar", "--create", f"--file={archive}", f"--directory={folder}", "--format=gnu", "--sort=name"]
-    subprocess.run([*command, f"--mtime=@{epoch}", "--numeric-owner", "."], check=True)
+    subprocess.run([*command, f"--mtime=@{epoch}", "--numeric-owner", member], check=True)

@@ -18,8 +18,8 @@ from tempfile import TemporaryDirectory, mkdtemp
 
 import msgspec
 
-from scripts.packages import debian, images, repository, rpm, wheels
-from scripts.packages.builder import AGENT, FORMATS, PROGRAMS, PackageBuilder, Program
+from scripts.packages import containers, debian, images, repository, rpm, wheels
+from scripts.packages.builder import AGENT, DEBIAN, FORMATS, PROGRAMS, SERVER, PackageBuilder, Program
 from scripts.packages.wheels import MACHINES, WheelConflictError
 
 ROOT = Path(__file__).parents[2]
@@ -47,10 +47,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
     parser.add_argument("--architecture", choices=[*MACHINES], action="append", help="default: all")
     parser.add_argument("--sign", metavar="KEY", help="sign packages, repositories and checksums with this key of gpg")
-    parser.add_argument(
+    parts = parser.add_mutually_exclusive_group()
+    parts.add_argument(
         "--agent", action="store_true", help="build nothing but the agent's packages for this machine, into dist/agent/"
     )
+    parts.add_argument(
+        "--containers",
+        action="store_true",
+        help="build only the images, the Helm chart and the examples that use them, into dist/containers/",
+    )
     arguments = parser.parse_args()
+    if arguments.containers and os.geteuid() != 0:
+        parser.error("only root can build images")
     commit = run_git("rev-parse", "HEAD")
     architectures = arguments.architecture or [*MACHINES]
     with TemporaryDirectory() as folder:
@@ -59,6 +67,8 @@ def main() -> None:
         try:
             if arguments.agent:
                 build_agent(DIST / "agent", commit, work, arguments.sign)
+            elif arguments.containers:
+                build_containers(DIST / "containers", commit, work, arguments.sign)
             else:
                 build_release(DIST, commit, architectures, work, arguments.sign)
         except (WheelConflictError, subprocess.CalledProcessError) as error:
@@ -77,6 +87,30 @@ def build_agent(out: Path, commit: str, work: Path, key: str | None) -> None:
         print(path.relative_to(ROOT))
 
 
+def build_containers(out: Path, commit: str, work: Path, key: str | None) -> None:
+    """Build the images and the chart once. The server's images offer agent packages only for this architecture."""
+    architecture = images.get_native_architecture()
+    base = work / "base.tar"
+    print_build_step("download Debian's files for the images")
+    images.download_debian_base(base)
+    print_build_step("build the packages that go into the images")
+    builder = prepare_package_builder(work / "packages", commit, work, compressed=True)
+    builder.program(AGENT, architecture)
+    intermediate_builder = msgspec.structs.replace(builder, compressed=False, formats=DEBIAN)
+    intermediate_builder.program(SERVER, architecture)
+    intermediate_builder.build_openbao_package(architecture)
+    bundle_agent_packages(intermediate_builder, work / "agent", commit, key)
+    print_build_step("build the images")
+    layers = containers.build_layers(builder, base)
+    shutil.rmtree(out, ignore_errors=True)
+    out.mkdir(parents=True)
+    containers.write_images(builder, layers, commit, out)
+    containers.write_deployment_files(builder.source, builder.version, builder.epoch, out)
+    (out / "COMMIT").write_text(f"{commit}\n")
+    for path in sorted(out.iterdir()):
+        print(path.relative_to(ROOT))
+
+
 def build_release(out: Path, commit: str, architectures: Sequence[str], work: Path, key: str | None) -> None:
     """Build everything twice, compare the builds, then add the repositories, SBOMs and checksums."""
     shutil.rmtree(out, ignore_errors=True)
@@ -85,19 +119,19 @@ def build_release(out: Path, commit: str, architectures: Sequence[str], work: Pa
     if base:
         print_build_step("get what the images have of Debian")
         images.download_debian_base(base)
-    builder = build_artifacts(out, commit, architectures, base, work, compressed=True)
+    builder, layers = build_artifacts(out, commit, architectures, base, work, compressed=True)
     print_build_step("build everything again, to compare")
-    build_artifacts(work / "again", commit, architectures, base, work, compressed=False)
-    if different := dict(compute_content_digests(out).items() ^ compute_content_digests(work / "again").items()):
+    _, second_layers = build_artifacts(work / "again", commit, architectures, base, work, compressed=False)
+    first_digests = compute_content_digests(out, layers)
+    second_digests = compute_content_digests(work / "again", second_layers)
+    different = dict(first_digests.items() ^ second_digests.items())
+    if different:
         sys.exit(f"no release: two builds differ in {', '.join(sorted(different))}")
-    agent = work / "agent"
-    agent.mkdir()
-    for pattern in (f"{AGENT.package}_*.deb", f"{AGENT.package}-[0-9]*.rpm"):
-        for path in out.glob(pattern):
-            shutil.copy(path, agent)
     print_build_step("list libraries and licences, and make the repositories")
-    create_package_repository(agent, commit, key)
-    builder.agents(agent)
+    agent = work / "agent"
+    bundle_agent_packages(builder, agent, commit, key)
+    if layers:
+        containers.write_images(builder, layers, commit, out)
     write_sboms_and_licences(out)
     create_package_repository(out, commit, key)
     shutil.move(agent, out)  # not before: the repository would have these packages twice
@@ -107,6 +141,16 @@ def build_release(out: Path, commit: str, architectures: Sequence[str], work: Pa
         repository.sign_file(out / "SHA256SUMS", key)
     for path in files:
         print(f"{path.stat().st_size / 1e6:8.1f} MB  {path.relative_to(ROOT)}")
+
+
+def bundle_agent_packages(builder: PackageBuilder, folder: Path, commit: str, key: str | None) -> None:
+    """Copy the agent's packages into a new repository in `folder`, and build the package that contains it."""
+    folder.mkdir()
+    for pattern in (f"{AGENT.package}_*.deb", f"{AGENT.package}-[0-9]*.rpm"):
+        for path in builder.out.glob(pattern):
+            shutil.copy(path, folder)
+    create_package_repository(folder, commit, key)
+    builder.agents(folder)
 
 
 def print_build_step(step: str) -> None:
@@ -125,16 +169,17 @@ def create_package_repository(folder: Path, commit: str, key: str | None) -> Non
 
 def build_artifacts(
     out: Path, commit: str, architectures: Sequence[str], base: Path | None, work: Path, *, compressed: bool
-) -> PackageBuilder:
-    """Build all artifacts that are compared into one folder. Images are built only if `base` is given."""
+) -> tuple[PackageBuilder, containers.Layers]:
+    """Build all artifacts that are compared: files in `out`, and the layers of the images if `base` is given."""
     builder = prepare_package_builder(out, commit, work, compressed=compressed)
     for architecture in architectures:
         print_build_step(f"build the packages for {architecture}")
         builder.build(architecture)
-    if base:
-        print_build_step("build the images")
-        build_images(out, base, builder.version, commit, compressed=compressed)
-    return builder
+    containers.write_deployment_files(builder.source, builder.version, builder.epoch, out)
+    if base is None:
+        return builder, {}
+    print_build_step("build the images")
+    return builder, containers.build_layers(builder, base)
 
 
 def prepare_package_builder(out: Path, commit: str, work: Path, *, compressed: bool) -> PackageBuilder:
@@ -161,23 +206,6 @@ def prepare_package_builder(out: Path, commit: str, work: Path, *, compressed: b
         out=out,
         formats=FORMATS,
     )
-
-
-def build_images(out: Path, base: Path, version: str, commit: str, *, compressed: bool) -> None:
-    """Build two images: the first for an external Vault, the second with OpenBao included."""
-    prefix = "org.opencontainers.image"
-    suffix = f"{version}_{images.get_native_architecture()}"
-    epoch = get_commit_timestamp(commit)
-    labels = {
-        f"{prefix}.title": "ACME Manager",
-        f"{prefix}.version": version,
-        f"{prefix}.revision": commit,
-        f"{prefix}.licenses": "Apache-2.0",
-    }
-    server = images.build_server_layer(base, out / f"acme-manager-server_{suffix}.deb", epoch, compressed=compressed)
-    openbao = images.build_addon_layer(out / f"acme-manager-openbao_{suffix}.deb", epoch, compressed=compressed)
-    images.write_oci_archive([server], out / f"acme-manager_{suffix}.oci.tar", labels, epoch)
-    images.write_oci_archive([server, openbao], out / f"acme-manager-with-openbao_{suffix}.oci.tar", labels, epoch)
 
 
 def export_commit(source: Path, commit: str) -> str:
@@ -250,14 +278,13 @@ def extract_licences(bill: dict) -> dict[str, str]:
     }
 
 
-def compute_content_digests(folder: Path) -> dict[str, str]:
-    """Return a digest of each file's content, by file name. The digests do not depend on compression."""
-    return {path.name: _content(path) for path in folder.iterdir()}
+def compute_content_digests(folder: Path, layers: containers.Layers) -> dict[str, str]:
+    """Return a digest of each file's and layer's content, by name. The digests do not depend on compression."""
+    file_digests = {path.name: _content(path) for path in folder.iterdir()}
+    return file_digests | {f"the image layer '{name}'": layer.identity for name, layer in layers.items()}
 
 
 def _content(path: Path) -> str:
-    if path.name.endswith(".oci.tar"):
-        return images.read_config_digest(path)
     formats = {".deb": debian.compute_content_digest, ".rpm": rpm.compute_content_digest}
     return formats.get(path.suffix, compute_sha256)(path)
 

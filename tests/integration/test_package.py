@@ -12,6 +12,7 @@ from pathlib import Path
 import trio
 
 from acme_manager import __version__
+from scripts import manual_site
 from scripts.packages import images, wheels
 from scripts.packages.builder import DEBIAN, SERVER, PackageBuilder
 from tests.integration.dns.shipped import write_program
@@ -34,10 +35,28 @@ def copy_libraries(lock: str, _architecture: str, site: Path, _pythons: Collecti
                 shutil.copy(file.locate(), site / file)
 
 
+def copy_build_context(context: Path) -> None:
+    """Copy the files that the Containerfile's `COPY . .` sees. Its ignore file has only patterns that are globs."""
+    lines = (ROOT / "config/containers/Containerfile.dockerignore").read_text().splitlines()
+    patterns = [line for line in lines if line and not line.startswith("#")]
+    assert not [pattern for pattern in patterns if pattern.startswith("!") or "/" in pattern.removeprefix("**/")]
+    ignore_at_top = shutil.ignore_patterns(*(pattern.removeprefix("**/") for pattern in patterns))
+    ignore_below = shutil.ignore_patterns(*(pattern[3:] for pattern in patterns if pattern.startswith("**/")))
+
+    def ignore(folder: str, names: list[str]) -> set[str]:
+        return ignore_at_top(folder, names) if Path(folder) == ROOT else ignore_below(folder, names)
+
+    shutil.copytree(ROOT, context, symlinks=True, ignore=ignore)
+    # The build reuses this website only if the context has exactly the same sources for it.
+    shutil.copytree(manual_site.build(), context / manual_site.OUTPUT.relative_to(ROOT))
+
+
 def install(folder: Path) -> Path:
-    """Build the server's package from the work tree, unpack it, and return the folder with the program."""
+    """Build the server's package from the Containerfile's context, unpack it, and return its `bin` folder."""
+    copy_build_context(folder / "context")
     build = [Path(sys.prefix, "bin/hatchling"), "build", "--target=wheel", f"--directory={folder}"]
-    subprocess.run(build, cwd=ROOT, check=True, capture_output=True)
+    result = subprocess.run(build, cwd=folder / "context", check=False, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
     (wheel,) = folder.glob("*.whl")
     PackageBuilder(
         source=ROOT,

@@ -1,0 +1,59 @@
+{{/* The server's config.yml. It only refers to secrets, and omits replicaCount so that scaling restarts no pod. */}}
+{{- define "acme-manager.config" -}}
+{{- $config := mergeOverwrite (include "acme-manager.generatedConfig" . | fromYaml) (deepCopy .Values.config) -}}
+{{- if not $config.issuer -}}
+{{- fail "no issuer is configured: add a CA to `issuers`, or use embedded storage with privateCA.enabled=true" -}}
+{{- end -}}
+{{- toYaml $config -}}
+{{- end }}
+
+{{- define "acme-manager.generatedConfig" -}}
+{{- $issuers := deepCopy .Values.issuers -}}
+{{- if and .Values.privateCA.enabled (eq .Values.storage.type "embedded") -}}
+{{- $issuers = mergeOverwrite (include "acme-manager.privateIssuers" . | fromYaml) $issuers -}}
+{{- end -}}
+common:
+  api_key_hash: {from_file: /etc/acme-manager/secrets/api-key-hash}
+  ring_keys: {from_file: /etc/acme-manager/secrets/ring-keys}
+  rootpath_certificate: /var/lib/acme-manager/certificates
+tls:
+  secret: {from_file: /etc/acme-manager/secrets/tls-secret}
+issuer: {{ toJson $issuers }}
+storage:
+  {{- if eq .Values.storage.type "embedded" }}
+  embedded:
+    secret_file: /etc/acme-manager/secrets/storage-secret
+    kubernetes:
+      service: {{ include "acme-manager.ringHost" . }}
+  {{- else }}
+  {{- with .Values.storage.vault }}
+  vault:
+    url: {{ .url | quote }}
+    secret_engine: {{ .secretEngine | quote }}
+    certificate_prefix: {{ .certificatePrefix | quote }}
+    {{- if eq (empty .kubernetesRole) (empty .appRoleSecret) }}
+    {{- fail "Vault needs one login method: set either storage.vault.kubernetesRole or storage.vault.appRoleSecret" }}
+    {{- else if .kubernetesRole }}
+    kubernetes_role: {{ .kubernetesRole | quote }}
+    {{- else }}
+    role_id: {from_file: /etc/acme-manager/secrets/vault-role-id}
+    secret_id: {from_file: /etc/acme-manager/secrets/vault-secret-id}
+    {{- end }}
+  {{- end }}
+  {{- end }}
+{{- if .Values.acmeServer.enabled }}
+acme_server:
+  url: {{ .Values.acmeServer.url | quote }}
+  issuer: {{ .Values.acmeServer.issuer | quote }}
+  listen_address: ":8443"
+{{- end }}
+{{- with include "acme-manager.externalUrl" . }}
+ui:
+  external_url: {{ . | quote }}
+{{- end }}
+{{- end }}
+
+{{- define "acme-manager.privateIssuers" -}}
+private-server: {type: vault-pki, role: servers, description: Private CA for servers, restricted: true}
+private-client: {type: vault-pki, role: clients, description: Private CA for clients, restricted: true}
+{{- end }}

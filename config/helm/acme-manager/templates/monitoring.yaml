@@ -1,0 +1,51 @@
+{{- $name := include "acme-manager.fullname" . -}}
+{{- $monitoring := .Values.monitoring -}}
+{{- if $monitoring.serviceMonitor.enabled }}
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+    {{- with $monitoring.serviceMonitor.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "acme-manager.selectorLabels" (list . "server") | nindent 6 }}
+  endpoints:
+    - port: https
+      scheme: https
+      interval: {{ $monitoring.serviceMonitor.interval }}
+      tlsConfig:
+        serverName: {{ include "acme-manager.serviceHost" . }}
+        ca:
+          configMap: {name: {{ $name }}-ca, key: ca.crt}
+      # The alert rules expect one job for each cluster, with a name that begins with acme-manager.
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: acme-manager/{{ .Release.Namespace }}/{{ $name }}}
+{{- end }}
+{{- if $monitoring.prometheusRule.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+    {{- with $monitoring.prometheusRule.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  {{- .Files.Get "files/alerts.yml" | nindent 2 }}
+{{- end }}
+{{- if $monitoring.dashboard.enabled }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "acme-manager.metadata" (list . "-dashboard" "server") | nindent 2 }}
+    {{- with $monitoring.dashboard.labels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+data:
+  acme-manager.json: |
+    {{- .Files.Get "files/dashboard.json" | nindent 4 }}
+{{- end }}

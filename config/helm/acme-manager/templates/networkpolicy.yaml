@@ -1,0 +1,43 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $servers := include "acme-manager.selectorLabels" (list . "server") | fromYaml | toJson }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {{ $servers }}
+  policyTypes: [Ingress{{ if .Values.networkPolicy.egress }}, Egress{{ end }}]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{ $servers }}
+    {{- if eq .Values.storage.type "embedded" }}
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "acme-manager.selectorLabels" (list . "backup") | nindent 14 }}
+      ports:
+        - {port: 8200}
+    {{- end }}
+    - ports:
+        - {port: 8989}
+        {{- if .Values.acmeServer.enabled }}
+        - {port: 8443}
+        {{- end }}
+      {{- with .Values.networkPolicy.from }}
+      from:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+  {{- with .Values.networkPolicy.egress }}
+  egress:
+    - to:
+        - podSelector:
+            matchLabels: {{ $servers }}
+    # Any host, because DNS-01 checks query the zones' authoritative name servers.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,30 @@
+{{- $name := include "acme-manager.fullname" . -}}
+{{- if .Values.serviceAccount.create }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- $metadata := include "acme-manager.metadata" (list . "" "server") | fromYaml }}
+  {{- set $metadata "name" (include "acme-manager.serviceAccountName" .) | toYaml | nindent 2 }}
+  {{- with .Values.serviceAccount.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+{{- if eq .Values.storage.type "embedded" }}
+---
+# The members of embedded storage follow from the StatefulSet's number of replicas.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+rules:
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ include "acme-manager.serviceAccountName" . }}, namespace: {{ quote .Release.Namespace }}}
+{{- end }}

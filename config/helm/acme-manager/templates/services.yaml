@@ -1,0 +1,37 @@
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  type: {{ .Values.service.type }}
+  selector:
+    {{- include "acme-manager.selectorLabels" (list . "server") | nindent 4 }}
+  ports:
+    - {name: https, port: {{ .Values.service.port }}, targetPort: https, appProtocol: https}
+    # The nodes answer HTTP-01 challenges without TLS on their HTTPS port.
+    - {name: http-01, port: 80, targetPort: https, appProtocol: http}
+    {{- if .Values.acmeServer.enabled }}
+    - {name: acme, port: {{ .Values.acmeServer.port }}, targetPort: acme, appProtocol: https}
+    {{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "acme-manager.metadata" (list . "-ring" "ring") | nindent 2 }}
+spec:
+  clusterIP: None
+  # Nodes must find each other before they can become ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- include "acme-manager.selectorLabels" (list . "server") | nindent 4 }}
+  ports:
+    - {name: ring, port: 7946, protocol: TCP}
+    - {name: ring-udp, port: 7946, protocol: UDP}
+    {{- if eq .Values.storage.type "embedded" }}
+    - {name: storage, port: 8200}
+    - {name: storage-raft, port: 8201}
+    {{- end }}

@@ -1,0 +1,76 @@
+"""Assembles a release's files for containers: three images, the Helm chart, and the examples that use the images."""
+
+from __future__ import annotations
+
+import gzip
+import re
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from scripts.packages import images
+from scripts.packages.builder import PackageBuilder
+
+CHART = Path("config/helm/acme-manager")
+EXAMPLES = {
+    "compose.yaml": Path("config/containers/compose.yaml"),
+    "kubernetes.yaml": Path("config/kubernetes/acme-manager.yaml"),
+    "kubernetes-agent.yaml": Path("config/kubernetes/agent.yaml"),
+}
+"""The files in the source tree that name an image, by their name in a release."""
+
+Layers = Mapping[str, images.Layer]
+
+
+def build_layers(builder: PackageBuilder, base: Path) -> Layers:
+    """Return the reproducible layers of the images, made from the packages in `builder.out`."""
+    epoch = builder.epoch
+    compressed = builder.compressed
+    server_packages = [_locate_package(builder, "acme-manager-server")]
+    agent_packages = [_locate_package(builder, "acme-manager-client")]
+    openbao_package = _locate_package(builder, "acme-manager-openbao")
+    return {
+        "server": images.build_program_layer(base, images.SERVER, server_packages, epoch, compressed=compressed),
+        "agent": images.build_program_layer(base, images.AGENT, agent_packages, epoch, compressed=compressed),
+        "openbao": images.build_addon_layer(openbao_package, epoch, compressed=compressed),
+    }
+
+
+def write_images(builder: PackageBuilder, layers: Layers, commit: str, out: Path) -> None:
+    """Write the image archives. The server's images also get the agent's packages, which may have been signed."""
+    bundle = _locate_package(builder, "acme-manager-client-packages", "all")
+    agent_packages = images.build_addon_layer(bundle, builder.epoch, compressed=builder.compressed)
+    contents = {
+        "acme-manager": (images.SERVER, (layers["server"], agent_packages)),
+        "acme-manager-with-openbao": (images.SERVER, (layers["server"], agent_packages, layers["openbao"])),
+        "acme-manager-client": (images.AGENT, (layers["agent"],)),
+    }
+    for name, (program, image_layers) in contents.items():
+        image = images.Image(name=name, version=builder.version, revision=commit, program=program, layers=image_layers)
+        archive = out / f"{name}_{builder.version}_{images.get_native_architecture()}.oci.tar"
+        images.write_oci_archive(image, archive, builder.epoch)
+
+
+def _locate_package(builder: PackageBuilder, name: str, architecture: str = "") -> Path:
+    return builder.out / f"{name}_{builder.version}_{architecture or images.get_native_architecture()}.deb"
+
+
+def write_deployment_files(source: Path, version: str, epoch: int, out: Path) -> None:
+    """Write the chart archive and the examples of a source tree, with the image tag of `version` in all of them."""
+    tag = images.format_tag(version)
+    metadata = (source / CHART / "Chart.yaml").read_text(encoding="utf-8")
+    (source_tag,) = re.findall(r'(?m)^appVersion: "(.+)"$', metadata)
+    source_tag_pattern = re.compile(rf"(?<![\d.]){re.escape(source_tag)}(?![\d.])")
+    for name, path in EXAMPLES.items():
+        text = (source / path).read_text(encoding="utf-8")
+        (out / name).write_text(source_tag_pattern.sub(tag, text), encoding="utf-8")
+    metadata = re.sub(r"(?m)^version: .*", f"version: {version}", metadata)
+    metadata = re.sub(r"(?m)^appVersion: .*", f'appVersion: "{tag}"', metadata)
+    with TemporaryDirectory() as folder:
+        chart = Path(folder, CHART.name)
+        shutil.copytree(source / CHART, chart)  # replaces the links to the alert rules and the dashboard by copies
+        (chart / "Chart.yaml").write_text(metadata, encoding="utf-8")
+        archive = Path(folder, "chart.tar")
+        images.write_reproducible_tar(Path(folder), archive, epoch, CHART.name)
+        (out / f"acme-manager-chart_{version}.tgz").write_bytes(gzip.compress(archive.read_bytes(), mtime=0))

@@ -1,0 +1,1 @@
+"""An isolated environment in which the release checks run container engines and a one-node Kubernetes cluster."""

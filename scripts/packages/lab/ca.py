@@ -1,0 +1,45 @@
+"""Runs Pebble as the lab's ACME CA. Every name resolves to the lab's address, where Pebble validates HTTP-01."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+from scripts.packages.lab.processes import HOST_ADDRESS, make_lab_subfolder, run, start_daemon, wait_until
+
+DIRECTORY_URL = f"https://{HOST_ADDRESS}:14000/dir"
+
+
+def locate_https_certificate() -> Path:
+    """Return the file with the self-signed certificate of the CA's HTTPS endpoint."""
+    return make_lab_subfolder("ca") / "pebble.pem"
+
+
+def start_ca() -> None:
+    """Start Pebble and its name server. The caller must forward port 80 to the nodes."""
+    certificate = locate_https_certificate()
+    key = certificate.with_name("key.pem")
+    run(
+        *("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"),
+        *("-subj", "/CN=pebble", "-addext", f"subjectAltName=IP:{HOST_ADDRESS}", "-keyout", key, "-out", certificate),
+    )
+    settings = {
+        "listenAddress": f"{HOST_ADDRESS}:14000",
+        "certificate": str(certificate),
+        "privateKey": str(key),
+        "httpPort": 80,
+        "tlsPort": 443,
+    }
+    config = certificate.with_name("pebble.json")
+    config.write_text(json.dumps({"pebble": settings}))
+    start_daemon(
+        "dns",
+        *("pebble-challtestsrv", f"-dns01={HOST_ADDRESS}:53", f"-defaultIPv4={HOST_ADDRESS}", "-defaultIPv6="),
+        *("-http01=", "-https01=", "-tlsalpn01=", "-management=127.0.0.1:8055"),
+    )
+    start_daemon(
+        "pebble",
+        *("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0"),
+        *("pebble", f"-config={config}", f"-dnsserver={HOST_ADDRESS}:53"),
+    )
+    wait_until("Pebble responds", lambda: run("curl", "--fail", "--cacert", certificate, DIRECTORY_URL))

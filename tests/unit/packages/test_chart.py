@@ -1,0 +1,233 @@
+"""Lints and renders the Helm chart. `scripts/release --check kubernetes` runs the chart on a real cluster."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import subprocess
+import tarfile
+from base64 import b64encode
+from functools import cache
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from acme_manager import __version__
+from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.config.flags import Flags
+from acme_manager.config.load import load_config
+from acme_manager.storage.embedded import supervisor
+from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
+from scripts.manual import blocks
+from scripts.packages import containers, manifest
+
+ROOT = Path(__file__).parents[3]
+CHART = ROOT / containers.CHART
+OLDEST_KUBERNETES = "1.27"
+CUSTOM_KINDS = {"BackendTLSPolicy", "HTTPRoute", "PrometheusRule", "ServiceMonitor"}  # Kubernetes has no such schemas
+
+VALUES = {
+    "everything": """
+issuers:
+  public: {ca_dir_url: "https://ca.example.com/dir", http_challenge: builtin, certificate_timeout: 300}
+config: {common: {cert_timeout: 120}}
+files: {roots.pem: "first line\\nsecond line\\n"}
+mountedSecrets: [dns]
+env: [{name: HTTPS_PROXY, value: "http://proxy:3128"}]
+envFrom: [{secretRef: {name: dns}}]
+extraArgs: [-log.format=json]
+extraVolumes: [{name: plugins, emptyDir: {}}]
+extraVolumeMounts: [{name: plugins, mountPath: /plugins}]
+imagePullSecrets: [{name: registry}]
+persistence: {storageClass: fast}
+acmeServer: {enabled: true, url: "https://acme.example.com", issuer: public, port: 443}
+service: {annotations: {team: pki}}
+ingress:
+  enabled: true
+  className: nginx
+  host: acme.example.com
+  tlsSecret: acme
+  http01: {enabled: true, hosts: [www.example.com]}
+gateway:
+  enabled: true
+  parentRefs: [{name: public}]
+  host: acme.example.com
+  http01: {enabled: true, parentRefs: [{name: public}]}
+networkPolicy: {enabled: true, from: [{namespaceSelector: {}}], egress: [{ports: [{port: 443}]}]}
+monitoring:
+  serviceMonitor: {enabled: true, labels: {release: prometheus}}
+  prometheusRule: {enabled: true}
+  dashboard: {enabled: true}
+backup: {enabled: true, recipients: ["ssh-ed25519 AAAA admin: laptop"], existingClaim: backups}
+serviceAccount: {name: pki, annotations: {team: pki}}
+podAnnotations: {team: pki}
+podLabels: {team: pki}
+priorityClassName: high
+nodeSelector: {pool: infrastructure}
+tolerations: [{operator: Exists}]
+topologySpreadConstraints: [{maxSkew: 1, topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]
+""",
+    "vault": """
+existingSecret: mine
+issuers: {public: {ca_dir_url: "https://ca.example.com/dir"}}
+storage: {type: vault, vault: {url: "https://vault.example.com", appRoleSecret: approle}}
+""",
+    "restore": "restore: {enabled: true, file: backup.age, existingClaim: backups, keySecret: key}",
+}
+
+
+def run_helm(command, values, *options):
+    arguments = ["helm", command, CHART, "--namespace=tools", "--values=-", *options]
+    return subprocess.run(arguments, input=values, capture_output=True, text=True, timeout=120, check=False)
+
+
+def parse_objects(text):
+    return {(item["kind"], item["metadata"]["name"]): item for item in yaml.load_all(text, yaml.CSafeLoader) if item}
+
+
+@cache
+def render(values, *options):
+    result = run_helm("template", values, "--name-template=pki", *options)
+    assert result.returncode == 0, result.stderr
+    return parse_objects(result.stdout)
+
+
+def get_pod(objects, kind="StatefulSet", suffix=""):
+    spec = objects[kind, f"pki-acme-manager{suffix}"]["spec"]
+    return spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]
+
+
+def parse_server_flags(pod):
+    _, words = split_arguments_and_flags(Flags, pod["containers"][0]["args"])
+    return parse_flags_or_exit(Flags, "acme-manager-server", words)
+
+
+def load_mounted_config(objects, folder):
+    """Write the files that the pod mounts into a folder, and load them as strictly as -config-check does."""
+    (folder / "secrets").mkdir()
+    for source in get_pod(objects)["volumes"][0]["projected"]["sources"]:
+        for item in source.get("secret", {}).get("items", []):
+            digest = hashlib.sha256(item["key"].encode())
+            value = digest.hexdigest() if item["key"] == "api-key-hash" else b64encode(digest.digest()).decode()
+            (folder / item["path"]).write_text(value)
+    for name, text in objects["ConfigMap", "pki-acme-manager-config"]["data"].items():
+        (folder / name).write_text(text.replace("/etc/acme-manager", str(folder)))
+    return load_config(folder / "config.yml", {}, strict=True)
+
+
+def test_chart_passes_the_linter() -> None:
+    result = run_helm("lint", VALUES["everything"], "--strict")
+    assert result.returncode == 0, result.stdout
+
+
+def test_plain_manifest_is_up_to_date() -> None:
+    assert manifest.MANIFEST.read_text() == manifest.render_manifest(), "run scripts/manifest"
+
+
+def test_objects_match_the_kubernetes_schemas() -> None:
+    sources = [render(values) for values in VALUES.values()]
+    sources += [parse_objects(path.read_text()) for path in (ROOT / "config/kubernetes").iterdir()]
+    objects = {json.dumps(item): item for source in sources for item in source.values()}.values()
+    assert {item["kind"] for item in objects} > CUSTOM_KINDS
+    for item in objects:
+        if item["kind"] not in CUSTOM_KINDS:
+            kubernetes_validate.validate(item, OLDEST_KUBERNETES, strict=True)
+
+
+def test_server_accepts_the_configuration_for_embedded_storage(tmp_path) -> None:
+    config = load_mounted_config(render(VALUES["everything"]), tmp_path)
+    assert set(config.issuers) == {"public", "private-server", "private-client"}
+    assert config.embedded.kubernetes.service == "pki-acme-manager-ring.tools.svc.cluster.local"
+    assert config.common.cert_timeout == 120
+    assert config.ui.external_url == "https://acme.example.com"
+    assert (tmp_path / "roots.pem").read_text() == "first line\nsecond line\n"
+
+
+def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -> None:
+    objects = render(VALUES["vault"])
+    assert list(load_mounted_config(objects, tmp_path).issuers) == ["public"]
+    assert not {kind for kind, _ in objects} & {"Job", "Role", "Secret"}
+    assert get_pod(objects)["automountServiceAccountToken"] is False
+    assert get_pod(objects)["containers"][0]["image"] == f"localhost/acme-manager:{__version__}"
+
+
+def test_values_in_the_manual_give_a_valid_configuration(tmp_path) -> None:
+    examples = [block.text for block in blocks("docs/installation/kubernetes.md") if block.language == "yaml"]
+    objects = render("".join(examples).replace("/etc/secrets/cloudflare/token", "secrets/tls-secret"))
+    config = load_mounted_config(objects, tmp_path)
+    assert config.vault.kubernetes_role == "acme-manager"
+    assert get_pod(objects, "CronJob", "-backup")["automountServiceAccountToken"] is True
+
+
+def test_pods_have_time_to_start_and_to_stop() -> None:
+    pod = get_pod(render(VALUES["everything"]))
+    delay_seconds = parse_server_flags(pod).shutdown_delay
+    assert 0 < delay_seconds <= pod["terminationGracePeriodSeconds"] - SHUTDOWN_TIMEOUT_SECONDS
+    probe = pod["containers"][0]["startupProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] > 10 * supervisor._STARTUP_TIMEOUT_SECONDS
+
+
+def test_scaling_leaves_the_pod_template_unchanged() -> None:
+    name = ("StatefulSet", "pki-acme-manager")
+    three = render(VALUES["everything"])[name]["spec"]
+    five = render(VALUES["everything"], "--set=replicaCount=5")[name]["spec"]
+    assert five == {**three, "replicas": 5}
+
+
+def test_backup_pods_receive_no_traffic() -> None:
+    objects = render(VALUES["everything"])
+    assert parse_server_flags(get_pod(objects, "CronJob", "-backup")).backup_recipient == (
+        "ssh-ed25519 AAAA admin: laptop",
+    )
+    template = objects["CronJob", "pki-acme-manager-backup"]["spec"]["jobTemplate"]["spec"]["template"]
+    for service in ("pki-acme-manager", "pki-acme-manager-ring"):
+        assert not objects["Service", service]["spec"]["selector"].items() <= template["metadata"]["labels"].items()
+
+
+def test_restore_fills_the_first_volume_while_no_node_runs() -> None:
+    objects = render(VALUES["restore"])
+    assert objects["StatefulSet", "pki-acme-manager"]["spec"]["replicas"] == 0
+    pod = get_pod(objects, "Job", "-restore")
+    assert not parse_server_flags(pod).backup_replace
+    assert {"name": "data", "persistentVolumeClaim": {"claimName": "data-pki-acme-manager-0"}} in pod["volumes"]
+    claim = objects["PersistentVolumeClaim", "data-pki-acme-manager-0"]
+    assert claim["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+
+
+def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
+    objects = render(VALUES["everything"])
+    rules = yaml.load((ROOT / "config/alerts.yml").read_text(), yaml.CSafeLoader)
+    assert objects["PrometheusRule", "pki-acme-manager"]["spec"] == rules
+    dashboard = objects["ConfigMap", "pki-acme-manager-dashboard"]["data"]["acme-manager.json"]
+    assert json.loads(dashboard) == json.loads((ROOT / "config/dashboard.json").read_text())
+    (endpoint,) = objects["ServiceMonitor", "pki-acme-manager"]["spec"]["endpoints"]
+    assert endpoint["relabelings"][0]["replacement"].startswith("acme-manager")
+    assert endpoint["tlsConfig"]["serverName"] in parse_server_flags(get_pod(objects)).self_signed_names.split(",")
+
+
+@pytest.mark.parametrize(
+    ("values", "error"),
+    [
+        ("{replicas: 5, ingress: {enabled: true}, backup: {enabled: true}}", ("replicas", "host", "recipients")),
+        ("privateCA: {enabled: false}", ("no issuer is configured",)),
+        ("storage: {type: vault, vault: {url: 'https://vault'}}", ("Vault needs one login method",)),
+    ],
+)
+def test_invalid_values_are_rejected(values, error) -> None:
+    result = run_helm("template", values)
+    assert result.returncode != 0
+    assert [text for text in error if text not in result.stderr] == []
+
+
+def test_release_files_name_the_images_of_the_release(tmp_path) -> None:
+    containers.write_deployment_files(ROOT, "2.0.0+17.g1a2b3c4d", 1_700_000_000, tmp_path)
+    for name in containers.EXAMPLES:
+        images = [line for line in (tmp_path / name).read_text().splitlines() if line.lstrip().startswith("image:")]
+        assert images
+        assert [line for line in images if ":2.0.0-17.g1a2b3c4d" not in line] == []
+    with tarfile.open(tmp_path / "acme-manager-chart_2.0.0+17.g1a2b3c4d.tgz") as archive:
+        metadata = yaml.safe_load(archive.extractfile("acme-manager/Chart.yaml"))
+        assert archive.getmember("acme-manager/files/alerts.yml").isfile()
+    assert (metadata["version"], metadata["appVersion"]) == ("2.0.0+17.g1a2b3c4d", "2.0.0-17.g1a2b3c4d")
