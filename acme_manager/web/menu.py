@@ -22,7 +22,7 @@ HELP_PAGES: Mapping[str, str] = {
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
     "hosts": "manual/deployment/agent.html",
-    "inventory": "manual/operations/web-ui.html#other-pages",
+    "inventory": "manual/operations/web-ui.html#navigation",
     "issuers": "manual/certificates/certificate-authorities.html",
     "private-ca": "manual/certificates/private-ca.html",
     "dns": "manual/certificates/dns-01.html",

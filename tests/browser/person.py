@@ -101,6 +101,12 @@ class Person:
         """Open a UI page by its relative URL."""
         self.page.goto(f"{self.url}/ui/{address}")
 
+    def navigate(self, section: str, tab: str = "") -> None:
+        """Click an entry of the sidebar, and then a tab of that section."""
+        self.page.get_by_role("navigation", name="Main").get_by_role("link", name=section).click()
+        if tab:
+            self.page.get_by_role("navigation", name=f"{section} section").get_by_role("link", name=tab).click()
+
     def log_in(self, secret: str) -> None:
         """Log in on the login page with the API key or a token."""
         if not self.page.url.startswith(f"{self.url}/ui/login"):

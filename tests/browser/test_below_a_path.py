@@ -19,7 +19,7 @@ def test_ui_works_below_a_path_prefix_on_any_node(new_person: NewPerson, stage: 
     person.log_in(stage.node.token)
     cookies = {cookie["name"]: cookie["path"] for cookie in page.context.cookies()}
     assert cookies["acme_manager_session"] == f"{PREFIX}/ui"
-    page.get_by_role("navigation", name="Main").get_by_role("link", name="Certificates").click()
+    person.navigate("Certificates")
     page.get_by_role("link", name="Request a certificate").first.click()
     page.get_by_label("Domains", exact=True).fill("below.example.test")
     page.get_by_label("Issuer").select_option("pebble")
@@ -51,14 +51,14 @@ def test_proxy_basic_auth_does_not_end_session(new_person: NewPerson, stage: Sta
     with person.foreseeing(401):  # from the proxy, before Chromium sends the password
         person.go()
     person.log_in(stage.node.token)
-    person.page.get_by_role("navigation", name="Main").get_by_role("link", name="Certificates").click()
+    person.navigate("Certificates")
     expect(person.page).to_have_url(f"{stage.guarded}/ui/certificates")
     expect(person.page.locator("#account-menu")).to_be_visible()
 
 
 def test_sso_login_grants_the_roles_of_the_groups(new_person: NewPerson, stage: Stage) -> None:
     root = at_provider(new_person(stage.below), "root")
-    expect(root.page.get_by_role("link", name="Tokens")).to_be_visible()
+    expect(root.page.get_by_role("link", name="Settings")).to_be_visible()
     expect(root.page.locator("#account-menu")).to_contain_text("Administrator")
 
     alice = new_person(stage.below)
@@ -66,7 +66,7 @@ def test_sso_login_grants_the_roles_of_the_groups(new_person: NewPerson, stage: 
     at_provider(alice, "alice")
     expect(alice.page).to_have_url(f"{stage.below}/ui/certificates?q=x")
     expect(alice.page.locator("#account-menu")).to_contain_text("Owner web")
-    expect(alice.page.get_by_role("link", name="Tokens")).to_have_count(0)
+    expect(alice.page.get_by_role("link", name="Settings")).to_have_count(0)
     alice.page.locator("#account-menu summary").click()
     alice.page.get_by_role("button", name="Log out").click()
     expect(alice.page.get_by_text("You have logged out")).to_be_visible()

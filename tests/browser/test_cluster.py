@@ -16,15 +16,15 @@ def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[S
     page, cluster = admin.page, behind.value.cluster
     victim = next(node for node in cluster.nodes if node not in {behind.value.leader, behind.value.node})
     admin.go()
-    expect(page.locator("#cluster")).to_contain_text("3 nodes")
+    expect(page.locator("#system")).to_contain_text("3 nodes")
     row = page.get_by_role("row").filter(has_text=victim.name)
     admin.stay()
     victim.program.kill()
     try:
-        expect(page.locator("#cluster")).to_contain_text("2 of 3 nodes")
-        expect(page.locator("#wrong")).to_contain_text(f"No contact with {victim.name}")
+        expect(page.locator("#system")).to_contain_text("2 of 3 nodes")
+        expect(page.locator("#alerts")).to_contain_text(f"No contact with {victim.name}")
         assert admin.stayed()
-        page.locator("#cluster").get_by_role("link", name="Cluster").click()
+        page.locator("#system").get_by_role("link", name="Cluster").click()
         assert admin.clicks() == 1
         admin.stay()
         expect(row.locator(".status.bad, .status.warn").first).to_be_visible()
@@ -45,7 +45,7 @@ def test_sealed_vault_is_shown(new_person: NewPerson, behind: Backstage[Stage]) 
     person, bao = new_person(viewport=PHONE), behind.value.cluster.bao
     person.log_in(API_KEY)
     person.stay()
-    sealed = person.page.locator("#wrong li", has_text="sealed")
+    sealed = person.page.locator("#alerts .alert", has_text="sealed")
     behind.call(bao.seal)
     try:
         expect(sealed.first).to_be_visible()

@@ -10,7 +10,7 @@ from playwright.sync_api import Route, expect
 
 from tests.browser.backstage import Backstage
 from tests.browser.conftest import NewPerson
-from tests.browser.pages import CERTIFICATES, SHOP, SampleData
+from tests.browser.pages import CERTIFICATES, NOWHERE, SHOP, SampleData
 from tests.browser.person import Person
 from tests.browser.stage import Stage
 
@@ -212,23 +212,21 @@ def test_dates_match_the_page_language_in_every_locale(
     expect(expires).to_have_attribute("title", re.compile(rf"^\w+day,? \d+ \w+ {year} at "))
 
 
-def test_forecast_range_and_focus_survive_live_update(
+def test_open_alert_and_focus_survive_live_update(
     alice: Person, behind: Backstage[Stage], furniture: SampleData
 ) -> None:
     assert furniture
     page = alice.page
     alice.go()
-    ahead = page.get_by_label("Days ahead")
-    ahead.fill("30")
-    expect(page.locator(".ahead output")).to_have_text("in 30 days")
-    picture = page.locator("a.fleet")  # another link leads to the same page
-    picture.focus()
-    page.evaluate("document.getElementById('upcoming').title = 'before'")
+    alert = page.locator("#alerts .alert", has_text=NOWHERE["domain"])
+    dismiss = alert.get_by_role("button", name="Dismiss")
+    expect(dismiss).to_be_hidden()
+    alert.locator("summary").click()
+    dismiss.focus()
+    page.evaluate("document.getElementById('alerts').title = 'before'")
     behind.call(issue, behind.value, "ahead.example.test")
-    expect(page.locator("#upcoming[title=before]")).to_have_count(0)
-    expect(picture).to_be_focused()
-    expect(ahead).to_have_value("30")
-    expect(page.locator(".ahead output")).to_have_text("in 30 days")
+    expect(page.locator("#alerts[title=before]")).to_have_count(0)
+    expect(dismiss).to_be_focused()
 
 
 def test_page_updates_when_proxy_buffers_events(alice: Person, behind: Backstage[Stage]) -> None:

@@ -41,7 +41,9 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
     page.keyboard.press("/")
     expect(search).to_be_focused()
     page.keyboard.type("shpo exam")
-    expect(page.locator("#finder [data-heard]")).to_have_text(re.compile("Showing results for “shop exam”"))
+    expect(page.locator("#search-dialog [data-announcement]")).to_have_text(
+        re.compile("Showing results for “shop exam”")
+    )
     assert violations(page) == []
     assert page.locator("#found tbody tr").count() == rows > 0
     page.keyboard.press("Enter")
@@ -52,12 +54,12 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
     page.keyboard.press("Control+k")
     page.keyboard.type("a/b")
     expect(search).to_have_value("a/b")
-    expect(page.locator("#finder #hits")).to_have_attribute("data-for", "a/b")
+    expect(page.locator("#search-dialog #hits")).to_have_attribute("data-for", "a/b")
     page.keyboard.press("Escape")
     expect(search).to_be_hidden()
     page.keyboard.press("/")
     page.keyboard.type("who did what")
-    audit = page.locator("#finder").get_by_role("link", name="Audit log")
+    audit = page.locator("#search-dialog").get_by_role("link", name="Audit log")
     expect(audit).to_be_visible()
     page.keyboard.press("ArrowDown")
     expect(audit).to_be_focused()
@@ -68,9 +70,10 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
 def test_main_menu_entries_are_consecutive_tab_stops(admin: Person) -> None:
     page = admin.page
     admin.go()
-    page.locator("nav.side a").first.focus()
-    for name in page.locator("nav.side a").all_inner_texts():
-        expect(page.get_by_role("navigation", name="Main").get_by_role("link", name=name)).to_be_focused()
+    links = page.get_by_role("navigation", name="Main").get_by_role("link").all()
+    links[0].focus()
+    for link in links:
+        expect(link).to_be_focused()
         page.keyboard.press("Tab")
 
 

@@ -241,9 +241,8 @@ def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson
     page = person.page
     person.log_in(API_KEY)
     menu = page.get_by_role("navigation", name="Main")
-    page.wait_for_load_state()  # until the script runs, the menu is open, and only looks closed
     expect(menu).to_be_hidden()
-    page.get_by_text("Menu", exact=True).tap()
+    page.get_by_role("button", name="Menu").tap()
     menu.get_by_role("link", name="Certificates").tap()
     expect(page).to_have_title("Certificates · ACME Manager")
     expect(menu).to_be_hidden()

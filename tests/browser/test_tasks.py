@@ -56,15 +56,15 @@ async def add_zone(stage: Stage, zone: str) -> None:
 
 def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, behind: Backstage[Stage]) -> None:
     behind.call(neglect, behind.value)
-    page, problems = admin.page, admin.page.locator("#wrong")
+    page, problems = admin.page, admin.page.locator("#alerts")
     admin.go()
-    zone = problems.get_by_role("listitem").filter(has_text="Zone lost.example: 2 certificates")
-    host = problems.get_by_role("listitem").filter(has_text="lb-1 serves 3 old certificates")
+    zone = problems.locator(".alert").filter(has_text="Zone lost.example: 2 certificates")
+    host = problems.locator(".alert").filter(has_text="lb-1 serves 3 old certificates")
     expect(zone).to_contain_text("is not authoritative for any zone")
     expect(host).to_be_visible()
     assert admin.clicks() == 0
 
-    host.get_by_role("link", name="Hosts").click()
+    host.get_by_role("link", name="View hosts").click()
     for name in SERVED:
         expect(page.get_by_role("row").filter(has_text="lb-1")).to_contain_text(name)
     assert admin.clicks() == 1
@@ -75,5 +75,5 @@ def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, 
     expect(page.get_by_text("being retried")).to_be_visible()
     expect(zone).to_have_count(0)
     for name in LOST:
-        expect(page.locator("#wrong")).not_to_contain_text(name)
+        expect(page.locator("#alerts")).not_to_contain_text(name)
     assert admin.clicks() == 1

@@ -20,7 +20,7 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     page = admin.page
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     admin.go()
-    page.get_by_role("link", name="Tokens", exact=True).click()
+    admin.navigate("Settings", "Tokens")
     page.get_by_role("link", name="New token").click()
     page.get_by_label("Owner").fill("tokentest")
     page.get_by_label("Name (optional)").fill("Anna, laptop")

@@ -31,7 +31,7 @@ def test_a_certificate_is_requested_found_renewed_and_deleted_without_a_script(
         expect(page.locator("#attempts [aria-current=step]")).to_contain_text("finalized")
     expect(page.locator("h1 .status")).to_have_text("Issued")
 
-    page.get_by_role("link", name="Certificates", exact=True).click()
+    person.navigate("Certificates")
     page.get_by_role("searchbox").fill("plain")
     page.get_by_role("button", name="Search").click()
     expect(page).to_have_url(re.compile(r"q=plain"))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gzip
 import re
+from pathlib import Path
 
+from acme_manager import web
 from acme_manager.web.assets import load_static_assets
 from tests.unit.api.world import open_api
 from tests.unit.web.browser import Browser
@@ -44,6 +46,15 @@ def test_assets_load_no_external_resources() -> None:
         assert not re.findall(r"https?://(?!www\.w3\.org/2000/svg)|url\(|@import|<script|\bimport\b", text), name
         assert not re.findall(r"\beval\b|innerHTML|insertAdjacentHTML|document\.write|new Function", text), name
         assert len(gzip.compress(text.encode())) < 30_000
+
+
+def test_every_source_file_is_part_of_a_served_asset() -> None:
+    static_folder = Path(web.__file__).parent / "static"
+    for extension in ("css", "js"):
+        served = load_static_assets()[f"app.{extension}"].content
+        sources = list(static_folder.rglob(f"*.{extension}"))
+        assert sources
+        assert [source.name for source in sources if source.read_bytes() not in served] == []
 
 
 NOT_THERE = (
