@@ -298,7 +298,7 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
     if flash_key not in _PENDING_ISSUANCE_FLASH_KEYS or not attempts or attempts[0]["running"]:
         return {"again": False}
     failed = attempts[0]["failed"]
-    return {"news": "" if failed else _ISSUED_MESSAGE, "again": failed and flash_key == "renewing"}
+    return {"flash_message": "" if failed else _ISSUED_MESSAGE, "again": failed and flash_key == "renewing"}
 
 
 def _format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dict[str, Any]:

@@ -214,11 +214,11 @@ def form_handler(
             except (NotAuthenticated, CsrfTokenInvalid):
                 if restore_page:
                     form = await read_same_origin_form()  # noqa: ASYNC120 not needed when cancelled
-                    g.go_on_at = _build_prefilled_form_url(restore_page, form)
-                    g.left_out = form.validation_errors
+                    g.continue_url = _build_prefilled_form_url(restore_page, form)
+                    g.omitted_fields = form.validation_errors
                 raise
             if restore_page:
-                g.instead = _build_prefilled_form_url(restore_page, form)
+                g.form_url = _build_prefilled_form_url(restore_page, form)
             run_handler = partial(_wrap_with_admin_check(handler) if admin else handler, viewer, form)
             try:
                 if any_node:

@@ -247,12 +247,12 @@ async def render_login_page(
         next=next_page,
         form_token=form_token,
         failure=error,
-        ended=ended,
-        over=session_expired,
+        has_logged_out=ended,
+        session_expired=session_expired,
         oidc=(oidc.label or "OpenID Connect") if oidc else "",
         provider_logout=await get_provider_logout_url() if ended else None,
-        readable=current_services().plain.exposed and not is_browser_using_tls(request),
-        self_made=is_self_signed,
+        is_unencrypted=current_services().plain.exposed and not is_browser_using_tls(request),
+        is_self_signed=is_self_signed,
     )
     if isinstance(error, RateLimited):
         response.headers["Retry-After"] = str(int(error.retry_after) + 1)

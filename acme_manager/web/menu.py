@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.approvals import list_visible_approval_requests
-from acme_manager.domain.approval import ApprovalStatus
+from acme_manager.api.views.approvals import to_approval_participant
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StillStarting
@@ -186,7 +185,7 @@ async def _count_section_items(viewer: Viewer) -> Mapping[str, int]:
 
 def count_pending_approvals(viewer: Viewer) -> int:
     """Count the pending approval requests that the viewer may see."""
-    return sum(request.status is ApprovalStatus.PENDING for request in list_visible_approval_requests(viewer))
+    return 0 if viewer.public else current_services().approvals.count_pending_requests(to_approval_participant(viewer))
 
 
 def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:

@@ -78,7 +78,8 @@ async def render_page(
     """Render a page. With a `failure`, the page shows that error and has its HTTP status.
 
     Besides `context`, templates can use `viewer`, `here` (the page's name), `q` (the search text), `now`, `node`,
-    `server` (its address), `news` (the result of the last action) and `acme` (whether the ACME server is enabled).
+    `server` (its address), `flash_message` (the result of the last action) and `acme` (whether the ACME server is
+    enabled).
     """
     request = current_request()
     theme = current_request().cookies.get("acme_manager_theme", "")
@@ -91,15 +92,17 @@ async def render_page(
         "now": current_services().clock.now(),
         "node": current_services().instance_id,
         "theme": theme if theme in _THEMES else "",
-        "seen": g.get("seen", ""),
-        "instead": g.get("instead", "") if request.method == "POST" else None,
-        "news": FLASH_MESSAGES.get(flash_key, ""),
-        "undo": CertificateId.from_key(certificate_key) if flash_key == "deleted" and certificate_key else None,
+        "change_cursor": g.get("change_cursor", ""),
+        "form_url": g.get("form_url", "") if request.method == "POST" else None,
+        "flash_message": FLASH_MESSAGES.get(flash_key, ""),
+        "deleted_certificate": CertificateId.from_key(certificate_key)
+        if flash_key == "deleted" and certificate_key
+        else None,
         "server": get_public_server_url(),
-        "outside": bool(current_services().settings.config.ui.external_url),
+        "has_external_url": bool(current_services().settings.config.ui.external_url),
         "acme": bool(current_services().settings.config.acme_server.url),
         "read_only": str(get_write_unavailable_error(current_services().cluster) or ""),
-        "help_for": get_manual_link,
+        "manual_link": get_manual_link,
         "navigation": await build_navigation(viewer) if viewer else None,
         "error": format_error_for_template(failure) if failure else None,
     }
@@ -120,7 +123,7 @@ def get_query_number(name: str) -> int:
 
 
 def paginate(items: Sequence[T], to_row: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
-    """Return the rows of the page that the query string selects, with the context that `ui.pager` needs."""
+    """Return the rows of the page that the query string selects, with the context that `ui.pagination` needs."""
     offset = get_query_number("offset")
     rows = [to_row(item) for item in items[offset : offset + PAGE_SIZE]]
     return {"shown": rows, "total": len(items), "offset": offset, "limit": PAGE_SIZE}
@@ -158,8 +161,8 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
         kind=kind,
         starting=error,
         request_id=request.request_id,
-        go_on_at=g.get("go_on_at", ""),
-        left_out=g.get("left_out", ()),
+        continue_url=g.get("continue_url", ""),
+        omitted_fields=g.get("omitted_fields", ()),
     )
     for name in ("Retry-After", "Allow"):
         if value := problem_document.headers.get(name):

@@ -23,7 +23,9 @@ SESSION_COOKIE = "acme_manager_session"
 async def get_current_viewer() -> Viewer:
     """Return the viewer of this request. Raises NotAuthenticated, or StorageUnavailable if sessions can't be read."""
     if "viewer" not in g:
-        g.seen = current_services().signals.cursor  # before the page's data is read, so that it misses no change
+        g.change_cursor = (
+            current_services().signals.cursor
+        )  # before the page's data is read, so that it misses no change
         g.viewer = await _authenticate_viewer()
         await current_services().certificates.prepare_name_index(g.viewer.read_access)
         request = current_request()

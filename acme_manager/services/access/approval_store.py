@@ -76,6 +76,14 @@ class ApprovalStore:
             if request is not None:
                 yield request
 
+    def iter_possibly_pending_requests(self) -> Iterator[ApprovalRequest]:
+        """Yield the requests of all owners, without the approved names that are only in a team's record."""
+        yield from self._current.iter_records()
+        for key, _ in self._legacy.items(""):
+            request = self._read_legacy_request(*key.split("/", 1))
+            if request is not None:
+                yield request
+
     def put_pending(self, request: ApprovalRequest) -> None:
         """Share a pending request without waiting for storage; `flush` stores it. Raises NotLeader, NoQuorum."""
         if request.issuer == ALL_ISSUERS:

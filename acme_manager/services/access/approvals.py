@@ -125,6 +125,12 @@ class Approvals:
         self._deps.state.require_loaded()
         return [request for request in self.list_requests() if participant.may_view(request)]
 
+    def count_pending_requests(self, participant: ApprovalParticipant) -> int:
+        """Count the pending requests that the participant may view. Raises StillStarting."""
+        self._deps.state.require_loaded()
+        requests = map(self._with_current_teams, self._store.iter_possibly_pending_requests())
+        return sum(request.status is ApprovalStatus.PENDING and participant.may_view(request) for request in requests)
+
     def get_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request. Raises NotFound, also if the participant has nothing to do with the request."""
         self._deps.state.require_loaded()
