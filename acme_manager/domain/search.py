@@ -9,6 +9,7 @@ from contextlib import suppress
 from unicodedata import normalize
 
 from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.key_labels import KEY_TYPE_PATTERN, normalize_key_type
 from acme_manager.domain.names import clean_pasted_name
 
 _NUMBER_LABEL = re.compile(
@@ -23,6 +24,7 @@ _SPACED_HEX_PAIRS = re.compile(r"(?<!\w)[0-9a-f]{2}(?:[\s-][0-9a-f]{2}){7,}(?!\w
 _HEX = re.compile(r"0x[0-9a-f]+|[0-9a-f]{2}(?::[0-9a-f]{2})+|0[0-9a-f]{15,}")
 _DECIMAL = re.compile(r"\d{30,49}")  # so many digits are hardly hexadecimal; serial numbers have up to 20 bytes
 _HOST_WITH_PORT_OR_PATH = re.compile(r"([^/:]+\.[^/:]+)(?::\d+)?(?:/.*)?")
+_WORD = re.compile(rf"(?:{KEY_TYPE_PATTERN})(?!\S)|\S+")  # a key type, such as "rsa 2048", is one word
 
 SearchTerms = Sequence[Sequence[str]]
 """The alternative spellings of each word that a result must contain."""
@@ -35,7 +37,7 @@ def parse_search_terms(text: str) -> SearchTerms:
         query = subject[1]
     query = _CERTIFICATE_KEY.sub(lambda match: match[0].replace("/", " "), query)
     query = _SPACED_HEX_PAIRS.sub(lambda match: re.sub(r"[\s-]", "", match[0]), query)
-    return [_list_search_spellings(word) for word in query.split()]
+    return [_list_search_spellings(word) for word in _WORD.findall(query)]
 
 
 def parse_pasted_serial(text: str) -> str:
@@ -50,6 +52,9 @@ def matches_search_terms(terms: SearchTerms, text: str) -> bool:
 
 
 def _list_search_spellings(word: str) -> Sequence[str]:
+    key_type = normalize_key_type(word)
+    if key_type:
+        return [*dict.fromkeys((word, key_type))]
     name = clean_pasted_name(word.strip(",;"))
     spellings = [word]
     if _HEX.fullmatch(name):  # eight pairs could be an IPv6 address, too, which is written without zeros

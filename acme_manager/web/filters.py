@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from markupsafe import Markup
@@ -16,6 +16,7 @@ from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationS
 from acme_manager.domain.certificate import ADDITIONAL_FIELDS
 from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.names import domain_to_unicode
 from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern
 from acme_manager.domain.request import RevocationReason
@@ -37,6 +38,7 @@ from acme_manager.domain.titles import (
 from acme_manager.errors import InvalidRequest
 
 _LEADING_DOMAIN_OR_URL = re.compile(r"\S*[.:/]\S")
+_MIN_DISPLAYED_DAYS = 2  # shorter times are shown in hours or minutes
 
 
 OPERATION_STATE_BADGES: Mapping[BulkOperationState, tuple[Severity, str]] = {
@@ -134,6 +136,18 @@ def format_relative_time(value: Any, now: datetime, default: str = "-") -> Marku
     return _render_relative_time_element(timestamp, "now" if abs(seconds) < 1 else text)
 
 
+def format_relative_days(value: Any, now: datetime) -> Markup:
+    """Format a time like `format_relative_time`, but never in months or years, so that rows can be compared."""
+    timestamp = parse_timestamp(value)
+    if timestamp is None:
+        return format_relative_time(value, now)
+    days = (timestamp - now) / timedelta(days=1)
+    if abs(days) < _MIN_DISPLAYED_DAYS:
+        return format_relative_time(value, now)
+    duration = format_count(round(abs(days)), "day")
+    return _render_relative_time_element(timestamp, f"in {duration}" if days > 0 else f"{duration} ago")
+
+
 def format_duration_from_now(value: Any, now: datetime) -> Markup:
     """Format how long something has lasted, or still will: `for 5 minutes`, `for another 3 days`."""
     timestamp = parse_timestamp(value)
@@ -214,6 +228,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "why_useless": explain_unmatchable_pattern,
     "challenge": lambda challenge: CHALLENGE_LABELS.get(challenge, challenge),
     "identity": build_certificate_query_params,
+    "key_label": format_key_type,
     "key_type": lambda key: key.replace("ECDSA-", "ec").replace("RSA-", "rsa"),
 }
 GLOBALS: Mapping[str, Any] = {
@@ -223,6 +238,7 @@ GLOBALS: Mapping[str, Any] = {
     "appointment": format_time_with_weekday,
     "further": ADDITIONAL_FIELDS,
     "relative": format_relative_time,
+    "relative_days": format_relative_days,
     "lasting": format_duration_from_now,
     "count": format_count,
     "address": build_page_url,
