@@ -51,13 +51,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await eventually(lambda: is_audited(node, "storage.backup"))
 
         with case("storage that no node has used"):
-            config_file = node.folder / "config.yml"
-            config_text = config_file.read_text()
-            config_file.write_text(config_text.replace("prefix: certificates", "prefix: certificates/unused"))
-            backup = ["backup", str(backups), f"-backup.recipient={placeholders['age1…']}"]
-            assert "no node has used the storage below" in await run(node, backup, fails=True)
-            config_file.write_text(config_text)
-            assert list(backups.iterdir()) == [file]
+            await refuse_backup_of_unused_storage(node, placeholders["age1…"])
 
         with case("the age program reads it"):
             call("age", "-d", "-i", str(key), "-o", str(tmp_path / "plain"), str(file))
@@ -126,6 +120,14 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
             assert (refused.status_code, refused.json()["type"]) == (503, "/problems/issuer-unavailable")
         finally:
             copy.program.kill()
+
+
+async def refuse_backup_of_unused_storage(node: Node, recipient: str) -> None:
+    config_text = (node.folder / "config.yml").read_text()
+    (node.folder / "wrong.yml").write_text(config_text.replace("prefix: certificates", "prefix: certificates/unused"))
+    backup = ["backup", "unused.age", "-config-path=wrong.yml", f"-backup.recipient={recipient}"]
+    assert "no node has used the storage below" in await run(node, backup, fails=True)
+    assert not (node.folder / "unused.age").exists()
 
 
 async def roll_back_upgrade(node: Node, refused: list[str], placeholders: dict[str, str]) -> None:

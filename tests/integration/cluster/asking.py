@@ -14,6 +14,7 @@ from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.program import PATIENCE
 
 STAMP = "X-Acme-Manager-Stamp"
+SHORT_DEADLINE = {"X-Acme-Manager-Deadline": "0.5"}  # so that a node without a leader does not hold the request
 _PAUSE = 0.1
 
 
@@ -27,9 +28,9 @@ def path_of(domain: str, issuer: str = "pebble") -> str:
     return f"/api/v1/certificate/{issuer}/{domain}"
 
 
-async def new_token(node: Node, username: str = "bob") -> httpx.Response:
+async def new_token(node: Node, username: str = "bob", *, wait_for_leader: bool = True) -> httpx.Response:
     """Ask for a token: a write that needs storage and no CA."""
-    async with node.anonymous(**AS_ADMINISTRATOR) as client:
+    async with node.anonymous(**AS_ADMINISTRATOR, **({} if wait_for_leader else SHORT_DEADLINE)) as client:
         return await client.post("/api/v1/token", json={"username": username, "scope": ["read"]}, timeout=PATIENCE)
 
 

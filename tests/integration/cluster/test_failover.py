@@ -16,6 +16,7 @@ import trio
 
 from acme_manager.storage.keys import IDENTITY
 from tests.integration.cluster.asking import (
+    SHORT_DEADLINE,
     STAMP,
     certificate_request,
     metadata,
@@ -195,11 +196,11 @@ async def the_last_of_three_reads_and_does_not_write(cluster: Cluster) -> None:
             node.program.kill()
 
         async def is_refused() -> bool:
-            answer = await new_token(last)
+            answer = await new_token(last, wait_for_leader=False)
             return answer.status_code == 503 and answer.json()["type"].endswith("/no-quorum")
 
         await eventually(is_refused)
-        refused = await client.put("/api/v1/certificate", json=body | {"labels": "a=b"})
+        refused = await client.put("/api/v1/certificate", json=body | {"labels": "a=b"}, headers=SHORT_DEADLINE)
         assert refused.status_code == 503, refused.text
         assert int(refused.headers["Retry-After"]) >= 1
         assert all(node.name in refused.json()["detail"] for node in dead_nodes)

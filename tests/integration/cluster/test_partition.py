@@ -40,7 +40,7 @@ async def a_leader_that_is_cut_off_stops_writing_before_the_majority_begins(netw
         assert created.status_code == 201, created.text
     await network.cut_off(leader.program.place)
     token = await until_written(majority[0])
-    refused = await new_token(leader)
+    refused = await new_token(leader, wait_for_leader=False)
     assert refused.status_code == 503, refused.text
     async with leader.client() as client:
         assert (await client.get(path_of("www.example.test"))).json() == created.json()

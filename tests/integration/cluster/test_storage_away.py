@@ -5,6 +5,10 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+import pytest
+import trio
+
+from acme_manager.util.concurrency import map_concurrently
 from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by, until_written
 from tests.integration.site import case, eventually
 from tests.parts.cluster import Cluster, open_cluster
@@ -19,6 +23,18 @@ async def test_a_sealed_vault_stops_writes_and_nothing_else(tmp_path: Path) -> N
         ):
             with case(scenario.__name__):
                 await scenario(cluster)
+
+
+@pytest.mark.long
+async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_down(tmp_path: Path) -> None:
+    async with open_cluster(tmp_path) as cluster:
+        for sealed_seconds in (9, 11, 13, 15):  # the leader steps down 9 to 15 s after the seal
+            await cluster.bao.seal()
+            await trio.sleep(sealed_seconds)
+            await cluster.bao.unseal()
+            await until_written(cluster.nodes[0])
+            responses = await map_concurrently(new_token, [*cluster.nodes] * 30, max_concurrency=4)
+            assert [response.text for response in responses if not response.is_success] == []
 
 
 async def reads_continue_and_write_errors_give_the_reason(cluster: Cluster) -> None:
@@ -68,7 +84,7 @@ async def a_leader_that_dies_meanwhile_is_followed_when_it_is_back(cluster: Clus
     await eventually(lambda: has_no_leader(follower))
     async with follower.client() as client:
         assert (await client.get("/api/v1/certificate/metadata")).status_code == 200
-    refused = await new_token(follower)
+    refused = await new_token(follower, wait_for_leader=False)
     assert refused.status_code == 503
     assert refused.json()["type"].endswith("/storage-unavailable")
     await cluster.bao.unseal()

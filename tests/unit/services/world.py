@@ -235,6 +235,7 @@ async def open_world(
     base = make_node_deps(context, storage, cluster, state, issuers, solvers)
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
+    made.services.health.rollout_error = None  # a real node clears it when it has joined its cluster
     services = attrs.evolve(
         made.services, preflight=attrs.evolve(made.services.preflight, probe_http01=fake_http01_probe)
     )
