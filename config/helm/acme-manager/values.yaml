@@ -39,8 +39,10 @@ storage:
     kubernetesRole: ""
     # To log in with AppRole instead: a Secret with the keys role-id and secret-id.
     appRoleSecret: ""
+    # These paths match the shipped vault-policy.hcl.
     secretEngine: secret
     certificatePrefix: certificates
+    tokenPrefix: tokens
 
 # The volume of each node. With Vault, the volume only buffers new certificates while Vault is unavailable.
 persistence:

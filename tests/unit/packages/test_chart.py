@@ -147,7 +147,11 @@ def test_server_accepts_the_configuration_for_embedded_storage(tmp_path) -> None
 
 def test_vault_and_an_existing_secret_need_no_kubernetes_permissions(tmp_path) -> None:
     objects = render(VALUES["vault"])
-    assert list(load_mounted_config(objects, tmp_path).issuers) == ["public"]
+    config = load_mounted_config(objects, tmp_path)
+    assert list(config.issuers) == ["public"]
+    policy = (ROOT / "config/vault-policy.hcl").read_text()
+    for prefix in (config.vault.certificate_prefix, config.vault.token_prefix):
+        assert f'"{config.vault.secret_engine}/data/{prefix}/*"' in policy
     assert not {kind for kind, _ in objects} & {"Job", "Role", "Secret"}
     assert get_pod(objects)["automountServiceAccountToken"] is False
     assert get_pod(objects)["containers"][0]["image"] == f"localhost/acme-manager:{__version__}"

@@ -31,6 +31,7 @@ storage:
     url: {{ .url | quote }}
     secret_engine: {{ .secretEngine | quote }}
     certificate_prefix: {{ .certificatePrefix | quote }}
+    token_prefix: {{ .tokenPrefix | quote }}
     {{- if eq (empty .kubernetesRole) (empty .appRoleSecret) }}
     {{- fail "Vault needs one login method: set either storage.vault.kubernetesRole or storage.vault.appRoleSecret" }}
     {{- else if .kubernetesRole }}
