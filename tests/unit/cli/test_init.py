@@ -394,3 +394,9 @@ def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None
     code, output = run("-house-ca")
     assert code == 1
     assert "certificates/private-ca.md" in output
+
+
+def test_answering_none_for_the_ca_creates_only_a_private_ca(run):
+    code, output = run("-check=false", answers=("me@example.com", "None", "", ""))
+    assert code == 0, output
+    assert list(content()["issuer"]) == ["private-server", "private-client"]

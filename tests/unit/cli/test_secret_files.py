@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from acme_manager.cli import api_key, init, join
+from acme_manager.cli import api_key, init, invite, join
 from acme_manager.config.secret_references import find_secret_settings
 from acme_manager.config.warnings import has_secrets
 from acme_manager.domain.token import hash_secret
@@ -88,7 +88,7 @@ def test_moving_all_secrets_keeps_the_meaning_and_existing_files(run, places):
     assert "Nothing had to be changed" in run(init, "-secret-files", "-check=false")
 
 
-def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch):
+def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch, capsys):
     content = copy.deepcopy(INLINE)
     content["issuer"]["le"]["hmac"] = {"from_env": "LE_HMAC"}
     content["common"] = {"api_key_hash": {"from_env": "KEY_HASH"}}
@@ -100,6 +100,9 @@ def test_variables_are_never_replaced_by_their_values(run, places, monkeypatch):
     assert "set KEY_HASH" in output
     assert hash_of_printed_key(output) in output
     assert read_content(places) == content
+    places.env.write_text("KEY_HASH=x\n")
+    invite._print_missing_secrets_notice(load_installed_config(places), places)
+    assert "on each new node: the variable LE_HMAC." in capsys.readouterr().out
 
 
 def test_invitation_carries_the_secret_files(run, places, tmp_path):
