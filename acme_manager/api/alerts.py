@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
+from datetime import datetime
+from operator import itemgetter
 from typing import Annotated, Literal
 from urllib.parse import urlencode
 
@@ -34,20 +36,21 @@ from acme_manager.api.views.certificates import audit_and_require_scope
 from acme_manager.api.views.overview import (
     MAX_GROUPED_CERTIFICATES,
     VisibleAlerts,
+    build_group_page_url,
+    can_be_fixed_by_renewal,
     collect_visible_alerts,
     dismiss_failed_requests,
+    find_group_outage_time,
+    rank_alert_urgency,
     retry_failed_certificates,
 )
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
-from acme_manager.domain.condition import ConditionCode, ConditionRemedy
-from acme_manager.domain.forecast import OutageForecast
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook import find_runbook_entry
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.status_labels import get_condition_label
-from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
@@ -57,7 +60,6 @@ routes = Blueprint("alerts", __name__, url_prefix="/api/v1/alerts")
 _ID_BYTES = 6
 _MAX_LISTED_CERTIFICATES = 100
 _ACTION_PROBLEMS = (401, 403, 404, 409, 503, 504)
-_REMEDIES_FOLLOWED_BY_RENEWAL = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
 
 
 class AlertAction(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,10 +168,11 @@ async def dismiss_alert(id: str) -> Response:
 
 def _build_alert_responses(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertResponse]:
     """Return all alerts, ordered by when they cause an outage, then by severity."""
-    alerts = [_convert_alert(viewer, alert) for alert in visible.alerts]
-    alerts += [_convert_group(viewer, group, visible.forecast) for group in visible.groups]
-    levels = list(SeverityLevel)
-    return sorted(alerts, key=lambda alert: (alert.outage_at is None, alert.outage_at, levels.index(alert.severity)))
+    ranked = [(rank_alert_urgency(alert.by, alert.tone), _convert_alert(viewer, alert)) for alert in visible.alerts]
+    for group in visible.groups:
+        outage_at = find_group_outage_time(group, visible.forecast)
+        ranked.append((rank_alert_urgency(outage_at, group.condition.tone), _convert_group(viewer, group, outage_at)))
+    return [response for _, response in sorted(ranked, key=itemgetter(0))]
 
 
 def _split_detail_and_remedy(alert: Alert) -> tuple[str, str]:
@@ -252,12 +255,9 @@ def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
     )
 
 
-def _convert_group(viewer: Viewer, group: CertificateProblemGroup, forecast: OutageForecast) -> AlertResponse:
+def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertResponse:
     condition = group.condition
     names = format_truncated_name_list(case.title for case in group.cases)
-    page = build_certificate_page_url(group.first.id)
-    if len(group.kept) > 1:
-        page = build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
     return AlertResponse(
         id=_compute_group_id(group),
         severity=SEVERITY_LEVELS[condition.tone],
@@ -266,11 +266,11 @@ def _convert_group(viewer: Viewer, group: CertificateProblemGroup, forecast: Out
         remedy=condition.advice,
         since=None,
         until=None,
-        outage_at=format_optional_time(forecast.find_first_outage_time((), (case.id.key for case in group.cases))),
+        outage_at=format_optional_time(outage_at),
         next_attempt_at=format_optional_time(group.next_try),
         certificate_count=group.count,
         certificates=[build_certificate_reference(case.id) for case in group.cases[:_MAX_LISTED_CERTIFICATES]],
-        page=_format_ui_path(page),
+        page=_format_ui_path(build_group_page_url(group)),
         runbook=_format_ui_path(condition.runbook_link),
         actions=list(_iter_group_actions(viewer, group)),
     )
@@ -280,22 +280,12 @@ def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup) -> Itera
     first = group.first
     path = f"{routes.url_prefix}/{_compute_group_id(group)}"
     if viewer.can_change_certificate(Scope.UPDATE, first.id):
-        if group.count == 1 and _can_be_fixed_by_renewal(group):
+        if group.count == 1 and can_be_fixed_by_renewal(first):
             yield _build_certificate_action("renew", "Renew now", first.id)
         elif group.retryable_cases:
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
     if any(not case.kept and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)
-
-
-def _can_be_fixed_by_renewal(group: CertificateProblemGroup) -> bool:
-    condition = group.condition
-    return (
-        group.first.kept
-        and condition.code is not ConditionCode.REQUEST_FAILED
-        and condition.remedy in _REMEDIES_FOLLOWED_BY_RENEWAL
-        and not condition.under_way
-    )
 
 
 def _build_certificate_action(

@@ -19,7 +19,7 @@ from acme_manager.api.certificate_access import (
     parse_optional_owner,
     parse_owner,
 )
-from acme_manager.api.certificate_attempts import OrderAttemptResponse
+from acme_manager.api.certificate_schemas import OrderAttemptResponse
 from acme_manager.api.listing import (
     MAX_INTEGER_PARAMETER,
     CertificateLookupQuery,

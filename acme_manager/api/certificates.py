@@ -6,11 +6,9 @@ Administrators act for any owner, which they name in the query parameter `owner`
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, TypeVar
+from typing import TypeVar
 
 import attrs
-import msgspec
-from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.api.bodies import read_json_body
@@ -20,8 +18,15 @@ from acme_manager.api.certificate_access import (
     parse_certificate_lookup,
     parse_optional_owner,
 )
-from acme_manager.api.certificate_attempts import (
-    OrderAttemptResponse,
+from acme_manager.api.certificate_schemas import (
+    CertificateNameQuery,
+    CertificateResponse,
+    CreateCertificateQuery,
+    DeleteCertificateByNameQuery,
+    DeleteCertificateQuery,
+    OrderAttemptListResponse,
+    PreflightCheckResponse,
+    PreflightReportResponse,
 )
 from acme_manager.api.forward import TLS_CERTIFICATE_ATTRIBUTE, runs_on_leader
 from acme_manager.api.listing import (
@@ -29,7 +34,6 @@ from acme_manager.api.listing import (
     CertificateListRequest,
     CertificateListResponse,
     CertificateLookupQuery,
-    NameParameter,
     encode_certificate_metadata,
     parse_boolean_parameter,
 )
@@ -42,7 +46,6 @@ from acme_manager.api.views.certificates import can_download_private_key, check_
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
-    Certificate,
     CertificateId,
     CertificateParams,
     StoredCertificate,
@@ -51,7 +54,7 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.go_json import append_json_members
 from acme_manager.domain.lifetime import describe_shortened_lifetime
-from acme_manager.domain.request import PreflightResult, RenewParams, RevocationReason, parse_revocation_reason
+from acme_manager.domain.request import PreflightResult, RenewParams, parse_revocation_reason
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending, InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
@@ -59,81 +62,6 @@ from acme_manager.services.certificate_store.versions import CertificateVersion
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
 P = TypeVar("P", CertificateParams, RenewParams)
 check_routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")
-
-
-class CertificateResponse(Certificate, frozen=True, kw_only=True):
-    """A certificate with its PEM data.
-
-    Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
-
-    - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
-      never gets it.
-    - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.
-    - `lifetime_notice`: included if the certificate expires earlier than `days` requested.
-    """
-
-    cert: str
-    ca_issuer: str
-    url: str
-    private_key: str = ""
-    still_valid: str = ""
-    lifetime_notice: str = ""
-
-
-class PreflightCheckResponse(PreflightResult, frozen=True, kw_only=True, omit_defaults=True):
-    """The result of one preflight check.
-
-    `ok` is null if the check was inconclusive. If `ok` is false, `remedy` says how to fix the problem, and `record`
-    contains the DNS record to create, if a record is the fix.
-    """
-
-
-class PreflightReportResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The results of all preflight checks of a certificate request. `ok` is false if any check failed."""
-
-    ok: bool
-    findings: list[PreflightCheckResponse]
-
-
-_REVOCATION_REASON_SCHEMA = {
-    "enum": ["", *(text for reason in RevocationReason for text in (reason.name, str(reason.value)))]
-}
-
-
-class CertificateNameQuery(OwnerQuery, frozen=True, kw_only=True):
-    """The query string for looking up a certificate by its `name`."""
-
-    name: NameParameter = ""
-
-
-class DeleteCertificateQuery(OwnerQuery, frozen=True, kw_only=True):
-    """The query string for deleting a certificate, with or without revocation."""
-
-    revoke: Annotated[bool, Meta(description="Revoke the certificate at the CA before deleting it")] = False
-    reason: Annotated[
-        str,
-        Meta(
-            description="Revocation reason (RFC 5280), by name or number; requires `revoke=true`",
-            extra_json_schema=_REVOCATION_REASON_SCHEMA,
-        ),
-    ] = ""
-
-
-class DeleteCertificateByNameQuery(DeleteCertificateQuery, frozen=True, kw_only=True):
-    """The query string for deleting a certificate, with an optional `name` to look the certificate up by."""
-
-    name: NameParameter = ""
-
-
-OrderAttemptListResponse = list[OrderAttemptResponse]
-
-
-class CreateCertificateQuery(QueueQuery, frozen=True, kw_only=True):
-    """The query string of POST `/api/v1/certificate`."""
-
-    refuse_revoked_key: Annotated[
-        bool, Meta(description="Refuse a CSR with the key of a revoked certificate, whatever the revocation reason")
-    ] = False
 
 
 @routes.post("")

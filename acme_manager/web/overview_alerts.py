@@ -11,22 +11,25 @@ import msgspec
 
 from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.overview import VisibleAlerts
+from acme_manager.api.views.overview import (
+    VisibleAlerts,
+    build_group_page_url,
+    can_be_fixed_by_renewal,
+    find_group_outage_time,
+    rank_alert_urgency,
+)
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.condition import ConditionCode, ConditionRemedy
-from acme_manager.domain.forecast import NEVER
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import parse_timestamp
-from acme_manager.domain.titles import build_certificate_page_url, build_certificate_query_params, build_page_url
+from acme_manager.domain.titles import build_certificate_page_url, build_certificate_query_params
 from acme_manager.domain.token import Scope
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.certificate_changes import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8
-_RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
-_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
 _PAGE_LINK_TEXTS = {
     "dns": "View DNS providers",
     "findings": "View certificates",
@@ -66,17 +69,10 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
 def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
     """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
     rows = [_build_alert_row(viewer, alert) for alert in visible.alerts]
-    groups = [
-        (visible.forecast.find_first_outage_time((), (case.id.key for case in group.cases)), group)
-        for group in visible.groups
-    ]
-    groups.sort(key=lambda entry: _rank_urgency(entry[0], entry[1].condition.tone))
+    groups = [(find_group_outage_time(group, visible.forecast), group) for group in visible.groups]
+    groups.sort(key=lambda entry: rank_alert_urgency(entry[0], entry[1].condition.tone))
     rows += [_build_group_row(viewer, group, outage_at) for outage_at, group in groups[:MAX_LISTED_GROUPS]]
-    return sorted(rows, key=lambda row: _rank_urgency(row.outage_at, row.severity))
-
-
-def _rank_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:
-    return outage_at.timestamp() if outage_at else NEVER, severity.rank
+    return sorted(rows, key=lambda row: rank_alert_urgency(row.outage_at, row.severity))
 
 
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
@@ -94,10 +90,7 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
 
 
 def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: datetime | None) -> AlertRow:
-    if len(group.kept) > 1:
-        link = build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
-    else:
-        link = build_certificate_page_url(group.first.id)
+    link = build_group_page_url(group)
     if group.count == 1:
         actions = list(_list_certificate_actions(viewer, group))
     else:
@@ -133,8 +126,7 @@ def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) ->
     if _may_change(viewer, Scope.UPDATE, certificate_id):
         if condition.remedy is ConditionRemedy.CHANGE:
             yield AlertAction("Edit certificate", build_certificate_page_url(certificate_id, "certificate-update"))
-        is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
-        if is_retryable and not condition.under_way:
+        if can_be_fixed_by_renewal(group.first):
             yield AlertAction("Retry now", "certificate-renew", fields)
     yield AlertAction("View certificate", build_certificate_page_url(certificate_id))
 

@@ -16,9 +16,10 @@ from acme_manager.api.views.certificates import get_last_requested_settings
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.bulk_operation import BulkOperation
 from acme_manager.domain.certificate import REQUEST_FIELDS, CertificateId, CertificateParams
-from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.forecast import OutageForecast, PredictedOutage
+from acme_manager.domain.condition import ConditionCode, ConditionRemedy
+from acme_manager.domain.forecast import NEVER, OutageForecast, PredictedOutage
 from acme_manager.domain.severity import Severity
+from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import Scope
 from acme_manager.errors import AcmeManagerError, CertificateExists, CertificateNotFound, OperationInProgress
 from acme_manager.services.access.approval_alerts import build_approval_alerts
@@ -38,6 +39,8 @@ from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_bud
 from acme_manager.util.concurrency import map_concurrently
 
 MAX_GROUPED_CERTIFICATES = 10_000  # failing certificates that are searched for a common cause
+_RETRYABLE_REMEDIES = frozenset({ConditionRemedy.RENEW, ConditionRemedy.DNS, ConditionRemedy.CHANGE})
+_NOT_RETRYABLE_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.REMOVED})
 
 
 class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
@@ -186,3 +189,27 @@ class FirstPredictedOutage:
         self.crl_issuer = outage.crl_issuer
         self.host = outage.host
         self.why = cause
+
+
+def rank_alert_urgency(outage_at: datetime | None, severity: Severity) -> tuple[float, int]:
+    """Return the sort key of an alert: the earliest outage first, then the worst severity."""
+    return outage_at.timestamp() if outage_at else NEVER, severity.rank
+
+
+def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForecast) -> datetime | None:
+    """Return when the first certificate of a group causes an outage, if one is predicted."""
+    return forecast.find_first_outage_time((), (case.id.key for case in group.cases))
+
+
+def build_group_page_url(group: CertificateProblemGroup) -> str:
+    """Return the page of a group's certificate, or the filtered list if the group has several."""
+    if len(group.kept) > 1:
+        return build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
+    return build_certificate_page_url(group.first.id)
+
+
+def can_be_fixed_by_renewal(case: CertificateProblem) -> bool:
+    """Return True if renewing the certificate now may solve its problem."""
+    condition = case.condition
+    is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
+    return case.kept and is_retryable and not condition.under_way
