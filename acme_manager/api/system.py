@@ -171,6 +171,10 @@ class MetricsQuery(msgspec.Struct, frozen=True, kw_only=True):
             )
         ),
     ] = "all"
+    tokens: Annotated[
+        Literal["all", "due"],
+        Meta(description="Which tokens get their own time series: `all`, or only those `due` to expire within 14 days"),
+    ] = "all"
 
 
 @routes.get("/health")
@@ -236,18 +240,21 @@ async def metrics() -> Response:
     """Return Prometheus metrics.
 
     The `Accept` header selects the format. With `certificates=due`, only certificates whose renewal is due or failing
-    get their own time series. Totals by issuer and owner always cover all certificates.
+    get their own time series. Totals by issuer and owner always cover all certificates. With `tokens=due`, only tokens
+    that expire within 14 days get a time series, which keeps the response small if each of many hosts has a token.
     """
     headers = current_request().headers
-    selection = current_request().args.get("certificates", "all")
-    if selection not in {"all", "due"}:
-        raise InvalidRequest("the query parameter 'certificates' must be 'all' or 'due'", "certificates")
+    selections = {name: current_request().args.get(name, "all") for name in ("certificates", "tokens")}
+    for name, selection in selections.items():
+        if selection not in {"all", "due"}:
+            raise InvalidRequest(f"the query parameter '{name}' must be 'all' or 'due'", name)
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     eof_marker = b"# EOF\n" if openmetrics else b""
     certificates = await current_services().certificate_metrics.render_metrics(
         openmetrics=openmetrics,
-        due_only=selection == "due",
+        due_only=selections["certificates"] == "due",
+        due_tokens_only=selections["tokens"] == "due",
         forecast=current_services().forecasts.forecast_certificates,
     )
     parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)

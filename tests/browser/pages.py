@@ -61,6 +61,8 @@ async def create_sample_data(stage: Stage) -> SampleData:
         operation = await client.post("/api/v1/operations/replace", json={"owners": ["alice"]})
         assert operation.status_code == httpx.codes.ACCEPTED, operation.text
         (await client.put("/api/v1/team/pay", json={"protected_names": [PROTECTED]})).raise_for_status()
+        receiver = {"url": "json://127.0.0.1:1", "owners": ["nobody"]}
+        (await client.put("/api/v1/receivers/stored-hook", json=receiver)).raise_for_status()
     async with stage.node.client() as client:
         approval = {"issuer": "pebble", "domain": PROTECTED, "purpose": "New checkout"}
         (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
@@ -95,6 +97,9 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
         "operation-new": "operation-new?owners=alice",
         "cluster": "cluster",
         "notifications": "notifications",
+        "new receiver": "receiver-edit?type=email",
+        "receiver-edit": "receiver-edit?edited=stored-hook",
+        "receiver-delete": "receiver-delete?name=stored-hook",
         "acme-clients": "acme-clients",
     }
 

@@ -287,11 +287,12 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     assert alice.clicks() == 4
 
 
-def test_first_receiver_snippet_is_one_click_away(anna: Person) -> None:
+def test_form_for_the_first_receiver_is_two_clicks_away(anna: Person) -> None:
     anna.go()
-    anna.page.get_by_role("link", name="No notification channels are configured").click()
-    expect(anna.page.locator("#first pre").first).to_contain_text("notifications:")
-    assert anna.clicks() == 1
+    anna.page.get_by_role("link", name="Notifications", exact=True).click()
+    anna.page.get_by_role("link", name="Add a receiver").click()
+    expect(anna.page.get_by_label("Webhook URL")).to_be_visible()
+    assert anna.clicks() == 2
 
 
 def test_startup_page_reloads_when_state_is_loaded(anna: Person, office: Backstage[Server]) -> None:

@@ -24,7 +24,9 @@ from acme_manager.domain.alerts import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.domain.severity import Severity
 from acme_manager.notifiers import send
 from acme_manager.notifiers.send import NotificationFailed, send_via_apprise, send_webhook
-from acme_manager.web.notifications import EXAMPLE_RECEIVER_URLS
+from acme_manager.services.notifications.stored_receiver import StoredReceiver, validate_receiver
+from acme_manager.web.forms import Form
+from acme_manager.web.receiver_form import parse_receiver_form
 from tests.parts import tls
 from tests.parts.faults import Reply, Request, faulty_server
 from tests.parts.mailbox import SECRET, mailbox
@@ -253,7 +255,7 @@ FILLED_IN = {
 }
 
 
-async def test_example_urls_from_manual_and_ui_work(tmp_path: Path) -> None:
+async def test_example_urls_from_the_manual_work_for_stored_receivers(tmp_path: Path) -> None:
     hosts: list[str] = []
 
     async def take(request: Request) -> Reply:
@@ -263,7 +265,6 @@ async def test_example_urls_from_manual_and_ui_work(tmp_path: Path) -> None:
     manual = (Path(__file__).parents[2] / "docs/operations/notifications.md").read_text()
     addresses = dict.fromkeys(re.findall(r"`(\w+://\S+)`|to: (\w+://\S+)", manual))
     examples = {inline or configured for inline, configured in addresses}
-    assert set(EXAMPLE_RECEIVER_URLS.values()) <= examples
     examples.add(
         "https://prod-1.westeurope.logic.azure.com/workflows/643e/triggers/manual/paths/invoke?api-version=1&sig=KODu"
     )
@@ -274,7 +275,8 @@ async def test_example_urls_from_manual_and_ui_work(tmp_path: Path) -> None:
             to = example.replace("mail.example.com", f"127.0.0.1:{box.smtps if 'mode=ssl' in example else box.smtp}")
             for name, value in FILLED_IN.items():
                 to = to.replace(name, value)
-            report = await send_via_apprise(to, message(), trusting)
+            validate_receiver(StoredReceiver(name="example", to=to))
+            report = await send_via_apprise(to, message(), trusting, restricted=True)
             assert not report.failed, example
     assert len(box.letters) == 2 + 1 + 1  # each person has a mail of their own
     assert sorted(hosts) == [
@@ -285,6 +287,50 @@ async def test_example_urls_from_manual_and_ui_work(tmp_path: Path) -> None:
         "ntfy.example.com",
         "prod-1.westeurope.logic.azure.com",
     ]
+
+
+async def test_email_form_builds_a_url_that_delivers() -> None:
+    async with mailbox() as box:
+        box.answers = {"EHLO": "250-here\r\n250 AUTH PLAIN"}
+        fields = {"type": "email", "smtp_server": f"127.0.0.1:{box.smtp}", "smtp_security": "insecure"}
+        fields |= {"smtp_user": "acme@gmail.com", "smtp_password": "p@s:s?&/%41#"}
+        fields |= {"sender": "acme@example.com", "recipients": "ann+acme@example.com"}
+        url = parse_receiver_form(Form({name: (value,) for name, value in fields.items()}), is_new=True).url
+        validate_receiver(StoredReceiver(name="mail", to=url))
+        assert not (await send_via_apprise(url, message(), {}, restricted=True)).failed
+    assert [people for people, _ in box.letters] == [["ann+acme@example.com"]]
+    assert base64.b64decode(box.heard[1].split()[-1]) == b"\0acme@gmail.com\0p@s:s?&/%41#"
+
+
+async def test_stored_receiver_reads_no_file_and_reveals_no_response(tmp_path: Path) -> None:
+    requests: list[Request] = []
+
+    async def refuse(request: Request) -> Reply:
+        requests.append(request)
+        return Reply(status=403, body=b'{"error": "internal data", "code": 403}')
+
+    async def greet(stream: trio.SocketStream) -> None:
+        await stream.send_all(b"internal data\r\n")
+        await stream.receive_some()
+
+    (tmp_path / ".netrc").write_text("default login root password local-password")
+    (tmp_path / "template").write_text("{}")
+    async with faulty_server(refuse) as web, trio.open_nursery() as nursery:
+        (listener,) = await nursery.start(partial(trio.serve_tcp, greet, 0, host="127.0.0.1"))
+        other_protocol = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+        web_server = web.url.removeprefix("http://")
+        for url, reason in (
+            (f"ntfy://{web_server}/topic?mode=private", "status 403"),
+            (f"json://{other_protocol}/", "incomplete or invalid"),
+            (f"mailto://{other_protocol}?from=a@example.com&mode=insecure", "not from a mail server"),
+            (f"workflow://{web_server}/id/signature?template={tmp_path}/template", "URL is not valid"),
+        ):
+            with pytest.raises(NotificationFailed, match=reason) as raised:
+                await send_via_apprise(url, message(), {"HOME": str(tmp_path)}, restricted=True)
+            assert "internal" not in str(raised.value)
+        nursery.cancel_scope.cancel()
+    (request,) = requests
+    assert b"authorization" not in {name.lower() for name, _ in request.headers}
 
 
 LINK = "https://acme.example.com/ui/certificate?owner=team_a&domain=%2A.a.example"

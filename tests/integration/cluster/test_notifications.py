@@ -10,7 +10,8 @@ import trio
 from tests.integration.site import case, eventually
 from tests.parts.cluster import open_cluster
 from tests.parts.faults import HangUp
-from tests.parts.mailbox import mailbox
+from tests.parts.mailbox import SECRET, mailbox
+from tests.parts.node import AS_ADMINISTRATOR
 
 DOWN = {"Issuer pebble is unavailable": 1, "Issuer web is unavailable": 1}
 
@@ -72,3 +73,38 @@ async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_
         await cluster.bao.unseal()
         await eventually(all_over)
         assert box.posts[before + 1 :] == [(f"Resolved: {title}", f"{id}-over")]
+
+
+@pytest.mark.long
+async def test_stored_receiver_is_notified_by_a_new_leader_and_without_storage(tmp_path: Path) -> None:
+    quick_checks = {
+        "notifications": [
+            {"name": "sets-the-interval", "to": "json://127.0.0.1:1", "after": "1s", "owners": ["nobody"]}
+        ]
+    }
+    async with mailbox() as box, open_cluster(tmp_path, common=quick_checks) as cluster:
+        leader = await cluster.wait_until_formed()
+        follower = cluster.others(leader)[0]
+        settings = {"type": "webhook", "url": box.hook, "signing_secret": SECRET, "delay_seconds": 1}
+
+        async def wait_for_notification(title: str) -> None:
+            already_sent = len(box.posts)
+
+            async def has_arrived() -> bool:
+                return title in dict(box.posts[already_sent:])
+
+            await eventually(has_arrived)
+
+        async with follower.anonymous(**AS_ADMINISTRATOR) as client:
+
+            async def is_added() -> bool:  # refused until the leader knows that all nodes support the format
+                return (await client.put("/api/v1/receivers/hook", json=settings)).is_success
+
+            await eventually(is_added)
+            assert (await client.post("/api/v1/receivers/hook/test")).json()["delivered"]
+        leader.program.kill()
+        await wait_for_notification(f"No contact with {leader.name}")
+        await cluster.bao.seal()
+        await wait_for_notification("The cluster has no leader")
+        await cluster.bao.unseal()
+        await wait_for_notification("Resolved: The cluster has no leader")

@@ -113,6 +113,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /cluster-forget": ["DELETE /cluster/nodes/{name}"],
     "POST /cluster-resync": ["POST /operations/resync"],
     "GET /notifications": ["GET /receivers"],
+    "POST /receiver-edit": ["PUT /receivers/{name}"],
+    "POST /receiver-delete": ["DELETE /receivers/{name}"],
     "POST /notifications-test": ["POST /receivers/{name}/test"],
 }
 

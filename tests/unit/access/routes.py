@@ -72,6 +72,7 @@ NEW_OF_SHOP = {"owner": "shop", **NEW_CERTIFICATE}
 FAILED_REQUEST = {"issuer": "test", "domain": "failed.shop.example"}
 FAILED_OF_SHOP = {"owner": "shop", **FAILED_REQUEST}
 HOST_OF_SHOP = {"owner": "shop", "host": HOST}
+RECEIVER = {"url": "json://127.0.0.1:1", "min_severity": "critical"}
 COMPROMISED = {"reason": "keyCompromise"}
 SELECTION = {"owners": ["shop"]}
 TOKEN = {"id": "{token}"}
@@ -255,6 +256,11 @@ ACCESS_API = (
         path="/api/v1/token/{token}/restrict-reading",
         given=scene.given_legacy_token,
     ),
+    Route("GET /api/v1/receivers", OVERSEERS),
+    Route("GET /api/v1/receivers/<name>", OVERSEERS, path="/api/v1/receivers/chat"),
+    Route("PUT /api/v1/receivers/<name>", ADMINISTRATOR, path="/api/v1/receivers/pager", json=RECEIVER),
+    Route("DELETE /api/v1/receivers/<name>", ADMINISTRATOR, path="/api/v1/receivers/pager", given=scene.given_receiver),
+    Route("POST /api/v1/receivers/<name>/test", ADMINISTRATOR, path="/api/v1/receivers/chat/test", changes=False),
     Route("GET /api/v1/team", OVERSEERS),
     Route("POST /api/v1/declarations/check", OVERSEERS, json={"teams": [{"owner": "shop"}]}, changes=False),
     Route("GET /api/v1/team/<owner>", OVERSEERS, path="/api/v1/team/shop", shows="shop-staff"),
@@ -587,6 +593,10 @@ ADMINISTRATION_PAGES = (
     Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
     Route("GET /ui/notifications", OVERSEERS),
     Route("POST /ui/notifications-test", ADMINISTRATOR, form={"name": "chat"}, changes=False),
+    Route("GET /ui/receiver-edit", ADMINISTRATOR, query={"edited": "pager"}, given=scene.given_receiver),
+    Route("POST /ui/receiver-edit", ADMINISTRATOR, form=RECEIVER | {"name": "pager", "delay_seconds": "60"}),
+    Route("GET /ui/receiver-delete", ADMINISTRATOR, query={"name": "pager"}, given=scene.given_receiver),
+    Route("POST /ui/receiver-delete", ADMINISTRATOR, form={"name": "pager"}, given=scene.given_receiver),
     Route("GET /ui/readiness", OVERSEERS),
     Route("GET /ui/readiness-csv", OVERSEERS),
     Route("GET /ui/readiness-cyclonedx", OVERSEERS),

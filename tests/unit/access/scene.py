@@ -35,6 +35,7 @@ from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from acme_manager.web.viewer import SESSION_COOKIE
 from tests.fakes.ca import MemoryCa
 from tests.fakes.crl_ca import CrlCa
@@ -399,6 +400,11 @@ async def given_operation(scene: Scene) -> None:
     scene.values["operation"] = (
         await scene.services.operations.start_operation(BulkOperationKind.RENEW, selection, "API key")
     ).id
+
+
+async def given_receiver(scene: Scene) -> None:
+    receiver = StoredReceiver(name="pager", to="json://127.0.0.1:1")
+    await scene.services.receivers.save_receiver("pager", lambda _: receiver)
 
 
 async def given_paused_operation(scene: Scene) -> None:

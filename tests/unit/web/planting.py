@@ -23,6 +23,7 @@ from acme_manager.domain.renewal_plan import AriRenewalWindow, RenewalState
 from acme_manager.domain.request import OperationParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.token import Scope, Token, hash_secret
+from acme_manager.services.notifications.stored_receiver import StoredReceiver
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.test_audit import audited
 from tests.unit.api.world import Api, open_api
@@ -109,6 +110,8 @@ async def open_planted(*owners: OwnerData, **world: Any) -> AsyncIterator[Api]:
             await _plant(api, one)
         selected = OperationParams(owners=(planted[-1].owner,))
         await api.services.operations.start_operation(BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}")
+        receiver = StoredReceiver(name="planted", to="json://127.0.0.1:1/zqhidden", owners=("zqreceiver<zqtag>",))
+        await api.services.receivers.save_receiver("planted", lambda _: receiver)
         await api.services.fetches.flush()
         yield api
 

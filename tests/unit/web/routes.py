@@ -101,6 +101,8 @@ GETS: Mapping[str, Get] = {
     "ui_operations.show_bulk_operations_page": Get(who=Role.ADMIN),
     "ui_acme_clients.show_pending_acme_clients": Get(who=Role.ADMIN),
     "ui_notifications.show_notifications_page": Get(who=Role.ADMIN),
+    "ui_notifications.show_receiver_form": Get(who=Role.ADMIN, query={"edited": "planted"}),
+    "ui_notifications.show_delete_receiver_form": Get(who=Role.ADMIN, query={"name": "planted"}),
     "ui_operations.show_bulk_operation_details": Get(who=Role.ADMIN, query={"id": "{operation}"}),
     "ui_operations.show_bulk_operation_form": Get(who=Role.ADMIN, query={"owners": "{owner}"}),
     "ui_operations.show_abort_bulk_operation_form": Get(who=Role.ADMIN, query={"id": "{operation}"}),
@@ -168,6 +170,8 @@ POSTS: Mapping[str, Post] = {
         who=Role.SCOPED, fields={"id": "{seen}", "why": "x", "until": "2027-11-24"}
     ),
     "ui_findings.submit_discovery_import": Post(who=Role.OWNER, fields={"text": "nothing"}),
+    "ui_notifications.submit_save_receiver": Post(who=Role.ADMIN, fields={"name": "{name}", "url": "{domain}"}),
+    "ui_notifications.submit_delete_receiver": Post(who=Role.ADMIN, fields={"name": "planted"}),
     "ui_notifications.submit_test_notification": Post(who=Role.ADMIN, fields={"name": "operations"}),
     "ui_operations.show_prefilled_bulk_operation_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),
     "ui_operations.show_bulk_labels_form": Post(who=Role.ADMIN, fields={"serials": "01,02"}),

@@ -21,6 +21,7 @@ FORMS = {
     *("token-rotate", "host-lock-out"),
     *("private-ca", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
+    *("receiver-edit", "receiver-delete"),
 }
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import yaml
-
 from acme_manager.config.model import CommonConfig, NotificationReceiver, SecretSource
-from acme_manager.web.notifications import EXAMPLE_RECEIVER_URLS
 from tests.parts.mailbox import SECRET, mailbox
 from tests.unit.api.world import open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Form, administrator
+
+MAIL_URL = "mailtos://acme:PASSWORD@mail.example.com?from=acme@example.com&to=ann@example.com,ben@example.com"
 
 
 async def test_test_notification_shows_result_without_receiver_url() -> None:
@@ -32,37 +31,74 @@ async def test_test_notification_shows_result_without_receiver_url() -> None:
             assert "there is no connection to Vault" in page.root.text
 
 
-async def test_missing_receivers_are_reported_with_config_snippet() -> None:
+async def test_missing_receivers_are_reported_and_configured_receivers_are_read_only() -> None:
     async with open_api() as api:
         browser = await administrator(api)
-        assert "No notification channels are configured" in (await browser.get("")).root.text
-        lines = (await browser.get("notifications")).id("service-1").one("button").attributes["data-copy"]
-        config = yaml.safe_load(f"common:\n{lines}")
-        assert config["common"]["notifications"][0]["to"] == EXAMPLE_RECEIVER_URLS["Mail"]
+        assert "Notifications Not set up" in (await browser.get("")).root.text
+        assert "No receivers yet" in (await browser.get("notifications")).root.text
     receivers = (NotificationReceiver(name="hook", to="https://example.com", signing_secret=SECRET),)
     receivers += (
-        NotificationReceiver(name="mail", to=EXAMPLE_RECEIVER_URLS["Mail"]),
+        NotificationReceiver(name="mail", to=MAIL_URL),
         NotificationReceiver(name="env", to="env:WHERE"),
     )
     async with open_api(common=CommonConfig(notifications=receivers)) as api:
         browser = await administrator(api)
-        assert "notification channel" not in (await browser.get("")).root.text
+        assert "Notifications Set up" in (await browser.get("")).root.text
         page = (await browser.get("notifications")).root.text
         assert "email to ann@example.com,ben@example.com" in page
         assert ("PASSWORD" in page, "env:WHERE" in page) == (False, True)
+        assert "Read-only, from config.yml" in page
+        for address in ("receiver-edit?edited=mail", "receiver-delete?name=mail"):
+            assert "is defined in config.yml" in (await browser.get(address)).root.text
 
 
 async def test_alerts_without_receiver_are_listed() -> None:
-    teams = tuple(
-        NotificationReceiver(name=one, to=EXAMPLE_RECEIVER_URLS["Mail"], owners=(f"{one}-*",))
-        for one in ("web", "mail")
-    )
-    everything = NotificationReceiver(name="operations", to=EXAMPLE_RECEIVER_URLS["Mail"])
+    teams = tuple(NotificationReceiver(name=one, to=MAIL_URL, owners=(f"{one}-*",)) for one in ("web", "mail"))
+    everything = NotificationReceiver(name="operations", to=MAIL_URL)
     for receivers, unheard in ((teams, True), ((*teams, everything), False)):
         async with open_api(common=CommonConfig(notifications=receivers)) as api:
             for owner in ("web-1", "shop"):
                 api.world.state.publish_certificate(certificate("www.example.com", owner))
             browser = await administrator(api)
-            assert ("Some alerts have no notification channel" in (await browser.get("")).root.text) == unheard
+            assert ("Some alerts have no receiver" in (await browser.get("")).root.text) == unheard
             message = "Nobody is notified of alerts for: CAs, nodes and storage, shop"
             assert (message in (await browser.get("notifications")).root.text) == unheard
+
+
+async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
+    async with open_api() as api:
+        browser = await administrator(api)
+        form = (await browser.get("receiver-edit?type=email")).form("receiver-edit")
+        mail = {
+            "name": "mail",
+            "smtp_server": "mail.example.com:2525",
+            "smtp_user": "a@b",
+            "smtp_password": "pw-of-acme?&/",
+        }
+        mail |= {"sender": "acme@example.com", "recipients": "ann@example.com ben+x@example.com"}
+        rejected = await browser.submit(form, **mail | {"smtp_server": "example.com/?template=x", "sender": ""})
+        assert set(rejected.wrong()) == {"smtp_server", "sender"}
+        assert "pw-of-acme" not in rejected.text
+        page = await browser.follow(await browser.submit(form, **mail))
+        assert "email to ann@example.com,ben+x@example.com" in page.id("receiver-1").text
+        (added,) = api.services.receivers.list_receivers()
+        assert added.to.startswith("mailtos://a%40b:pw-of-acme%3F%26%2F@mail.example.com:2525?mode=starttls&")
+        assert "name" in (await browser.submit(form, **mail)).wrong()
+
+        page = await browser.get("receiver-edit?edited=mail")
+        assert "pw-of-acme%3F" not in page.text
+        form = page.form("receiver-edit")
+        await browser.follow(await browser.submit(form, min_severity="critical", quiet_hours="22:00-07:00\nsat,sun"))
+        (edited,) = api.services.receivers.list_receivers()
+        assert (edited.to, edited.min_severity, edited.quiet_hours) == (
+            added.to,
+            "critical",
+            ("22:00-07:00", "sat,sun"),
+        )
+        assert "is now critical" in (await browser.submit(form, owners="shop")).root.text
+
+        page = await browser.get("receiver-delete?name=mail")
+        assert "No other receiver gets all alerts" in page.root.text
+        assert (
+            "No receivers yet" in (await browser.follow(await browser.submit(page.form("receiver-delete")))).root.text
+        )

@@ -1,0 +1,163 @@
+"""Stored notification receivers: their validation, and how changes reach the other nodes."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import attrs
+import pytest
+
+from acme_manager.config.model import CommonConfig
+from acme_manager.domain import formats
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.receiver_urls import ReceiverType
+from acme_manager.domain.times import format_rfc3339
+from acme_manager.errors import Conflict, InvalidRequest, StorageUnavailable
+from acme_manager.services.notifications.receiver_store import ReceiverStore
+from acme_manager.services.notifications.stored_receiver import StoredReceiver, validate_receiver
+from tests.fakes.single_node import Seat, SingleNode
+from tests.fakes.storage import MemoryStorage
+from tests.parts.mailbox import SECRET, mailbox
+from tests.unit.services.notifications.test_dispatcher import make_dispatcher
+from tests.unit.services.world import MovableClock, make_partial_deps, open_world, settings_with
+
+CHAT = StoredReceiver(name="chat", to="ntfys://ntfy.example.com/hidden-topic")
+PATH = "certificates/.acme-manager/receivers/chat"
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "env:hidden",
+        "file:/hidden",
+        "file:///hidden",
+        "vault:hidden#url",
+        "syslog://hidden",
+        "dbus://hidden",
+        "macosx://hidden",
+        "fcm://project/hidden?keyfile=/hidden",
+        "https://hidden.example.com/",
+        "slack://a/b/c?template=/hidden",
+        "slack://a/b/c?%74emplate=/hidden",
+        "slack://a/b/c?to=a;TEMPLATE=/hidden",
+        "slack://a/b/c?mode=insecuretemplate=/hidden",
+        "https://hooks.slack.com/services/A/B/C?template=/hidden",
+        "mailtos://mail.example.com?pgppub=/hidden",
+        "ntfys://ntfy.example.com/a?attach=/hidden",
+        "json://example.com/?+Authorization=hidden",
+        "json://example.com/hidden?method=GET",
+        "json://example.com/hidden syslog://",
+        "json://example.com/hidden" + "a" * 2000,
+    ],
+    ids=lambda url: url[:60],
+)
+def test_urls_that_could_reach_local_resources_are_rejected_without_being_quoted(url: str) -> None:
+    with pytest.raises(InvalidRequest, match="invalid 'url' parameter") as raised:
+        validate_receiver(attrs.evolve(CHAT, to=url))
+    assert "hidden" not in str(raised.value)
+
+
+def test_all_invalid_settings_are_reported() -> None:
+    invalid = StoredReceiver(
+        name="../chat",
+        type=ReceiverType.WEBHOOK,
+        to="ftp://example.com",
+        signing_secret="env:SECRET",
+        after=0,
+        owners=("",),
+        quiet_hours=("at night",),
+        timezone="../../etc/hostname",
+    )
+    with pytest.raises(InvalidRequest) as raised:
+        validate_receiver(invalid)
+    fields = [error.where for error in raised.value.validation_errors]
+    assert fields == ["name", "url", "signing_secret", "delay_seconds", "owners", "quiet_hours", "timezone"]
+
+
+class Nodes:
+    """A leader and a follower that share storage and the shared map."""
+
+    def __init__(self) -> None:
+        clock = MovableClock()
+        self.shared = SingleNode()
+        self.storage = MemoryStorage(clock)
+        self.seats = (Seat("first", self.shared, leads=True), Seat("second", self.shared))
+        self.leader, self.follower = (
+            ReceiverStore(make_partial_deps(self.storage, seat, clock, settings_with(CommonConfig())))
+            for seat in self.seats
+        )
+
+
+def list_urls(store: ReceiverStore) -> list[str]:
+    return [receiver.to for receiver in store.list_receivers()]
+
+
+async def test_follower_keeps_receivers_while_storage_is_down_unless_they_changed() -> None:
+    nodes = Nodes()
+    assert await nodes.follower.refresh()
+    for name in ("chat", "deleted", "edited"):
+        await nodes.leader.save_receiver(name, lambda _, name=name: attrs.evolve(CHAT, name=name))
+    assert "hidden" not in repr(nodes.shared.items(""))
+    assert await nodes.follower.refresh()
+    assert list_urls(nodes.follower) == [CHAT.to] * 3
+
+    await nodes.leader.delete_receiver("deleted")
+    await nodes.leader.save_receiver("edited", lambda current: attrs.evolve(current, to="ntfys://example.com/new"))
+    nodes.storage.down = StorageUnavailable("sealed")
+    assert not await nodes.follower.refresh()
+    assert list_urls(nodes.follower) == [CHAT.to]
+
+    nodes.storage.down = None
+    assert await nodes.follower.refresh()
+    assert list_urls(nodes.follower) == [CHAT.to, "ntfys://example.com/new"]
+    assert await nodes.storage.list_versions(PATH.replace("chat", "deleted")) == []
+
+
+async def test_new_leader_finds_unannounced_receivers_and_skips_forbidden_records() -> None:
+    nodes = Nodes()
+    await nodes.leader.save_receiver("chat", lambda _: CHAT)
+    await nodes.follower.refresh()
+    record = (await nodes.storage.get(PATH)).value
+    await nodes.storage.put(f"{PATH}-2", {**record, "name": "chat-2", "to": "ntfys://example.com/2"}, expected=0)
+    await nodes.storage.put(f"{PATH}-3", {**record, "name": "chat-3", "to": "slack://a/b/c?template=/x"}, expected=0)
+    nodes.seats[0].leading, nodes.seats[1].leading = False, True
+    for store in (nodes.follower, nodes.leader):
+        assert await store.refresh()
+        assert list_urls(store) == [CHAT.to, "ntfys://example.com/2"]
+
+
+async def test_receivers_are_refused_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = Nodes()
+    monkeypatch.setattr(nodes.seats[0], "get_data_format", lambda: formats.STORED_RECEIVERS - 1)
+    with pytest.raises(Conflict, match="upgrade all nodes first"):
+        await nodes.leader.save_receiver("chat", lambda _: CHAT)
+    assert await nodes.leader.refresh()
+    assert (await nodes.storage.list("certificates"), nodes.shared.items("")) == ([], [])
+
+
+async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_critical() -> None:
+    clock = MovableClock()
+    async with mailbox() as box, open_world(clock=clock) as world:
+        services = world.services
+        pager = StoredReceiver(
+            name="pager", type=ReceiverType.WEBHOOK, to=box.hook, signing_secret=SECRET, min_severity="critical"
+        )
+        await services.receivers.save_receiver("pager", lambda _: pager)
+        dispatcher = make_dispatcher(world)
+
+        async def dispatch_after(hours: int, *, expires_in_hours: int | None = None) -> list[str]:
+            if expires_in_hours is not None:
+                expiry = format_rfc3339(clock.at + timedelta(hours=expires_in_hours))
+                served = ServedCertificateProbe(ok=True, serial=f"{expires_in_hours:x}", not_after=expiry)
+                deleted = InstalledCertificate(issuer="test", domain="a.example", served=served)
+                services.reports.accept_report("alice", AgentHostReport(host="web", certificates=(deleted,)))
+            for _ in range(hours):
+                clock.at += timedelta(hours=1)
+                await dispatcher.send_due_notifications()
+            return [title for title, _ in box.posts]
+
+        with services.catalogue.watch_state(), services.reports.subscribed():
+            assert await dispatch_after(2, expires_in_hours=3) == []
+            (title,) = await dispatch_after(3)
+            assert "a.example" in title
+            assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"
