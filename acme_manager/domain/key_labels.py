@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 KEY_TYPE_PATTERN = r"rsa[ -]?\d{3,5}|(?:ec(?:dsa)?[ -]?(?:p-?)?|p-?)(?:192|224|256|384|521)"
 """Matches the lower-case spellings of an RSA or ECDSA key type."""
@@ -30,6 +31,7 @@ def format_key_type(text: str) -> str:
     return name[:1].upper() + name[1:]
 
 
+@lru_cache(maxsize=64)  # called for every certificate
 def build_key_search_text(text: str) -> str:
     """Return the words by which a search finds a key type: `ec256 ECDSA P-256`."""
     return f"{normalize_key_type(text)} {format_key_type(text)}"

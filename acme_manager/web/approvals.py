@@ -57,13 +57,13 @@ async def show_approvals_page() -> Response:
     requests = [request for request in requests if status in {"", request.status}]
     offset = get_query_number("offset")
     return await render_page_or_json(
-        "approvals.html",
+        "approvals/inbox.html",
         viewer,
         [build_approval_response(request) for request in requests],
         rows=[_build_approval_row(viewer, request) for request in requests[offset : offset + PAGE_SIZE]],
         queued=list_visible_queued_requests(viewer),
         counts=counts,
-        selected=status,
+        selected_status=status,
         offset=offset,
         limit=PAGE_SIZE,
         total=len(requests),

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -32,6 +32,8 @@ from acme_manager.domain.bulk_operation import (
     normalize_serial,
 )
 from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.key_labels import format_key_type
+from acme_manager.domain.labels import split_labels
 from acme_manager.domain.request import (
     LabelParams,
     OperationParams,
@@ -48,7 +50,7 @@ from acme_manager.services.bulk_operations.actions import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.filters import REVOCATION_REASON_TEXTS, format_absolute_time, format_count
+from acme_manager.web.filters import OPERATION_KIND_TEXTS, REVOCATION_REASON_TEXTS, format_absolute_time, format_count
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.hosts import EnrolledMachine
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json, wait_for_replication
@@ -185,7 +187,7 @@ async def describe_certificate_selection(
         ("Issuer", " or ".join(selector.issuers)),
         ("Owner", format_truncated_name_list(map(quote_owner_name, selector.owners))),
         ("Name", " or ".join(selector.names)),
-        ("Key type", " or ".join(selector.key_types)),
+        ("Key type", " or ".join(map(format_key_type, selector.key_types))),
         (
             "Certificates",
             "" if has_unknown_serial else ", ".join(titles[serial] for serial in listed_serials) + more_suffix,
@@ -202,8 +204,8 @@ async def describe_certificate_selection(
 def describe_effect_on_old_certificates(kind: BulkOperationKind, *, revoke: bool) -> str:
     """Describe what happens to the old certificates."""
     if kind is BulkOperationKind.REVOKE:
-        return "are revoked and deleted"
-    return "are revoked once replaced" if revoke else "stay valid until they expire"
+        return "Revoked and deleted"
+    return "Revoked once replaced" if revoke else "Stay valid until they expire"
 
 
 def get_revocation_reason_label(reason: RevocationReason | None) -> str:
@@ -226,7 +228,7 @@ async def show_bulk_operations_page() -> Response:
         for bulk_operation, progress in rows
         if bulk_operation.share
     ]
-    return await render_page_or_json("operations.html", viewer, data, shown=rows, drills=drills)
+    return await render_page_or_json("operations/list.html", viewer, data, operations=rows, drills=drills)
 
 
 @routes.get("/operation")
@@ -239,17 +241,17 @@ async def show_bulk_operation_details() -> Response:
     bulk_operation = service.get_operation(operation_id)
     progress = await service.get_progress(bulk_operation)
     return await render_page_or_json(
-        "operation.html",
+        "operations/detail.html",
         viewer,
         await build_bulk_operation_response(bulk_operation),
         outcome=service.drills.compute_outcome(bulk_operation) if bulk_operation.share else None,
-        one=bulk_operation,
+        operation=bulk_operation,
         progress=progress,
-        causes=group_failures_by_cause(progress.failures),
+        failure_groups=group_failures_by_cause(progress.failures),
         selection=await describe_certificate_selection(
             bulk_operation.selector, current_services().certificates.list(ALL_CERTIFICATES)
         ),
-        old=describe_effect_on_old_certificates(bulk_operation.kind, revoke=bulk_operation.revoke),
+        old_certificate_effect=describe_effect_on_old_certificates(bulk_operation.kind, revoke=bulk_operation.revoke),
         reason=get_revocation_reason_label(bulk_operation.reason),
     )
 
@@ -264,16 +266,25 @@ async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseExcept
     draft = BulkOperationDraft.from_form(form)
     facets = (await current_services().catalogue.query_page(ALL_CERTIFICATES, CatalogueQuery(limit=1))).facets
     return await render_page(
-        "operation_form.html",
+        "operations/form.html",
         viewer,
         draft=draft,
-        issuers={**facets.issuers, **{name: facets.issuers.get(name, 0) for name in draft.params.issuers}},
-        key_types={**facets.key_types, **{name: facets.key_types.get(name, 0) for name in draft.params.key_types}},
-        owners=facets.owners,
-        targets=sorted(current_services().settings.issuers),
+        kind_options=[(kind.value, label, description) for kind, (label, description) in OPERATION_KIND_TEXTS.items()],
+        issuer_options=_list_facet_options(facets.issuers, draft.params.issuers),
+        key_type_options=_list_facet_options(facets.key_types, draft.params.key_types, format_key_type),
+        owners=[quote_owner_name(owner) for owner in facets.owners if owner],
+        target_issuer_options=[(name, name) for name in sorted(current_services().settings.issuers)],
         labels=FIELD_LABELS,
         failure=error,
     )
+
+
+def _list_facet_options(
+    counts: Mapping[str, int], selected: Sequence[str], format_value: Callable[[str], str] = str
+) -> list[tuple[str, str]]:
+    """Return the values in use and the selected values as checkbox options, each with its number of certificates."""
+    values = dict.fromkeys((*counts, *selected))
+    return [(value, f"{format_value(value)} ({counts.get(value, 0):,})") for value in values if value]
 
 
 @show_bulk_operation_form.on_submit(any_node=True)
@@ -321,7 +332,9 @@ async def show_abort_bulk_operation_form(viewer: Viewer, form: Form, error: Base
     """Ask for confirmation before a bulk operation is aborted."""
     bulk_operation = current_services().operations.get_operation(form["id"])
     progress = await current_services().operations.get_progress(bulk_operation)
-    return await render_page("operation_abort.html", viewer, one=bulk_operation, progress=progress, failure=error)
+    return await render_page(
+        "operations/abort.html", viewer, operation=bulk_operation, progress=progress, failure=error
+    )
 
 
 @show_abort_bulk_operation_form.on_submit("operation.abort")
@@ -355,21 +368,21 @@ async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: Base
     draft = BulkOperationDraft.from_form(form)
     result = await current_services().operations.preview_operation(draft.chosen, draft.params)
     return await render_page(
-        "operation_preview.html",
+        "operations/preview.html",
         viewer,
         draft=draft,
-        found=result,
-        unable=group_failures_by_cause(result.unable),
-        readers=[
+        preview=result,
+        unchanged_key_groups=group_failures_by_cause(result.unable),
+        key_readers=[
             EnrolledMachine(current_services().tokens.get_token(reader.id))
             for reader in result.readers[:_MAX_LISTED_KEY_READERS]
         ],
         selection=await describe_certificate_selection(
             draft.params, current_services().certificates.list(ALL_CERTIFICATES)
         ),
-        old=describe_effect_on_old_certificates(draft.chosen, revoke=draft.params.revoke),
+        old_certificate_effect=describe_effect_on_old_certificates(draft.chosen, revoke=draft.params.revoke),
         reason=get_revocation_reason_label(parse_revocation_reason(draft.params.reason)),
-        formula=ESTIMATE_EXPLANATION,
+        estimate_explanation=ESTIMATE_EXPLANATION,
         labels=FIELD_LABELS,
         failure=error,
     )
@@ -384,20 +397,24 @@ async def _render_bulk_edit_form(
 ) -> Response:
     """Render the form that changes labels or the owner, with the result of a submission."""
     draft = BulkOperationDraft.from_form(form)
+    certificates = await current_services().operations.list_selected_certificates(draft.params)
+    distinct_labels = {certificate.labels for certificate in certificates}
     return await render_page(
         template,
         viewer,
         draft=draft,
-        typed=form,
-        total=len(await current_services().operations.list_selected_certificates(draft.params)),
+        form=form,
+        total=len(certificates),
+        selection=await describe_certificate_selection(draft.params, certificates),
+        label_names=sorted({name for labels in distinct_labels for name in split_labels(labels)}),
         owners=sorted(current_services().owners.list_owners()),
-        done=result,
+        result=result,
         failure=error,
     )
 
 
-_render_labels_form = partial(_render_bulk_edit_form, "labels.html")
-_render_transfer_form = partial(_render_bulk_edit_form, "transfer.html")
+_render_labels_form = partial(_render_bulk_edit_form, "certificates/labels.html")
+_render_transfer_form = partial(_render_bulk_edit_form, "certificates/transfer.html")
 
 
 @form_handler(routes, "certificates-labels", any_node=True, admin=True)

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 from quart import Blueprint, Response
@@ -21,8 +22,8 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import list_visible_queued_requests
 from acme_manager.api.views.certificates import (
     PEM_CONTENT_TYPE,
+    StoredChainAndVersions,
     audit_and_require_scope,
-    can_download_private_key,
     download_as_pkcs12,
     download_pem_part,
     fetch_certificate_for_download,
@@ -41,11 +42,10 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.chain import (
     PemBundle,
 )
-from acme_manager.domain.condition import MAX_ATTEMPT_DURATION, attempt_from_json
+from acme_manager.domain.condition import attempt_from_json
 from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
-from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
@@ -56,13 +56,14 @@ from acme_manager.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.ports.issuance import IssuanceStep
-from acme_manager.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
-from acme_manager.services.catalogue.views import CatalogueEntry, CertificateTimeline
+from acme_manager.services.activity.attempts import RUNNING
+from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.services.certificate_store.versions import distinct_valid_versions
+from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.web.approvals import build_approval_rows_for_queued_request
-from acme_manager.web.certificate_changes import (
+from acme_manager.web.certificate_actions import choose_primary_action, list_permitted_certificate_actions
+from acme_manager.web.certificate_form import (
     build_retry_request_url,
     get_authorized_certificate,
     parse_certificate_id,
@@ -70,6 +71,8 @@ from acme_manager.web.certificate_changes import (
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import build_installation_guides
 from acme_manager.web.host_access import is_client_only_chain
+from acme_manager.web.lifetime_bar import CertificateLifetimeBar
+from acme_manager.web.order_history import format_attempt_for_template
 from acme_manager.web.page import (
     PAGE_SIZE,
     get_query_number,
@@ -82,24 +85,9 @@ from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 
-_ISSUANCE_STEPS = (
-    IssuanceStep.ORDERED,
-    IssuanceStep.PRESENTED,
-    IssuanceStep.VALIDATED,
-    IssuanceStep.FINALIZED,
-    IssuanceStep.ISSUED,
-    IssuanceStep.STORED,
-)
 _PENDING_ISSUANCE_FLASH_KEYS = frozenset({"requested", "renewing", "changing"})
 _ISSUED_MESSAGE = "The new certificate has been issued."
-_OUTCOME_BADGES = {
-    RUNNING: (Severity.BUSY, "In progress"),
-    ISSUED: (Severity.GOOD, "Issued"),
-    DELETED: (Severity.GOOD, "Revoked and deleted"),
-    FAILED: (Severity.BAD, "Failed"),
-    INTERRUPTED: (Severity.WARN, "Interrupted"),
-    REMOVED: (Severity.WARN, "Removed from storage"),
-}
+_TABS = ("overview", "deployments", "history", "installation")
 
 DELETE_AUDIT_ACTION = "certificate.delete"
 
@@ -117,7 +105,7 @@ async def show_certificate_page() -> Response:
     )
     if queued is not None and queued in list_visible_queued_requests(viewer):
         return await render_page(
-            "certificate_queued.html",
+            "certificates/queued.html",
             viewer,
             queued=queued,
             rows=build_approval_rows_for_queued_request(viewer, queued),
@@ -188,55 +176,101 @@ async def _render_existing_certificate(
         status = {"condition": entry.condition, "hosts": host_entries}
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
         return json_response({**facts, "renewal": renewal, "attempts": attempts, **status, **from_storage})
-    attempt_views = [_format_attempt_for_template(attempt, current_services().clock.now()) for attempt in attempts]
-    deployments = await current_services().hosts.query_deployments(
-        record.id, offset=get_query_number("offset"), limit=PAGE_SIZE
-    )
-    endpoint = current_server_endpoint()
-    client_only = is_client_only_chain(stored_data.chain)
-    readable = not viewer.public and viewer.has_scope(Scope.READ, record.owner)
-    challenge = ""
-    if dns:
-        challenge = f"dns-01 with {dns}"
-    elif http:
-        challenge = f"http-01 with {to_display_challenge_name(http)}"
+    attempt_views = [format_attempt_for_template(attempt, current_services().clock.now()) for attempt in attempts]
     return await render_page(
-        "certificate.html",
+        "certificates/detail.html",
         viewer,
-        one=entry,
+        entry=entry,
         certificate=record,
-        more=[(field.label, getattr(record, field.name)) for field in ADDITIONAL_FIELDS],
-        id=record.id,
-        condition=entry.condition,
-        life=CertificateLifetimeBar(format_certificate_title(record), entry.timeline)
-        if entry.timeline is not None
-        else None,
-        lifetime_notice=describe_shortened_lifetime(record),
+        stored=stored_data,
         renewal=renewal,
+        challenge=_describe_challenge(dns, http),
         attempts=attempt_views,
-        renewal_wait=_format_renewal_rate_limit_wait(viewer, record),
-        hosts=deployments.deployments,
-        deployments=deployments,
-        lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
-        shared=current_services().shared_names.names_shared_by_new_certificate(record.key),
-        alike=current_services().certificates.find_confusable_names(record, viewer.read_access),
-        fetches=current_services().fetches.latest_fetches(record.id),
-        purpose_of=current_services().tokens.get_actor_purpose,
-        kept=stored_data,
-        dane=current_services().tlsa.build_dane_summary(record),
-        earlier=[
-            version
-            for version in distinct_valid_versions(stored_data.versions)
-            if version.fingerprint != record.fingerprint
-        ],
-        challenge=challenge,
-        key_for_viewer=not record.csr and can_download_private_key(viewer, record.owner),
-        readable=readable,
-        guides=build_installation_guides(record, endpoint, client_only=client_only) if readable else (),
-        endpoint=endpoint,
-        client_only=client_only,
+        deployments=await current_services().hosts.query_deployments(
+            record.id, offset=get_query_number("offset"), limit=PAGE_SIZE
+        ),
+        **_build_properties_context(viewer, entry, stored_data),
+        **_build_actions_context(
+            viewer, entry, stored_data, is_ordering=bool(attempts and attempt_views[0]["running"])
+        ),
         **_build_action_result_context(attempt_views),
     )
+
+
+def _describe_challenge(dns_provider: str, http_provider: str) -> str:
+    if dns_provider:
+        return f"dns-01 with {dns_provider}"
+    return f"http-01 with {to_display_challenge_name(http_provider)}" if http_provider else ""
+
+
+def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: StoredChainAndVersions) -> dict[str, Any]:
+    """Return the template context for the certificate's properties, warnings and history."""
+    services = current_services()
+    record = entry.certificate
+    is_from_private_ca = services.issuers.is_private_ca(record.actual_issuer)
+    return {
+        "fingerprint": stored.chain[0].fingerprint if stored.chain else record.leaf_sha256,
+        "additional_properties": [(field.label, getattr(record, field.name)) for field in ADDITIONAL_FIELDS],
+        "is_private_ca": services.issuers.is_private_ca(record.next_issuer),
+        "root_link": f"../api/v1/issuers/{quote(record.actual_issuer, safe='')}/root.crt" if is_from_private_ca else "",
+        "lifetime": CertificateLifetimeBar(format_certificate_title(record), entry.timeline)
+        if entry.timeline
+        else None,
+        "lifetime_notice": describe_shortened_lifetime(record),
+        "renewal_wait": _format_renewal_rate_limit_wait(viewer, record),
+        "lookalikes": services.owners.find_confusable_owners() if viewer.sees_all else {},
+        "lookalike_names": services.certificates.find_confusable_names(record, viewer.read_access),
+        "shared_names": services.shared_names.names_shared_by_new_certificate(record.key),
+        "fetches": services.fetches.latest_fetches(record.id),
+        "get_actor_purpose": services.tokens.get_actor_purpose,
+        "dane": services.tlsa.build_dane_summary(record),
+        "earlier_versions": [
+            version for version in distinct_valid_versions(stored.versions) if version.fingerprint != record.fingerprint
+        ],
+    }
+
+
+def _build_actions_context(
+    viewer: Viewer, entry: CatalogueEntry, stored: StoredChainAndVersions, *, is_ordering: bool
+) -> dict[str, Any]:
+    """Return the template context for the buttons, the tabs and the installation guides.
+
+    A certificate that is valid for both purposes gets the guides for clients if the URL has `usage=client`.
+    """
+    record = entry.certificate
+    usages = stored.chain[0].usages if stored.chain else ()
+    is_client_only = is_client_only_chain(stored.chain)
+    has_both_purposes = "client auth" in usages and "server auth" in usages
+    prefers_client = has_both_purposes and current_request().args.get("usage") == CertificatePurpose.CLIENT
+    is_for_clients = is_client_only or prefers_client
+    permitted = list_permitted_certificate_actions(viewer, entry, is_ordering=is_ordering)
+    endpoint = current_server_endpoint()
+    guides = build_installation_guides(record, endpoint, client_only=is_for_clients) if permitted.download else ()
+    usage = CertificatePurpose.CLIENT if prefers_client else ""
+    other_usage = "" if prefers_client else CertificatePurpose.CLIENT
+    other_purpose_link = build_certificate_page_url(record, tab="installation", usage=other_usage)
+    purpose_label = "Server and client" if has_both_purposes else ""
+    return {
+        "permitted": permitted,
+        "primary_action": choose_primary_action(entry, permitted, can_install=bool(guides)),
+        "is_ordering": is_ordering,
+        "tab": _get_selected_tab(has_guides=bool(guides)),
+        "tab_links": {tab: build_certificate_page_url(record, tab=tab, usage=usage) for tab in _TABS},
+        "guides": guides,
+        "endpoint": endpoint,
+        "is_client_only": is_client_only,
+        "is_for_clients": is_for_clients,
+        "purpose_label": "Client (mutual TLS)" if is_client_only else purpose_label,
+        "other_purpose_link": other_purpose_link if has_both_purposes else "",
+    }
+
+
+def _get_selected_tab(*, has_guides: bool) -> str:
+    """Return the tab that the URL asks for. An `offset` selects a page of hosts, also without a `tab`."""
+    args = current_request().args
+    tab = args.get("tab") or ("deployments" if "offset" in args else "")
+    is_available = tab in _TABS and (has_guides or tab != "installation")
+    return tab if is_available else "overview"
 
 
 def _format_renewal_rate_limit_wait(viewer: Viewer, certificate: Certificate) -> str:
@@ -273,20 +307,20 @@ async def _render_requested_or_deleted_certificate(
     now = current_services().clock.now()
     with suppress(ValueError):  # written by a node of another version
         newest = attempt_from_json(attempts[0]) if attempts else None
-    attempt_views = [_format_attempt_for_template(attempt, now) for attempt in attempts]
+    attempt_views = [format_attempt_for_template(attempt, now) for attempt in attempts]
     return await render_page(
-        "certificate_request.html",
+        "certificates/unissued.html",
         viewer,
-        id=certificate_id,
+        certificate_id=certificate_id,
         deleted=deleted,
-        wrong=storage_error,
+        storage_error=storage_error,
         title=format_certificate_title(
             (deleted and deleted.certificate) or (newest and newest.request) or certificate_id
         ),
         attempts=attempt_views,
         condition=evaluate_failed_request(newest, now) if newest else None,
         **_build_action_result_context(attempt_views),
-        retry=build_retry_request_url(certificate_id)
+        retry_link=build_retry_request_url(certificate_id)
         if attempts and viewer.can_change_certificate(Scope.CREATE, certificate_id)
         else "",
     )
@@ -296,64 +330,31 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
     """Return the template context that reports the result of the user's last action, once its attempt has ended."""
     flash_key = current_request().args.get("said", "")
     if flash_key not in _PENDING_ISSUANCE_FLASH_KEYS or not attempts or attempts[0]["running"]:
-        return {"again": False}
+        return {"renewal_just_failed": False}
     failed = attempts[0]["failed"]
-    return {"flash_message": "" if failed else _ISSUED_MESSAGE, "again": failed and flash_key == "renewing"}
-
-
-def _format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dict[str, Any]:
-    """Return a stored attempt (services/activity/attempts.py) with the derived fields that templates need."""
-    outcome = str(record.get("outcome", ""))
-    began = parse_timestamp(record.get("began"))
-    if outcome == RUNNING and began is not None and now >= began + MAX_ATTEMPT_DURATION:
-        outcome = INTERRUPTED
-    severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
     return {
-        **dict.fromkeys(("reason", "issuer", "error", "problem", "records"), ""),
-        **record,
-        "tone": severity,
-        "word": label,
-        "running": outcome == RUNNING,
-        "failed": outcome in {FAILED, INTERRUPTED},
-        "began": began,
-        "ended": parse_timestamp(record.get("ended")),
-        "steps": build_issuance_progress_steps(
-            outcome, {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
-        ),
+        "flash_message": "" if failed else _ISSUED_MESSAGE,
+        "renewal_just_failed": failed and flash_key == "renewing",
     }
 
 
-def build_issuance_progress_steps(outcome: str, completed_at: Mapping[str, datetime | None]) -> list[dict[str, Any]]:
-    """Return an attempt's steps, each with its state: `done` (with the time), `now`, `failed` or empty.
-
-    A step with an empty state is still to come, or was skipped because the CA had validated the names before.
-    """
-    expected_steps = [step for step in _ISSUANCE_STEPS if outcome not in {DELETED, REMOVED} or step in completed_at]
-    next_index = max((number for number, step in enumerate(expected_steps, 1) if step in completed_at), default=0)
-    next_state = {RUNNING: "now", FAILED: "failed", INTERRUPTED: "failed"}.get(outcome, "")
-    rows: list[dict[str, Any]] = []
-    for index, step in enumerate(expected_steps):
-        state = ""
-        if step in completed_at:
-            state = "done"
-        elif index == next_index:
-            state = next_state
-        label = "challenge presented" if step is IssuanceStep.PRESENTED else step.value
-        rows.append({"label": label, "state": state, "at": completed_at.get(step)})
-    if IssuanceStep.REVOKED in completed_at:
-        label = "old certificate revoked" if expected_steps else "revoked"
-        rows.append({"label": label, "state": "done", "at": completed_at[IssuanceStep.REVOKED]})
-    return rows
+@form_page(routes, "certificate-revoke-earlier")
+async def show_revoke_earlier_versions_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before the earlier versions of a certificate are revoked."""
+    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    return await render_page("certificates/revoke_earlier.html", viewer, certificate=certificate, failure=error)
 
 
-@form_handler(routes, "certificate-revoke-earlier", "certificate.revoke")
+@show_revoke_earlier_versions_form.on_submit("certificate.revoke")
 async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response:
     """Revoke the earlier versions of the certificate at their CAs."""
-    certificate_id = get_authorized_certificate(viewer, form, Scope.UPDATE).id
+    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    if "typed" in form.fields:  # the form of earlier releases has no such field
+        form.require_typed_confirmation(format_certificate_title(certificate))
     await current_services().removal.revoke_replaced_versions(
-        certificate_id, None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
+        certificate.id, None if viewer.admin else viewer.get_acting_token(certificate.owner)
     )
-    return redirect_to(build_certificate_page_url(certificate_id, said="earlier-revoked"))
+    return redirect_to(build_certificate_page_url(certificate.id, tab="history", said="earlier-revoked"))
 
 
 @form_handler(routes, "certificate-renew", "certificate.renew")
@@ -371,11 +372,11 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
 class RestorableCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A deleted certificate that can be restored.
 
-    `offered` is set if the viewer may restore it. `by` is who deleted it, or empty if that is unknown.
+    `by` is who deleted it, or empty if that is unknown.
     """
 
     certificate: Certificate | None
-    offered: bool
+    may_restore: bool
     by: str
     at: datetime | None
 
@@ -398,7 +399,7 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
         deletion = next(iter((await current_services().audit.search(query, limit=1)).entries), None)
         return RestorableCertificate(
             certificate=record,
-            offered=viewer.has_scope(Scope.DELETE, certificate_id.owner) and covered,
+            may_restore=viewer.has_scope(Scope.DELETE, certificate_id.owner) and covered,
             by=(deletion.purpose or deletion.actor.removeprefix("oidc ")) if deletion else "",
             at=parse_timestamp(deletion.at) if deletion else None,
         )
@@ -444,7 +445,9 @@ async def show_pkcs12_password_form(viewer: Viewer, form: Form, error: BaseExcep
     """Ask for a password for the PKCS#12 file."""
     record = current_services().certificates.get_metadata(_authorize_key_download(viewer, form), viewer.read_access)
     legacy_format = form.is_checked("old")
-    return await render_page("certificate_pkcs12.html", viewer, certificate=record, old=legacy_format, failure=error)
+    return await render_page(
+        "certificates/pkcs12.html", viewer, certificate=record, is_legacy_format=legacy_format, failure=error
+    )
 
 
 @show_pkcs12_password_form.on_submit("key.download")
@@ -460,63 +463,3 @@ def _authorize_key_download(viewer: Viewer, form: Form) -> CertificateId:
     certificate_id = parse_and_audit_certificate_id(viewer, form.sent)
     require_private_key_access(viewer, certificate_id.owner)
     return certificate_id
-
-
-TIMELINE_LENGTH = 1000  # the same for every lifetime, so that renewal windows can be compared
-_TIMELINE_STATE_DESCRIPTIONS = {
-    "early": "the renewal window has not opened yet",
-    "open": "the renewal window is open",
-    "late": "the renewal window has passed",
-    "over": "the certificate has expired",
-    "forced": "a renewal has been requested",
-    "unplanned": "no renewal is planned",
-}
-
-
-class CertificateLifetimeBar:
-    """The bar that visualizes a certificate's lifetime. Positions run from 0 (issued) to TIMELINE_LENGTH (expired).
-
-    `state` is a key of _TIMELINE_STATE_DESCRIPTIONS. It depends on the renewal window, not on a number of days.
-    """
-
-    def __init__(self, title: str, timeline: CertificateTimeline) -> None:
-        def to_bar_position(at: datetime) -> int:
-            return round(TIMELINE_LENGTH * timeline.get_relative_position(at))
-
-        self.now = to_bar_position(timeline.now)
-        self.window = timeline.window and tuple(map(to_bar_position, timeline.window))
-        self.planned = timeline.planned and to_bar_position(timeline.planned)
-        if timeline.now >= timeline.expiry:
-            self.state = "over"
-        elif timeline.window is None:
-            self.state = "unplanned" if timeline.planned is None else "forced"
-        else:
-            start, end = timeline.window
-            if timeline.now >= end:
-                self.state = "late"
-            elif timeline.now >= start:
-                self.state = "open"
-            else:
-                self.state = "early"
-        self.words = _describe_certificate_timeline(title, timeline, self.state)
-
-
-def _describe_certificate_timeline(title: str, timeline: CertificateTimeline, state: str) -> str:
-    window = (
-        ""
-        if timeline.window is None
-        else (
-            f" Its renewal window is from {_format_utc_time(timeline.window[0])} to "
-            f"{_format_utc_time(timeline.window[1])}."
-        )
-    )
-    planned = "" if timeline.planned is None else f" Renewal is planned for {_format_utc_time(timeline.planned)}."
-    elapsed = f"{timeline.get_relative_position(timeline.now):.0%} of its lifetime has passed"
-    return (
-        f"{title} is valid from {_format_utc_time(timeline.issued)} to "
-        f"{_format_utc_time(timeline.expiry)}.{window}{planned} {elapsed}; {_TIMELINE_STATE_DESCRIPTIONS[state]}."
-    )
-
-
-def _format_utc_time(at: datetime) -> str:
-    return f"{at:%-d %b %Y %H:%M} UTC"

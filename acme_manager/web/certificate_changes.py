@@ -1,24 +1,17 @@
-"""The forms that request, update, revoke and delete a certificate.
+"""The forms that request, edit, revoke and delete a certificate.
 
-The request and update forms show preflight results while the user types. The revoke and delete forms ask for the
-certificate's name as confirmation. The first part of this module converts form fields to the API's parameters.
+The request and edit forms show preflight results while the user types.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from datetime import timedelta
-from operator import itemgetter
 from typing import Any
 
 import attrs
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
-from acme_manager.api.bodies import decode_json_body
-from acme_manager.api.problems import build_problem_response
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import revoke_tokens_with_audit
 from acme_manager.api.viewer import Viewer
@@ -26,347 +19,94 @@ from acme_manager.api.views.certificates import (
     audit_and_require_scope,
     check_owner_of_new_certificate,
     find_visible_certificate,
-    get_effective_challenge,
-    get_last_requested_settings,
 )
 from acme_manager.domain.certificate import (
-    ADDITIONAL_FIELDS,
-    REQUEST_FIELDS,
     Certificate,
     CertificateId,
     CertificateParams,
     certificate_to_json,
 )
 from acme_manager.domain.condition import ConditionRemedy
-from acme_manager.domain.confusables import suggest_typo_correction
-from acme_manager.domain.disclosure import derive_key_identifier
-from acme_manager.domain.go_json import encode_go_json
-from acme_manager.domain.http_challenge import to_display_challenge_name
-from acme_manager.domain.names import clean_pasted_names, domain_to_unicode, parse_identifier
-from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.request import PreflightResult, parse_revocation_reason
-from acme_manager.domain.sanitize import normalize_pasted_csr
-from acme_manager.domain.session import describe_invalid_owner_name
-from acme_manager.domain.titles import build_certificate_page_url, build_page_url, format_certificate_title
+from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
     AcmeManagerError,
     ApprovalPending,
-    CertificateExists,
     InvalidRequest,
-    IssuerRateLimited,
-    NameNotAllowed,
-    RateLimited,
 )
 from acme_manager.services.access.host_access import HostToken, can_request_certificates
-from acme_manager.services.catalogue.views import CatalogueQuery
+from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.certificates.choices import RequestFormChoices
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
+from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.web.approvals import parse_approval_purpose, queue_for_approval
+from acme_manager.web.certificate_defaults import (
+    IssuersByPurpose,
+    apply_purpose,
+    group_issuers_by_purpose,
+    needs_dns_challenge,
+    preselect_dns_challenge,
+    preselect_latest_issuer,
+    preselect_purpose,
+)
+from acme_manager.web.certificate_form import (
+    CHALLENGE_FIELD_ALIASES,
+    FIELD_LABELS,
+    build_certificate_baseline_form,
+    build_form_fields_context,
+    certificate_to_form,
+    find_certificates_covering_form_names,
+    get_authorized_certificate,
+    parse_certificate_form,
+    parse_certificate_id,
+    parse_form_domains,
+    render_certificate_form,
+    run_form_preflight,
+)
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.web.page import (
-    format_error_for_template,
     redirect_to,
     render_page,
-    render_page_or_json,
-    simplify_validation_message,
 )
-
-FIELD_LABELS: Mapping[str, str] = {
-    "owner": "Owner",
-    "domain": "Domain",
-    "san": "Additional domains (SANs)",
-    "issuer": "Issuer",
-    "csr": "CSR",
-    "key_type": "Key type",
-    "reuse_key": "Keep the key at renewals",
-    "profile": "Profile",
-    "days": "Lifetime",
-    "renewal_days": "Renewal",
-    "challenge": "Challenge",
-    "dns_other": "Other DNS provider",
-    "name": "Name",
-    "labels": "Labels",
-    "bundle": "Bundle",
-    "reason": "Reason",
-    "purpose": "Purpose",
-    "confirm": "Confirmation",
-    "serial": "Serial number",
-    "whose_key": "Key",
-    **{field.name: field.label for field in ADDITIONAL_FIELDS},
-}
-"""The labels of fields, in the order of the page."""
-
-CHALLENGE_FIELD_ALIASES: Mapping[str, str] = {"dns_challenge": "challenge", "http_challenge": "challenge"}
-_EMPTY_CERTIFICATE = Certificate()
-_INTEGER = re.compile(r"-?\d{1,9}", re.ASCII)
-_CHECKS_HIDDEN_IF_OK = {"certificate", "allowed"}  # the page already shows their success, or it is obvious
-
-
-def parse_certificate_form(form: Form, current: Certificate | None = None) -> CertificateParams:
-    """Convert a form to the API's parameters; `current` is the certificate to update. Raises InvalidRequest."""
-    dns, http = _parse_challenge_fields(form)
-    domain, *alternative_names = parse_form_domains(form)
-    return decode_json_body(
-        encode_go_json(
-            {
-                **{name: _read_typed_form_field(form, name) for name in REQUEST_FIELDS},
-                "domain": domain,
-                "san": ",".join(alternative_names),
-                "labels": ",".join(part.strip() for part in re.split(r"[\n,]", form["labels"]) if part.strip()),
-                "dns_challenge": dns,
-                "http_challenge": http,
-                **_parse_key_fields(form, current),
-                "revoke": form.is_checked("revoke"),
-                "reason": form["reason"] if form.is_checked("revoke") else "",
-            }
-        ),
-        CertificateParams,
-    )
-
-
-def _read_typed_form_field(form: Form, name: str) -> str | int:
-    """Return a field with the type that the API expects. An invalid number stays a string, which the API rejects."""
-    match getattr(_EMPTY_CERTIFICATE, name):
-        case bool():
-            return form.is_checked(name)
-        case int():
-            if _INTEGER.fullmatch(form[name]):
-                return int(form[name])
-            return form[name] or 0
-        case _:
-            return form[name]
-
-
-def parse_form_domains(form: Form) -> list[str]:
-    """Return all domains, starting with the main domain, which may be empty. Its field may contain several."""
-    return [*clean_pasted_names(form["domain"]).split(","), *filter(None, clean_pasted_names(form["san"]).split(","))]
-
-
-def certificate_to_form(certificate: Certificate) -> Form:
-    """Return a form that is filled in with a certificate's current values."""
-    kind, name = (
-        ("dns", certificate.dns_challenge) if certificate.dns_challenge else ("http", certificate.http_challenge)
-    )
-    parameters = {name: getattr(certificate, name) for name in REQUEST_FIELDS if name not in CHALLENGE_FIELD_ALIASES}
-    texts = {name: "on" if value is True else str(value or "") for name, value in parameters.items()}
-    values = {
-        "owner": certificate.owner,
-        **texts,
-        "domain": domain_to_unicode(certificate.domain),
-        "san": "\n".join(domain_to_unicode(name) for name in certificate.san.split(",")),
-        "key": "kept" if certificate.csr else "server",
-        "key_type": certificate.key_type.upper(),
-        "challenge": f"{kind}:{name}" if name else "",
-    }
-    return Form({name: (value,) for name, value in values.items()})
-
-
-def build_certificate_baseline_form(certificate: Certificate, **extra_fields: str) -> Form:
-    """Return the values that detect concurrent edits (see forms.py). A renewal changes none but `extra_fields`."""
-    extra_fields |= {
-        "whose_key": f"from the CSR with the key hash {derive_key_identifier(certificate)[:16]}"
-        if certificate.csr
-        else "created by the server"
-    }
-    return Form({**certificate_to_form(certificate).fields, **{name: (value,) for name, value in extra_fields.items()}})
-
-
-def build_form_from_last_attempt(certificate_id: CertificateId) -> Form:
-    """Return the request form, filled in with the known parameters of the last attempt."""
-    request = get_last_requested_settings(certificate_id)
-    key_fields = {"key": ("csr",), "csr": (request.csr,)} if request.csr else {"key": ("",)}
-    return Form({**certificate_to_form(request).fields, **key_fields})
-
-
-def build_retry_request_url(certificate_id: CertificateId) -> str:
-    """Return the URL of the request form, filled in from the last attempt."""
-    return build_page_url("certificate-request", **build_form_from_last_attempt(certificate_id).fields)
-
-
-def parse_certificate_id(fields: Mapping[str, str]) -> CertificateId:
-    """Return the ID of the certificate in a form or a query string."""
-    return CertificateId(*(fields.get(part, "") for part in ("owner", "issuer", "domain", "name")))
-
-
-def get_authorized_certificate(viewer: Viewer, form: Form, scope: Scope) -> Certificate:
-    """Return the form's certificate if the viewer has the scope for it. Raises CertificateNotFound, MissingScope."""
-    certificate_id = parse_certificate_id(form.sent)
-    audit_and_require_scope(viewer, certificate_id, scope)
-    return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
-
-
-def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases: Mapping[str, str]) -> dict[str, Any]:
-    """Return an error as the form shows it: messages by field, in the order of the page, and the remedy.
-
-    `field_aliases` maps parameters that have no field of their own to a field. In the result, `exists` is the
-    conflicting certificate, and `again_at` is the time to retry.
-    """
-    formatted = format_error_for_template(error)
-    fields = {field_aliases.get(parameter, parameter): message for parameter, message in formatted["fields"].items()}
-    if isinstance(error, NameNotAllowed):
-        fields = {"issuer" if error.name in current_services().settings.issuers else "domain": str(error)}
-    order = list(FIELD_LABELS)
-    field_messages = {name: fields[name] for name in sorted(fields.keys() & FIELD_LABELS, key=order.index)}
-    other_messages = [message for name, message in fields.items() if name not in field_messages]
-    wait_seconds = error.retry_after if isinstance(error, RateLimited | IssuerRateLimited) else None
-    return formatted | {
-        "fields": field_messages,
-        "others": [*formatted["others"], *other_messages],
-        "exists": find_visible_certificate(viewer, CertificateId.from_key(error.key))
-        if isinstance(error, CertificateExists)
-        else None,
-        "again_at": current_services().clock.now() + timedelta(seconds=wait_seconds) if wait_seconds else None,
-    }
-
-
-def _check_new_owner_name(owner: str, existing_owners: Collection[str]) -> PreflightResult:
-    if not owner:
-        return PreflightResult(check="owner", ok=False, detail="enter the user or team that owns the certificate")
-    validation_error = describe_invalid_owner_name(owner)
-    if validation_error:
-        return PreflightResult(check="owner", ok=False, detail=f"'{owner}' {validation_error}")
-    suggestion = suggest_typo_correction(owner, existing_owners)
-    advice = f"did you mean '{suggestion}'?" if suggestion else "check the spelling"
-    return PreflightResult(check="owner", ok=None, detail=f"'{owner}' is a new owner: {advice}")
-
-
-async def run_form_preflight(
-    viewer: Viewer, form: Form, owner: str, current: Certificate | None = None
-) -> list[PreflightResult]:
-    """Run the preflight check on the form so far, once it has a domain and an issuer. Returns problems first."""
-    if not (form["domain"] and form["issuer"]):
-        return [
-            PreflightResult(check="request", ok=False, detail=field_error.message)
-            for field_error in form.validation_errors
-        ]
-    try:
-        form.reject_private_keys()
-        params = parse_certificate_form(form, current)
-    except InvalidRequest as error:
-        return [
-            PreflightResult(check="request", ok=False, detail=field_error.message)
-            for field_error in error.validation_errors
-        ]
-    results = await current_services().preflight.check_request(viewer.get_acting_token(owner), params)
-    if viewer.admin:
-        existing_owners = current_services().owners.list_owners()
-        if owner not in existing_owners:
-            results.append(_check_new_owner_name(owner, existing_owners))
-    results = [replace(result, detail=simplify_validation_message(result.detail)) for result in results]
-    visible_results = [
-        result for result in results if result.check not in _CHECKS_HIDDEN_IF_OK or result.ok is not True
-    ]
-    return sorted(visible_results, key=lambda result: (result.ok is not False, result.ok is not None))
-
-
-async def find_certificates_covering_form_names(viewer: Viewer, form: Form) -> list[tuple[Certificate, float]]:
-    """Return the valid certificates that cover the form's names, with their remaining seconds, longest first."""
-    names = []
-    for text in parse_form_domains(form):
-        with suppress(InvalidRequest):  # the preflight check reports it
-            names.append(parse_identifier(text))
-    now = current_services().clock.now()
-    certificates = await current_services().certificates.find_covering_names(names, viewer.read_access)
-    still_valid = []
-    for certificate in certificates:
-        validity = get_validity_period(certificate)
-        if validity and validity.end > now:
-            still_valid.append((certificate, (validity.end - now).total_seconds()))
-    return sorted(still_valid, key=itemgetter(1), reverse=True)
-
-
-def _parse_challenge_fields(form: Form) -> tuple[str, str]:
-    """Return `dns_challenge` and `http_challenge`."""
-    if form["dns_other"]:
-        return form["dns_other"], ""
-    kind, _, name = form["challenge"].partition(":")
-    return (name, "") if kind == "dns" else ("", name)
-
-
-def _parse_key_fields(form: Form, current: Certificate | None) -> Mapping[str, str]:
-    """Return the key parameters. A CSR is base64-encoded PEM; an existing CSR is passed on unchanged."""
-    match form["key"]:
-        case "kept" if current is not None:
-            return {"csr": current.csr, "key_type": current.key_type}
-        case "csr":
-            if not form["csr"]:
-                raise InvalidRequest("paste the CSR, or load it from a file", "csr")
-            return {"csr": "".join(normalize_pasted_csr(form["csr"]).split()), "key_type": ""}
-        case _:
-            return {"key_type": form["key_type"]}
-
-
-async def render_certificate_form(
-    template: str,
-    viewer: Viewer,
-    data: Any,
-    error: BaseException | None,
-    *,
-    field_aliases: Mapping[str, str] = CHALLENGE_FIELD_ALIASES,
-    **context: Any,
-) -> Response:
-    """Render a form, or return `data` as JSON. After an error, the form shows messages next to the fields."""
-    if error is None:
-        return await render_page_or_json(template, viewer, data, **context)
-    problem = build_problem_response(error, current_request())
-    response = await render_page(
-        template, viewer, problem.status_code, error=build_form_error_context(viewer, error, field_aliases), **context
-    )
-    if "Retry-After" in problem.headers:
-        response.headers["Retry-After"] = problem.headers["Retry-After"]
-    return response
-
-
-def build_form_fields_context(form: Form, choices: RequestFormChoices, **extra_context: Any) -> dict[str, Any]:
-    """Return the context for the fields in certificate_form.html."""
-    selected = form["challenge"]
-    groups = {
-        "DNS credentials": [(f"dns:{name}", name) for name in choices.credentials],
-        "DNS providers": [(f"dns:{name}", name) for name in choices.providers],
-        "HTTP and TLS": [(f"http:{name}", to_display_challenge_name(name)) for name in choices.http],
-    }
-    offered_values = {value for options in groups.values() for value, _ in options}
-    if selected and selected not in offered_values:
-        groups["Current"] = [(selected, selected.partition(":")[2])]
-    return {"typed": form, "choices": choices, "challenges": groups, "labels": FIELD_LABELS} | extra_context
-
 
 routes = Blueprint("ui_certificate_changes", __name__, url_prefix="/ui")
 
-_REQUEST_TEMPLATE = "certificate_new.html"
+_REQUEST_TEMPLATE = "certificates/request.html"
+_UPDATE_TEMPLATE = "certificates/edit.html"
 _REQUEST_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "san": "domain"}  # one field for all names
-
-_UPDATE_TEMPLATE = "certificate_update.html"
+_CLIENT_FIELD_ALIASES = {**_REQUEST_FIELD_ALIASES, "issuer": "client_issuer"}
+_MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
 
 
 @form_page(routes, "certificate-request", restorable=True)
 async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form, or return the available choices as JSON."""
     choices = await _get_request_form_choices(viewer, form)
-    needs_default_issuer = error is None and not form["issuer"] and len(choices.issuers) > 1
+    issuers = await group_issuers_by_purpose(choices)
+    form = preselect_purpose(form, issuers)
+    needs_default_issuer = error is None and not form["issuer"] and len(issuers[CertificatePurpose.SERVER]) > 1
     owner = _authorize_requested_owner(viewer, form) if needs_default_issuer else ""
-    if owner:  # preselect the issuer of the owner's latest certificate
-        query = CatalogueQuery(traits={"owner": owner}, sort="issued", descending=True, limit=1)
-        for latest in (await current_services().catalogue.query_page(viewer.read_access, query)).rows:
-            form = attrs.evolve(form, fields={**form.fields, "issuer": (latest.certificate.issuer,)})
+    if owner:
+        form = await preselect_latest_issuer(viewer, form, owner, issuers)
     return await render_certificate_form(
         _REQUEST_TEMPLATE,
         viewer,
         choices,
         error,
-        field_aliases=_REQUEST_FIELD_ALIASES,
-        **_build_request_form_context(form, choices),
+        field_aliases=_CLIENT_FIELD_ALIASES if form["usage"] == CertificatePurpose.CLIENT else _REQUEST_FIELD_ALIASES,
+        **_build_request_form_context(form, choices, issuers),
     )
 
 
 @show_certificate_request_form.on_submit("certificate.request")
 async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
+    form = apply_purpose(form)
     owner = _authorize_requested_owner(viewer, form)
     check_owner_of_new_certificate(owner)
-    if _needs_dns_challenge(form):
-        form = _preselect_sole_dns_challenge(form, await _get_request_form_choices(viewer, form))
+    if needs_dns_challenge(form):
+        form = await preselect_dns_challenge(viewer, form, await _get_request_form_choices(viewer, form))
     caller = viewer.get_acting_token(owner)
     params = parse_certificate_form(form)
     purpose = parse_approval_purpose(form)
@@ -374,10 +114,9 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
         certificate_id = await current_services().certificates.begin_request(caller, params)
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
-    await current_services().queued_requests.dismiss(
-        certificate_id
-    )  # this request replaces one that was queued earlier
-    return redirect_to(build_certificate_page_url(certificate_id, said="requested"))
+    await current_services().queued_requests.dismiss(certificate_id)  # this request replaces an earlier one
+    usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
+    return redirect_to(build_certificate_page_url(certificate_id, usage=usage, said="requested"))
 
 
 @form_handler(routes, "certificate-dismiss", "certificate.dismiss")
@@ -393,36 +132,21 @@ async def submit_dismiss_failed_request(viewer: Viewer, form: Form) -> Response:
 async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response:
     """Show the form again with the preflight results. While the user types, the page's script uses only those."""
     choices = await _get_request_form_choices(viewer, form)
-    owner = _authorize_requested_owner(viewer, form)
-    if _needs_dns_challenge(form):
-        form = _preselect_sole_dns_challenge(form, choices)
-    findings = await run_form_preflight(viewer, form, owner)
-    duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, form))
-    overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, form)
-    return await render_page(
-        _REQUEST_TEMPLATE,
-        viewer,
-        **_build_request_form_context(form, choices, findings=findings, existing=duplicate, others=overlapping),
-    )
-
-
-def _needs_dns_challenge(form: Form) -> bool:
-    """Return True if the form has a wildcard and no challenge, and the issuer's default can't validate wildcards."""
-    if any(_parse_challenge_fields(form)) or not any(name.startswith("*.") for name in parse_form_domains(form)):
-        return False
-    issuers = current_services().issuers
-    if form["issuer"] not in issuers.names() or issuers.is_private_ca(form["issuer"]):
-        return False
-    dns_challenge, _ = get_effective_challenge(Certificate(issuer=form["issuer"]), issuers)
-    return not dns_challenge
-
-
-def _preselect_sole_dns_challenge(form: Form, choices: RequestFormChoices) -> Form:
-    """Select the DNS challenge if the user has exactly one to choose from."""
-    candidates = [*choices.credentials, *choices.providers]
-    if len(candidates) != 1:
-        return form
-    return attrs.evolve(form, fields={**form.fields, "challenge": (f"dns:{candidates[0]}",)})
+    issuers = await group_issuers_by_purpose(choices)
+    requested = apply_purpose(form)
+    owner = _authorize_requested_owner(viewer, requested)
+    if needs_dns_challenge(requested):
+        requested = await preselect_dns_challenge(viewer, requested, choices)
+    results = await run_form_preflight(viewer, requested, owner)
+    if requested["challenge"] and not form["challenge"]:
+        provider = requested["challenge"].removeprefix("dns:")
+        detail = f"a wildcard needs DNS-01, so the DNS provider '{provider}' is used"
+        results.append(PreflightResult(check="challenge", ok=None, detail=detail))
+    duplicate = find_visible_certificate(viewer, _build_requested_certificate_id(owner, requested))
+    overlapping = [] if duplicate else await find_certificates_covering_form_names(viewer, requested)
+    context = _build_request_form_context(preselect_purpose(form, issuers), choices, issuers)
+    context |= {"preflight_results": results, "duplicate": duplicate, "overlapping": overlapping}
+    return await render_page(_REQUEST_TEMPLATE, viewer, **context)
 
 
 async def _get_request_form_choices(viewer: Viewer, form: Form) -> RequestFormChoices:
@@ -441,14 +165,18 @@ def _build_requested_certificate_id(owner: str, form: Form) -> CertificateId:
     return parse_certificate_id({**form, "owner": owner, "domain": parse_form_domains(form)[0]})
 
 
-def _build_request_form_context(form: Form, choices: RequestFormChoices, **overrides: Any) -> dict[str, Any]:
-    defaults: dict[str, Any] = {
-        "findings": [],
-        "existing": None,
-        "others": [],
-        "labels": {**FIELD_LABELS, "domain": "Domains"},
-    }
-    return build_form_fields_context(form, choices, **{**defaults, **overrides})
+def _build_request_form_context(form: Form, choices: RequestFormChoices, issuers: IssuersByPurpose) -> dict[str, Any]:
+    names_label = "Client name" if form["usage"] == CertificatePurpose.CLIENT else "Domains"
+    return build_form_fields_context(
+        form,
+        choices,
+        server_issuers=issuers[CertificatePurpose.SERVER],
+        client_issuers=issuers[CertificatePurpose.CLIENT],
+        preflight_results=[],
+        duplicate=None,
+        overlapping=[],
+        labels={**FIELD_LABELS, "domain": names_label},
+    )
 
 
 @form_page(routes, "certificate-revoke")
@@ -460,7 +188,7 @@ async def show_revoke_certificate_form(viewer: Viewer, form: Form, error: BaseEx
 @form_page(routes, "certificate-delete")
 async def show_delete_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show what deleting would do, and how to undo it."""
-    return await _render_certificate_removal_form(viewer, form, error, revoking=False)
+    return await _render_certificate_removal_form(viewer, form, error, revoking=form.is_checked("revoke"))
 
 
 @show_revoke_certificate_form.on_submit("certificate.revoke")
@@ -482,7 +210,9 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
     reason = parse_revocation_reason(form["reason"]) if revoking else None
     if revoking and reason is None:
         raise InvalidRequest("choose a reason for the revocation", "reason")
-    if form["confirm"] not in {format_certificate_title(certificate), (certificate.name or certificate.domain).strip()}:
+    needs_confirmation = revoking or "confirm" in form.fields  # a deletion can be undone
+    accepted_names = {format_certificate_title(certificate), (certificate.name or certificate.domain).strip()}
+    if needs_confirmation and form["confirm"] not in accepted_names:
         raise InvalidRequest(f"type '{format_certificate_title(certificate)}' to confirm", "confirm")
     await _revoke_host_tokens(viewer, form, certificate)
     await current_services().removal.delete(
@@ -504,33 +234,37 @@ async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certifica
     viewer.require_token_manager(certificate.owner)
     tokens = {
         host_token.token.id: host_token.token
-        for host_tokens in _group_tokens_by_host(certificate).values()
+        for host_tokens in _group_tokens_by_host(await _query_affected_hosts(certificate, limit=None)).values()
         for host_token in host_tokens
     }
     await revoke_tokens_with_audit([token for token_id, token in tokens.items() if token_id in selected])
 
 
-def _group_tokens_by_host(certificate: Certificate) -> dict[str, list[HostToken]]:
-    reports = current_services().reports.hosts_with_certificate(certificate.id)
-    return {host.report.host: current_services().host_access.list_valid_tokens(host) for host, _ in reports}
+async def _query_affected_hosts(certificate: Certificate, *, limit: int | None) -> DeploymentPage:
+    return await current_services().hosts.query_deployments(certificate.id, limit=limit)
+
+
+def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
+    return {host.report.host: current_services().host_access.list_valid_tokens(host) for host, _ in page.deployments}
 
 
 async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
     certificate = get_authorized_certificate(viewer, form, Scope.DELETE)
-    tokens = _group_tokens_by_host(certificate)
+    deployments = await _query_affected_hosts(certificate, limit=_MAX_LISTED_HOSTS)
+    tokens = _group_tokens_by_host(deployments)
     return await render_certificate_form(
-        "certificate_removal.html",
+        "certificates/remove.html",
         viewer,
         certificate_to_json(certificate),
         error,
-        typed=rebase_form(form, _build_removal_baseline_form(certificate), error),
-        present=certificate,
-        revoking=revoking,
-        hosts=current_services().hosts.list_deployments(certificate.id),
+        form=rebase_form(form, _build_removal_baseline_form(certificate), error),
+        certificate=certificate,
+        is_revoking=revoking,
+        deployments=deployments,
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
-        can_request={host for host, host_tokens in tokens.items() if can_request_certificates(host_tokens)},
+        requesting_hosts={host for host, host_tokens in tokens.items() if can_request_certificates(host_tokens)},
         labels=FIELD_LABELS,
     )
 
@@ -556,7 +290,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
     certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
     check_no_concurrent_edit(form, build_certificate_baseline_form(certificate))
-    params = _parse_update_form(form, certificate)
+    params = _parse_update_form(await _preselect_challenge_for_update(viewer, form, certificate), certificate)
     caller = viewer.get_acting_token(certificate.owner)
     await preparse_large_san_and_csr(params)
     reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
@@ -575,17 +309,29 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
     """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
     certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
     caller = viewer.get_acting_token(certificate.owner)
-    params = _parse_update_form(form, certificate)
+    requested = await _preselect_challenge_for_update(viewer, form, certificate)
+    params = _parse_update_form(requested, certificate)
     reissue_fields = None
     await preparse_large_san_and_csr(params)
     with suppress(AcmeManagerError):  # the preflight check reports it
         reissue_fields = current_services().certificates.find_changes_requiring_reissue(caller, params)
-    findings = [] if reissue_fields == [] else await run_form_preflight(viewer, form, certificate.owner, certificate)
+    results = (
+        [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
+    )
     return await render_page(
         _UPDATE_TEMPLATE,
         viewer,
-        **await _build_update_form_context(viewer, form, certificate, reissue_fields, findings),
+        **await _build_update_form_context(viewer, form, certificate, reissue_fields, results),
     )
+
+
+async def _preselect_challenge_for_update(viewer: Viewer, form: Form, current: Certificate) -> Form:
+    """Select a DNS challenge if the edit adds a wildcard that the issuer's default challenge can't validate."""
+    if not needs_dns_challenge(form) or any(identifier.wildcard for identifier in current.identifiers):
+        return form
+    caller = viewer.get_acting_token(current.owner)
+    choices = await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
+    return await preselect_dns_challenge(viewer, form, choices)
 
 
 def _parse_update_form(form: Form, current: Certificate) -> CertificateParams:
@@ -601,7 +347,7 @@ async def _build_update_form_context(
     form: Form,
     current: Certificate,
     reissue_fields: Sequence[str] | None = None,
-    findings: Sequence[PreflightResult] = (),
+    preflight_results: Sequence[PreflightResult] = (),
 ) -> dict[str, Any]:
     caller = viewer.get_acting_token(current.owner)
     choices = await current_services().request_choices.list_choices(
@@ -616,11 +362,11 @@ async def _build_update_form_context(
     return build_form_fields_context(
         form,
         choices,
-        present=current,
-        anew=reissue_labels,
-        findings=findings,
-        disclosed=bool(current.revoked_at) or current_services().certificates.is_key_disclosed(current),
-        challenge_failed=condition.remedy is ConditionRemedy.DNS,
+        certificate=current,
+        reissue_reasons=reissue_labels,
+        preflight_results=preflight_results,
+        is_key_exposed=bool(current.revoked_at) or current_services().certificates.is_key_disclosed(current),
+        has_challenge_failed=condition.remedy is ConditionRemedy.DNS,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -15,16 +15,25 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_encoded_json_list
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import list_visible_queued_requests
-from acme_manager.api.views.certificate_table import COLUMNS, CertificateTableColumn, make_certificates_csv
+from acme_manager.api.views.certificate_table import (
+    COLUMNS,
+    DEPLOYMENT_COLUMN,
+    CertificateTableColumn,
+    make_certificates_csv,
+)
 from acme_manager.api.views.certificates import get_effective_challenge
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificate_status import DEPLOYMENT_BADGES
 from acme_manager.domain.condition import CONDITION_CODES
 from acme_manager.domain.go_json import JsonFragments, append_json_members
+from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.labels import parse_label_filter
+from acme_manager.domain.titles import reveal_hidden_whitespace
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.row import FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
-from acme_manager.services.catalogue.views import CatalogueQuery
+from acme_manager.services.catalogue.views import CatalogueQuery, FilterFacets
 from acme_manager.web.bulk_operations import quote_owner_name
 from acme_manager.web.filters import count_conditions_by_label
 from acme_manager.web.login import set_cookie
@@ -49,12 +58,29 @@ LINK_ONLY_FILTERS: Mapping[str, str] = {
     "expires": "Expires between",
     "expired": "Expired, or expired on a host",
 }
-"""The labels of the filters that the form does not offer. The Insights page links to them."""
+"""The labels of the filters that are shown only if they are set. The Overview and the Inventory link to them."""
 
-_FILTERS = ("q", "condition", "issuer", "owner", "key_type", "challenge", "label", "expiring", *LINK_ONLY_FILTERS)
+_FILTERS = (
+    "q",
+    "condition",
+    "deployment",
+    "issuer",
+    "owner",
+    "key_type",
+    "challenge",
+    "label",
+    "expiring",
+    *LINK_ONLY_FILTERS,
+)
 _SELECTOR_FIELDS = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
 _REPORTED_FILTER_VALUES = {"yes": True, "no": False, "": None}
 _MAX_NUMBER_DIGITS = 9
+_EXPIRY_FILTER_DAYS = (7, 14, 30, 60, 90)
+_DEFAULT_COLUMNS = ("domain", "condition", "deployment", "expires", "issuer", "key_type", "owner", "labels")
+_ALL_COLUMNS = {**COLUMNS, DEPLOYMENT_COLUMN.key: DEPLOYMENT_COLUMN}
+_COLUMN_ORDER = tuple(dict.fromkeys((*_DEFAULT_COLUMNS, *_ALL_COLUMNS)))
+
+FilterOptions = Sequence[tuple[str, str]]
 
 
 @routes.get("/certificates")
@@ -77,34 +103,55 @@ async def show_certificates_page() -> Response:
     requested_columns = ",".join(columns) if requested_columns else ""  # for links
     link_parameters = filters | {"columns": requested_columns}
     response = await render_page(
-        "certificates.html",
+        "certificates/list.html",
         viewer,
-        found=result,
+        results=result,
         queued=[request for request in list_visible_queued_requests(viewer) if not request.error],
         query=query,
-        wrong=query_error,
+        query_error=query_error,
         filters=filters,
-        kept=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},
+        select_filters=_build_select_filters(viewer, result.facets, filters),
+        link_only_filters=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
+        weakness_descriptions={code: weakness.description for code, weakness in WEAKNESSES.items()},
+        condition_tabs=count_conditions_by_label(result.counts),
+        link_parameters=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},
         sort=f"-{query.sort}" if query.descending else query.sort,
-        columns=[COLUMNS[key] for key in columns],
-        offered=list_available_columns(viewer.sees_all),
-        conditions=count_conditions_by_label(result.counts),
-        limits=PAGE_SIZES,
-        selection=query_to_bulk_selector(query),
-        rare=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
-        weak={code: weakness.description for code, weakness in WEAKNESSES.items()},
+        columns=[_ALL_COLUMNS[key] for key in columns],
+        column_options=[(column.key, column.label) for column in list_available_columns(viewer.sees_all)[1:]],
+        page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
+        bulk_selector=query_to_bulk_selector(query),
         count_hosts=current_services().reports.count_hosts_with_certificate,
         lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
-        alike=lambda certificate: current_services().certificates.find_confusable_names(
+        find_lookalike_names=lambda certificate: current_services().certificates.find_confusable_names(
             certificate, viewer.read_access
         ),
         may_create=viewer.has_scope(Scope.CREATE),
     )
-    if (
-        requested_columns and "remember" in request.args
-    ):  # only for the user who chose the columns, not via a shared link
+    if requested_columns and "remember" in request.args:  # chosen by this user, not taken from a shared link
         set_cookie(response, _COLUMNS_COOKIE, requested_columns, _COOKIE_LIFETIME_SECONDS)
     return response
+
+
+def _build_select_filters(
+    viewer: Viewer, facets: FilterFacets, active_filters: Mapping[str, Any]
+) -> list[tuple[str, str, FilterOptions]]:
+    """Return the name, label and options of each filter that has known values."""
+
+    def list_options(counts: Mapping[str, int], format_value: Callable[[str], str] = str) -> FilterOptions:
+        return [(value, format_value(value)) for value in counts if value]
+
+    filters: list[tuple[str, str, FilterOptions]] = [
+        ("deployment", "Deployment", [(state, label) for state, (_, label) in DEPLOYMENT_BADGES.items()]),
+        ("expiring", "Expires", [(str(days), f"Within {days} days") for days in _EXPIRY_FILTER_DAYS]),
+        ("issuer", "Issuer", list_options(facets.issuers)),
+        ("key_type", "Key type", list_options(facets.key_types, format_key_type)),
+    ]
+    if viewer.sees_all:
+        filters.append(("owner", "Owner", list_options(facets.owners, reveal_hidden_whitespace)))
+    challenges = list_options(facets.challenges, lambda challenge: CHALLENGE_LABELS.get(challenge, challenge))
+    if len(challenges) > 1 or "challenge" in active_filters:
+        filters.append(("challenge", "Challenge", challenges))
+    return filters
 
 
 async def _list_certificates_as_json(viewer: Viewer) -> Response:
@@ -226,14 +273,12 @@ def _parse_int_parameter(args: MultiDict[str, str], name: str, default: int | No
 
 
 def list_available_columns(sees_all_owners: bool) -> Sequence[CertificateTableColumn]:
-    """Return the columns that a viewer can choose from."""
-    return [column for column in COLUMNS.values() if sees_all_owners or column.everybody]
+    """Return the columns that a viewer can see, in table order. The first is the name."""
+    return [_ALL_COLUMNS[key] for key in _COLUMN_ORDER if sees_all_owners or key != "owner"]
 
 
 def parse_selected_columns(column_list: str, sees_all_owners: bool) -> Sequence[str]:
-    """Return the valid columns in a comma-separated list, in table order, or else the default columns."""
-    requested = set(column_list.split(","))
-    available = list_available_columns(sees_all_owners)
-    return [column.key for column in available if column.key in requested] or [
-        column.key for column in available if column.chosen
-    ]
+    """Return the name and the valid columns in a comma-separated list, or else the default columns."""
+    available = [column.key for column in list_available_columns(sees_all_owners)]
+    requested = set(column_list.split(",")).intersection(available) or set(_DEFAULT_COLUMNS)
+    return [key for key in available if key in requested or key == "domain"]

@@ -36,6 +36,7 @@ from acme_manager.web.viewer import get_current_viewer
 routes = Blueprint("ui_findings", __name__, url_prefix="/ui")
 
 _ISSUER_PLACEHOLDER = "ISSUER"
+_WEAKNESS_FILTERS = ("short_rsa", "long_life")  # the other weaknesses can't be read from a certificate
 
 
 @routes.get("/findings")
@@ -50,16 +51,16 @@ async def show_discovery_page() -> Response:
     if wants_json():
         return stream_json_list(map(with_current_state, selected))
     return await render_page(
-        "findings.html",
+        "discovery/list.html",
         viewer,
         **paginate(selected, with_current_state),
         counts=counts,
-        verdicts=VERDICT_BADGES,
-        state_of=get_discovery_badge,
-        weaknesses_of=list_weakness_codes,
-        weakness=WEAKNESSES.get(args.get("weakness", "")),
-        take_over=partial(build_takeover_request_url, viewer),
-        may_add=viewer.has_scope(Scope.REPORT) and viewer.session,
+        verdict_badges=VERDICT_BADGES,
+        get_badge=get_discovery_badge,
+        list_weakness_codes=list_weakness_codes,
+        weakness_options=[(code, WEAKNESSES[code].description) for code in _WEAKNESS_FILTERS],
+        build_takeover_link=partial(build_takeover_request_url, viewer),
+        may_import=viewer.has_scope(Scope.REPORT) and viewer.session,
     )
 
 
@@ -100,19 +101,20 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
     key_type = encryption_to_key_type(discovered.about.encryption)
     replacement = Certificate(domain=domain, issuer=issuer, san=",".join(alternative_names), key_type=key_type)
     return await render_page(
-        "finding.html",
+        "discovery/detail.html",
         viewer,
         failure=error,
-        one=discovered,
-        verdict=get_discovery_badge(discovered),
-        ours=CertificateId.from_key(discovered.ours) if discovered.ours else None,
-        take_over=build_takeover_request_url(viewer, discovered),
-        entry=format_config_entry_as_yaml(build_agent_config_entry(replacement))
+        entry=discovered,
+        weakness_codes=list_weakness_codes(discovered),
+        badge=get_discovery_badge(discovered),
+        managed_id=CertificateId.from_key(discovered.ours) if discovered.ours else None,
+        takeover_link=build_takeover_request_url(viewer, discovered),
+        agent_config_entry=format_config_entry_as_yaml(build_agent_config_entry(replacement))
         if any(location.file for location in discovered.seen)
         else "",
-        typed=form,
-        until=form["until"] or f"{current_services().clock.now() + DEFAULT_IGNORE_PERIOD:%Y-%m-%d}",
-        may_leave=viewer.has_scope(Scope.UPDATE)
+        form=form,
+        ignore_until=form["until"] or f"{current_services().clock.now() + DEFAULT_IGNORE_PERIOD:%Y-%m-%d}",
+        may_ignore=viewer.has_scope(Scope.UPDATE)
         and viewer.session
         and not (discovered.ours or discovered.partly or discovered.protected_by),
     )
@@ -129,7 +131,7 @@ async def submit_ignore_discovered_certificate(viewer: Viewer, form: Form) -> Re
 async def show_discovery_import_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form that imports certificate files."""
     viewer.require_login()
-    return await render_page("findings_add.html", viewer, failure=error, typed=form)
+    return await render_page("discovery/import.html", viewer, failure=error, form=form)
 
 
 @show_discovery_import_form.on_submit("finding.add")

@@ -48,28 +48,12 @@ OPERATION_STATE_BADGES: Mapping[BulkOperationState, tuple[Severity, str]] = {
     BulkOperationState.DONE: (Severity.GOOD, "Done"),
 }
 OPERATION_KIND_TEXTS: Mapping[BulkOperationKind, tuple[str, str]] = {
-    BulkOperationKind.REPLACE: (
-        "Replace",
-        "Issue new certificates with new keys, and optionally revoke the old certificates. Use this for compromised or"
-        " weak keys, or when a CA is about to revoke your certificates.",
-    ),
-    BulkOperationKind.RENEW: (
-        "Renew",
-        "Renew the certificates now, in the same way as an automatic renewal. Hosts that generate their own key keep"
-        " that key. Use this, for example, after changing the settings of an issuer.",
-    ),
-    BulkOperationKind.MOVE: (
-        "Move",
-        "Reissue the certificates from another CA, which also handles all later renewals. API paths keep the old"
-        " issuer's name, so agents need no change. Use this to migrate away from a CA.",
-    ),
-    BulkOperationKind.REVOKE: (
-        "Revoke",
-        "Revoke and delete certificates without replacing them. Services that still use them will break. Use this"
-        " for domains that are no longer in use.",
-    ),
+    BulkOperationKind.REPLACE: ("Replace", "Issue new certificates with new keys, and optionally revoke the old ones."),
+    BulkOperationKind.RENEW: ("Renew", "Renew now, in the same way as an automatic renewal."),
+    BulkOperationKind.MOVE: ("Move", "Reissue and renew from another CA. Agents need no change."),
+    BulkOperationKind.REVOKE: ("Revoke", "Revoke and delete without a replacement. Services that use them will break."),
 }
-"""The label of each kind, and when to choose it."""
+"""The label and description of each kind."""
 
 REVOCATION_REASON_TEXTS: Mapping[RevocationReason, tuple[str, str]] = {
     RevocationReason.unspecified: ("Unspecified", "None of the other reasons applies."),

@@ -99,6 +99,10 @@ class Form(Mapping[str, str]):
         """The unstripped fields. Read identifiers from here, because a name may begin or end with a space."""
         return {name: values[-1] for name, values in self.fields.items()}
 
+    def with_values(self, **values: str) -> Form:
+        """Return a copy in which some fields have other values."""
+        return attrs.evolve(self, fields={**self.fields, **{name: (value,) for name, value in values.items()}})
+
     def get_values(self, name: str) -> tuple[str, ...]:
         """Return all values of a field that may occur several times."""
         return tuple(value.strip() for value in self.fields.get(name, ()) if value.strip())

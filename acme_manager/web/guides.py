@@ -39,17 +39,26 @@ _AGENT_REQUIRED_NOTE = Markup(
 _START_AGENT_COMMANDS = ("systemctl enable acme-manager-client", "systemctl restart acme-manager-client")
 _CONFIG_FILE = "/etc/acme-manager/client-config.yml"
 _EXAMPLE_URL = "https://service.example.com/"
-_PATHS_NOTE = "These are the agent's files with `formats: [fullchain]`. Set `owner` to let another user read them."
-_JAVA_NOTE = "Add `formats: [pkcs12]` and `format_password: changeit` to the certificate's entry for the agent."
+_DOWNLOADED_FILES_CAPTION = "With the downloaded files"
+_AGENT_FILES_CAPTION = "With the agent's files (`formats: [fullchain]`; set `owner` to let another user read them)"
+_AGENT_KEYSTORE_CAPTION = "With the agent's file (`formats: [pkcs12]` and `format_password: changeit`)"
+_BROWSER_NOTE = (
+    "Import the PKCS#12 file. On Windows and macOS, open the file, which installs it for Chrome, Edge and Safari. In "
+    "Firefox, select Settings, Privacy & Security, View Certificates, Your Certificates, Import."
+)
 _SERVERS = (NGINX, APACHE, HAPROXY, CADDY, TOMCAT)
 
 
 class SetupGuide(msgspec.Struct, frozen=True, kw_only=True):
-    """The setup steps for one kind of server, with an optional `note`."""
+    """The setup steps for one kind of server, with an optional `note`.
+
+    With `is_client_usage`, the steps use a client certificate instead of installing a certificate.
+    """
 
     name: str
     steps: Sequence[SetupStep]
     note: str = ""
+    is_client_usage: bool = False
 
 
 def build_installation_guides(
@@ -83,7 +92,7 @@ def build_installation_guides(
         windows = SetupStep(
             f"certreq -accept .\\{build_download_file_name(certificate, '.crt')}", "PowerShell, as administrator"
         )
-        note = "For a key that was created with certreq. First download the certificate (above)."
+        note = "For a key that was created with certreq. First download the certificate."
         return curl_guide, SetupGuide(name="Windows, IIS", steps=(windows,), note=note)
     return (
         *(_build_agent_guide_for_server(certificate, endpoint, save_token, server) for server in _SERVERS),
@@ -152,25 +161,69 @@ def _build_agent_guide_for_client_certificate(
 
 
 def _build_client_certificate_usage_guides(certificate: Certificate) -> Sequence[SetupGuide]:
-    """Return recipes for calling a service with a client certificate, with the paths of the agent's files."""
-    chain, key = list_certificate_file_paths(NGINX, build_agent_config_entry(certificate))
-    quoted_chain, quoted_key = (json.dumps(path, ensure_ascii=False) for path in (chain, key))
-    keystore = shlex.quote(chain.removesuffix(".fullchain.pem") + ".p12")
-    curl = f"curl --cert {shlex.quote(chain)} \\\n  --key {shlex.quote(key)} \\\n  {_EXAMPLE_URL}"
-    python = f'requests.get("{_EXAMPLE_URL}", cert=(\n    {quoted_chain},\n    {quoted_key},\n))'
-    nginx = (
-        f"proxy_pass {_EXAMPLE_URL};\nproxy_ssl_certificate {quoted_chain};\nproxy_ssl_certificate_key {quoted_key};"
+    """Return recipes for calling a service with a client certificate, with downloaded files and with the agent's."""
+    agent_chain, agent_key = list_certificate_file_paths(NGINX, build_agent_config_entry(certificate))
+    chain, key, keystore = (
+        build_download_file_name(certificate, extension) for extension in (".fullchain.pem", ".key", ".p12")
     )
-    java = f"java -Djavax.net.ssl.keyStore={keystore} \\\n  -Djavax.net.ssl.keyStorePassword=changeit -jar app.jar"
-    recipes = (
-        ("curl", curl, _PATHS_NOTE),
-        ("Python", python, _PATHS_NOTE),
-        ("nginx as a proxy", nginx, f"{_PATHS_NOTE} Set `post_cmd_run` to reload nginx."),
-        ("Java", java, _JAVA_NOTE),
-    )
+    keystore_steps = []
+    if certificate.csr:
+        command = f"openssl pkcs12 -export -in {chain} -inkey {key} -out {keystore}"
+        keystore_steps.append(SetupStep(command, "Create the PKCS#12 file on the host that has the private key"))
+    steps_by_client = {
+        "curl": [
+            SetupStep(_format_curl_call(chain, key), _DOWNLOADED_FILES_CAPTION),
+            SetupStep(_format_curl_call(agent_chain, agent_key), _AGENT_FILES_CAPTION),
+        ],
+        "Python": [
+            SetupStep(_format_python_call(chain, key), _DOWNLOADED_FILES_CAPTION),
+            SetupStep(_format_python_call(agent_chain, agent_key), _AGENT_FILES_CAPTION),
+        ],
+        "Java": [
+            *keystore_steps,
+            SetupStep(_format_java_call(keystore, "PASSWORD"), "With the PKCS#12 file and its password"),
+            SetupStep(
+                _format_java_call(agent_chain.removesuffix(".fullchain.pem") + ".p12", "changeit"),
+                _AGENT_KEYSTORE_CAPTION,
+            ),
+        ],
+        "a browser": keystore_steps,
+        "nginx as a proxy": [SetupStep(_format_nginx_proxy(agent_chain, agent_key), _AGENT_FILES_CAPTION)],
+    }
+    notes = {"a browser": _BROWSER_NOTE, "nginx as a proxy": "Set the agent's `post_cmd_run` to reload nginx."}
     return [
-        SetupGuide(name=f"Call a service: {name}", steps=(SetupStep(text),), note=note) for name, text, note in recipes
+        SetupGuide(name=f"Call a service with {client}", steps=steps, note=notes.get(client, ""), is_client_usage=True)
+        for client, steps in steps_by_client.items()
     ]
+
+
+def _format_curl_call(chain_path: str, key_path: str) -> str:
+    return f"curl --cert {shlex.quote(chain_path)} \\\n  --key {shlex.quote(key_path)} \\\n  {_EXAMPLE_URL}"
+
+
+def _format_python_call(chain_path: str, key_path: str) -> str:
+    return (
+        f'requests.get("{_EXAMPLE_URL}", cert=(\n    {_double_quote(chain_path)},\n    {_double_quote(key_path)},\n))'
+    )
+
+
+def _format_java_call(keystore_path: str, password: str) -> str:
+    return (
+        f"java -Djavax.net.ssl.keyStore={shlex.quote(keystore_path)} \\\n"
+        f"  -Djavax.net.ssl.keyStorePassword={password} -jar app.jar"
+    )
+
+
+def _format_nginx_proxy(chain_path: str, key_path: str) -> str:
+    return (
+        f"proxy_pass {_EXAMPLE_URL};\n"
+        f"proxy_ssl_certificate {_double_quote(chain_path)};\n"
+        f"proxy_ssl_certificate_key {_double_quote(key_path)};"
+    )
+
+
+def _double_quote(path: str) -> str:
+    return json.dumps(path, ensure_ascii=False)
 
 
 def _build_curl_download_commands(certificate: Certificate, endpoint: ServerEndpoint) -> str:

@@ -19,7 +19,7 @@ from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.services.access.host_access import LockOutPlan
-from acme_manager.web.certificate_changes import FIELD_LABELS, get_authorized_certificate, render_certificate_form
+from acme_manager.web.certificate_form import FIELD_LABELS, get_authorized_certificate, render_certificate_form
 from acme_manager.web.forms import Form, form_page
 from acme_manager.web.page import redirect_to, render_page
 
@@ -36,19 +36,19 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         else ()
     )
     return await render_certificate_form(
-        "certificate_replace_key.html",
+        "certificates/replace_key.html",
         viewer,
         certificate_to_json(certificate),
         error,
-        typed=form,
-        present=certificate,
-        generator=determine_who_generates_key(certificate),
-        agents=[
+        form=form,
+        certificate=certificate,
+        key_generator=determine_who_generates_key(certificate),
+        agent_hosts=[
             host.report.host
             for host, installed in current_services().reports.hosts_with_certificate(certificate.id)
             if installed.listed
         ],
-        readers=readers,
+        key_readers=readers,
         labels=FIELD_LABELS,
     )
 

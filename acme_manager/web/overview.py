@@ -38,8 +38,7 @@ from acme_manager.services.catalogue.expiry import EXPIRING_SOON_DAYS, ExpirySum
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.services.catalogue.views import DashboardOverview, IssuanceAttemptEntry
 from acme_manager.services.limits.budgets import IssuerBudget
-from acme_manager.web.certificate import build_issuance_progress_steps
-from acme_manager.web.certificate_changes import (
+from acme_manager.web.certificate_form import (
     parse_certificate_id,
 )
 from acme_manager.web.expiry_chart import ExpiryChart
@@ -47,6 +46,7 @@ from acme_manager.web.filters import format_count
 from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
 from acme_manager.web.menu import count_pending_approvals
+from acme_manager.web.order_history import build_issuance_progress_steps
 from acme_manager.web.overview_alerts import build_alert_rows
 from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page, wants_json
 from acme_manager.web.viewer import get_current_viewer

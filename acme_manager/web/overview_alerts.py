@@ -27,7 +27,7 @@ from acme_manager.domain.titles import build_certificate_page_url, build_certifi
 from acme_manager.domain.token import Scope
 from acme_manager.services.activity.attempts import FAILED, REMOVED
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
-from acme_manager.web.certificate_changes import build_retry_request_url
+from acme_manager.web.certificate_form import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8
 _PAGE_LINK_TEXTS = {

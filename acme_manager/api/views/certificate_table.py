@@ -29,8 +29,6 @@ class CertificateTableColumn(msgspec.Struct, frozen=True, kw_only=True):
     label: str
     text: CellGetter
     sort: str = ""
-    chosen: bool = False  # shown by default
-    everybody: bool = True  # False hides the column from single owners, for whom it never varies
 
 
 def _make_field_getter(field: str) -> CellGetter:
@@ -50,35 +48,30 @@ def _make_timestamp_getter(field: str) -> CellGetter:
 _FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
 
 
-def _make_field_column(
-    name: str, getter: CellGetter | None = None, *, is_default: bool = False, offer_to_owners: bool = True
-) -> CertificateTableColumn:
+def _make_field_column(name: str, getter: CellGetter | None = None) -> CertificateTableColumn:
     get_value = getter or _make_field_getter(name)
-    return CertificateTableColumn(
-        key=name, label=_FIELD_LABELS[name], text=get_value, sort=name, chosen=is_default, everybody=offer_to_owners
-    )
+    return CertificateTableColumn(key=name, label=_FIELD_LABELS[name], text=get_value, sort=name)
 
 
 COLUMNS: Mapping[str, CertificateTableColumn] = {
     column.key: column
     for column in (
         CertificateTableColumn(
-            key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition", chosen=True
+            key="condition", label="Status", text=lambda entry: entry.condition.code, sort="condition"
         ),
-        _make_field_column("domain", is_default=True),
+        _make_field_column("domain"),
         _make_field_column("name"),
         _make_field_column("san"),
-        _make_field_column("issuer", is_default=True),
-        _make_field_column("owner", is_default=True, offer_to_owners=False),
-        _make_field_column("expires", _make_timestamp_getter("expires"), is_default=True),
+        _make_field_column("issuer"),
+        _make_field_column("owner"),
+        _make_field_column("expires", _make_timestamp_getter("expires")),
         CertificateTableColumn(
             key="due",
             label="Next renewal",
             text=lambda entry: format_rfc3339(entry.plan.due) if entry.plan else "",
             sort="due",
-            chosen=True,
         ),
-        _make_field_column("labels", is_default=True),
+        _make_field_column("labels"),
         CertificateTableColumn(
             key="challenge", label="Challenge", text=lambda entry: entry.challenge, sort="challenge"
         ),
@@ -110,7 +103,8 @@ _EXPORT_ONLY_COLUMNS = (
     _make_field_column("fingerprint"),
     _make_field_column("issued_by", lambda entry: entry.certificate.actual_issuer),
 )
-_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS)
+DEPLOYMENT_COLUMN = CertificateTableColumn(key="deployment", label="Deployment", text=attrgetter("deployment.state"))
+_EXPORT_COLUMNS = (*COLUMNS.values(), *_EXPORT_ONLY_COLUMNS, DEPLOYMENT_COLUMN)  # scripts rely on the order
 
 
 def make_certificates_csv(entries: Iterable[CatalogueEntry]) -> Response:

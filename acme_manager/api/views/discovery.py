@@ -12,7 +12,7 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.discovery import DiscoveryStatus, build_discovery_report_from_file
-from acme_manager.domain.keys import encryption_to_key_type
+from acme_manager.domain.key_labels import build_key_search_text
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.severity import Severity
@@ -62,9 +62,9 @@ async def search_discovered_certificates(viewer: Viewer, text: str, weakness: st
 
 def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
     places = (f"{location.place} {location.file} {location.program} {location.by}" for location in certificate.seen)
-    keys = (certificate.about.encryption, encryption_to_key_type(certificate.about.encryption))
+    key = build_key_search_text(certificate.about.encryption)
     return normalize_for_search(
-        " ".join((certificate.about.names, certificate.about.issuer, certificate.about.serial, *keys, *places))
+        " ".join((certificate.about.names, certificate.about.issuer, certificate.about.serial, key, *places))
     )
 
 

@@ -17,6 +17,11 @@ from msgspec.structs import replace
 from acme_manager.config.model import Config
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
+from acme_manager.domain.certificate_status import (
+    evaluate_certificate_status,
+    evaluate_deployment_state,
+    summarize_deployment,
+)
 from acme_manager.domain.condition import CONDITION_CODES, FAILED_REQUEST_RETENTION, ConditionCode, ConditionInputs
 from acme_manager.domain.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.forecast import NEVER, ForecastCertificate
@@ -162,6 +167,7 @@ class CatalogueRowCache:
         facts = self.collect_condition_facts(certificate, now)
         current_condition = evaluate_condition(facts, now)
         row.set_condition(current_condition, facts)
+        row.deployment = evaluate_deployment_state(facts, now)
         self._schedule_refresh(key, current_condition.until)
 
     def _refresh_failed_request(self, key: str, now: datetime) -> None:
@@ -388,10 +394,13 @@ class CertificateCatalogue:
 
     def _build_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
         facts = self._rows.collect_condition_facts(row.certificate, now)
+        condition = evaluate_condition(facts, now)
         return CatalogueEntry(
             key=row.key,
             certificate=row.certificate,
-            condition=evaluate_condition(facts, now),
+            condition=condition,
+            status=evaluate_certificate_status(condition, facts, now),
+            deployment=summarize_deployment(facts, now),
             plan=facts.plan,
             timeline=None if facts.validity is None else build_timeline(facts.validity, facts.plan, now),
             labels=row.labels,

@@ -15,6 +15,7 @@ import trio
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.bulk_operation import get_key_type
 from acme_manager.domain.certificate import Certificate, FieldUsage, list_fields_with_usage
+from acme_manager.domain.certificate_status import DeploymentState
 from acme_manager.domain.condition import (
     CONDITION_CODES,
     SEVERITIES,
@@ -23,6 +24,7 @@ from acme_manager.domain.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.forecast import NEVER, ForecastCertificate
+from acme_manager.domain.key_labels import build_key_search_text
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.renewal_plan import get_validity_period
@@ -73,6 +75,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     due: float = NEVER
     overdue_at: float = 0.0  # 0 if no renewal is planned
     code: ConditionCode = ConditionCode.UNKNOWN
+    deployment: DeploymentState = DeploymentState.NOT_REPORTED
     has_problem: bool = True
     forced: bool = False  # its renewal is part of a bulk operation
     is_verified: bool = False  # recently verified as served
@@ -83,9 +86,9 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     def search_text(self) -> str:
         """All searchable text, casefolded. Built at the first search."""
         if not self.cached_search_text:
-            self.cached_search_text = normalize_for_search(
-                "\n".join(getattr(self.certificate, field) for field in _SEARCHED_FIELDS)
-            )
+            lines = [getattr(self.certificate, field) for field in _SEARCHED_FIELDS]
+            lines.append(build_key_search_text(self.key_type))
+            self.cached_search_text = normalize_for_search("\n".join(lines))
         return self.cached_search_text
 
     @property
@@ -214,6 +217,7 @@ FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "key": lambda row: "host" if row.certificate.csr else "server",  # where the key was generated
     "client": attrgetter("certificate.acme_client"),
     "lifetime": classify_lifetime,
+    "deployment": attrgetter("deployment"),
 }
 """Properties for filters and counts, by name."""
 

@@ -11,6 +11,7 @@ import msgspec
 
 from acme_manager.domain.access import normalize_primary_name
 from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.certificate_status import CertificateStatus, DeploymentSummary
 from acme_manager.domain.condition import CertificateCondition, ConditionCode, IssuanceAttempt
 from acme_manager.domain.confusables import suggest_typo_correction
 from acme_manager.domain.labels import LabelFilter, matches_label_filter
@@ -116,6 +117,8 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     key: str
     certificate: Certificate
     condition: CertificateCondition
+    status: CertificateStatus
+    deployment: DeploymentSummary
     plan: RenewalPlan | None
     timeline: CertificateTimeline | None
     labels: Mapping[str, str]

@@ -28,6 +28,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     description: str
+    is_private_ca: bool
     challenge: str  # its default; empty if it has none
     error: str
     paused: datetime | None
@@ -96,6 +97,7 @@ class RequestChoiceService:
         return IssuerChoice(
             name=config.name,
             description=config.description,
+            is_private_ca=self.base.issuers.is_private_ca(config.name),
             challenge=config.dns_challenge or to_display_challenge_name(config.http_challenge),
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),

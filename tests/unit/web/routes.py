@@ -98,6 +98,7 @@ GETS: Mapping[str, Get] = {
         who=Role.SCOPED, query=_PLAIN | {"part": "leaf"}, about_one=True, html=False
     ),
     "ui_certificate.show_pkcs12_password_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
+    "ui_certificate.show_revoke_earlier_versions_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_operations.show_bulk_operations_page": Get(who=Role.ADMIN),
     "ui_acme_clients.show_pending_acme_clients": Get(who=Role.ADMIN),
     "ui_notifications.show_notifications_page": Get(who=Role.ADMIN),

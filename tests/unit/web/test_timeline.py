@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from acme_manager.services.catalogue.views import CertificateTimeline
-from acme_manager.web.certificate import TIMELINE_LENGTH, CertificateLifetimeBar
+from acme_manager.web.lifetime_bar import TIMELINE_LENGTH, CertificateLifetimeBar
 
 ISSUED = datetime(2026, 11, 1, tzinfo=UTC)
 
@@ -32,11 +32,11 @@ def test_state_follows_renewal_window_for_any_lifetime(days: int, now: float, st
 
 
 def test_timeline_has_a_text_description() -> None:
-    assert CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.65)).words == (
+    assert CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.65)).description == (
         "www.example is valid from 1 Nov 2026 00:00 UTC to 11 Nov 2026 00:00 UTC. Its renewal window is from 7 Nov 2026"
         " 00:00 UTC to 9 Nov 2026 00:00 UTC. Renewal is planned for 8 Nov 2026 00:00 UTC. 65% of its"
         " lifetime has passed; the renewal window is open."
     )
     unplanned = CertificateLifetimeBar("www.example", life(timedelta(days=10), 0.5, planned=False))
     assert (unplanned.window, unplanned.planned, unplanned.state) == (None, None, "unplanned")
-    assert unplanned.words.endswith("50% of its lifetime has passed; no renewal is planned.")
+    assert unplanned.description.endswith("50% of its lifetime has passed; no renewal is planned.")
