@@ -119,7 +119,7 @@ async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage 
 
 
 async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry: ExpirySummary) -> Sequence[KeyFigure]:
-    expired_detail = "including on hosts"
+    expired_detail = "on the server or on a host"
     if expiry.expired_on_host:
         expired_detail = f"{expiry.expired_on_host:,} renewed, but not deployed"
     failed_detail = "failed or overdue"
@@ -135,7 +135,7 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
             f"Expiring in {EXPIRING_SOON_DAYS} days",
             build_page_url("certificates", expiring=EXPIRING_SOON_DAYS, sort="expires"),
             Severity.WARN if expiry.expiring_soon_with_problem else Severity.QUIET,
-            f"{expiry.expiring_soon_with_problem or 'none'} with a problem",
+            f"{expiry.expiring_soon_with_problem:,} with a problem",
         ),
         KeyFigure(
             sum(overview.counts[code] for code in _FAILED_RENEWAL_CODES),
@@ -161,7 +161,7 @@ async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
         "Hosts with problems",
         build_page_url("hosts", status=HostState.ATTENTION),
         Severity.WARN,
-        f"of {totals.total:,}, and {totals.by_state[HostState.OFFLINE]:,} offline",
+        f"out of {totals.total:,}; {totals.by_state[HostState.OFFLINE]:,} offline",
     )
 
 

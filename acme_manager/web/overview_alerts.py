@@ -84,6 +84,8 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     if alert.page:
         link_text = _PAGE_LINK_TEXTS.get(alert.page.partition("?")[0], f"View {alert.link.lower()}")
         actions.append(AlertAction(alert.action or link_text, alert.page))
+    if alert.runbook_link:
+        actions.append(AlertAction("Troubleshooting", alert.runbook_link))
     return AlertRow(
         key=alert.key, severity=alert.tone, outage_at=alert.by, link=alert.page, actions=actions, alert=alert
     )
@@ -102,6 +104,8 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
         actions.append(AlertAction("View issuers", "issuers"))
     elif remedy is ConditionRemedy.OPERATION and viewer.admin:
         actions.append(AlertAction("View bulk operations", "operations"))
+    if group.condition.runbook_link:
+        actions.append(AlertAction("Troubleshooting", group.condition.runbook_link))
     return AlertRow(
         key=group.first.id.key,
         severity=group.condition.tone,

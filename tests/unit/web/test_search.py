@@ -70,7 +70,9 @@ async def test_search_suggests_corrections() -> None:
         assert "Showing results for “grafana”" in (page := await admin.get("find?q=grafna")).text
         assert [len(one) for one in hits(page).values()] == [3]
         assert "Showing results for" not in (await admin.get("find?q=grafana")).text
-        assert "Nothing matches “zzzzz”" in (await admin.get("find?q=zzzzz")).text
+        results = (await admin.get("find?q=zzzzz")).id("hits")
+        assert "Nothing matches “zzzzz”" in results.text
+        assert results.one("a")["href"] == "audit?q=zzzzz"
         assert hits(await admin.get("find")) == {}
         assert (await admin.json("find?q=grafna")).json["meant"] == "grafana"
 
