@@ -50,9 +50,6 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             placeholders["FILE"] = str(file)
             await eventually(lambda: is_audited(node, "storage.backup"))
 
-        with case("storage that no node has used"):
-            await refuse_backup_of_unused_storage(node, placeholders["age1…"])
-
         with case("the age program reads it"):
             call("age", "-d", "-i", str(key), "-o", str(tmp_path / "plain"), str(file))
             versions = versions_in(tmp_path / "plain", "alice/pebble/first.example.test")
@@ -97,6 +94,7 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
         node, key, file = site.node, tmp_path / "backup-key.txt", tmp_path / "backup.age"
         issued = await issue(site, "first")
         recipient = call("age-keygen", "-o", str(key)).split()[-1]
+        await refuse_backup_of_unused_storage(node, recipient)
         await run(node, ["backup", str(file), f"-backup.recipient={recipient}"])
 
         folder = shutil.copytree(node.folder, tmp_path / "copy")

@@ -96,7 +96,7 @@ class Pods:
         if update_dns:
             self.update_dns()
 
-    async def run_job(self, *words: str, volume: Path | None = None) -> CompletedProcess[bytes]:
+    async def run_job(self, *words: str, volume: Path | None = None, stdin: bytes = b"") -> CompletedProcess[bytes]:
         """Run a command in a pod that is no member, without ring flags or an API server."""
         node = self.create_node("job", next(self._unused_addresses), volume or self.storage.folder / "job-volume")
         command = (*_WITH_HOSTS_FILE, str(self._get_hosts_file("job")), *COMMAND, *words)
@@ -104,6 +104,7 @@ class Pods:
         with trio.fail_after(_READY_TIMEOUT_SECONDS):
             return await trio.run_process(
                 command,
+                stdin=stdin,
                 cwd=node.folder,
                 env={"PATH": PATH, **environment},
                 capture_stdout=True,

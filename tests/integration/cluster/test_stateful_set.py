@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 from pathlib import Path
 
 import pyrage
@@ -27,8 +26,12 @@ async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path) -
                 await pods.nodes[ordinal].answering(ready=False)
                 await trio.sleep(5)
                 assert "is not reachable yet from" in await pods.get_rollout_status(ordinal)
+                address = pods.nodes[ordinal].url.removeprefix("http://")
+                health_check = ("-health", "-health.rollout", f"-server.listen-address={address}")
+                assert (await pods.run_job(*health_check)).returncode == 1
                 pods.update_dns()
                 await pods.wait_until_ready(ordinal)
+                assert (await pods.run_job(*health_check)).returncode == 0
                 assert "will be restarted" not in pods.nodes[ordinal].program.log()
         assert pods.failed_requests == []
         assert len(pods.confirmed_writes) > 20
@@ -63,25 +66,26 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
     for year in (2001, 2002):
         (backups / f"acme-manager-{year}0101T000000Z.age").write_text("old")
     backup = ("backup", f"-backup.recipient={key.to_public()}")
-    restore = ("restore", str(backups), f"-backup.identity-file={tmp_path / 'key'}")
+    restore = ("restore", f"-backup.identity-file={tmp_path / 'key'}")
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
         token = await pods.nodes[0].new_token()
 
         assert f"add -backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
-        output = await pods.run_job(*backup, "-", f"-backup.from={SERVICE}")
-        assert gzip.decompress(pyrage.decrypt(output.stdout, [key])).startswith(b'{"acme_manager_backup"')
+        piped_backup = (await pods.run_job(*backup, "-", f"-backup.from={SERVICE}")).stdout
         output = await pods.run_job(*backup, str(backups), f"-backup.from={SERVICE}", "-backup.keep=2")
         assert b"tokens: 1" in output.stdout
         assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
-        assert b"the storage cluster is running" in (await pods.run_job(*restore)).stderr
+        assert b"the storage cluster is running" in (await pods.run_job(*restore, str(backups))).stderr
 
         await pods.scale(0)
-        assert b"data of a cluster member" in (await pods.run_job(*restore, volume=pods.volume(0))).stderr
+        output = await pods.run_job(*restore, str(backups), volume=pods.volume(0))
+        assert b"data of a cluster member" in output.stderr
         for ordinal in range(3):
             pods.delete_volume(ordinal)
         (tmp_path / "secret").write_bytes(b"another secret of 32 bytes .....")
-        assert b"Start the StatefulSet" in (await pods.run_job(*restore, volume=pods.volume(0))).stdout
+        output = await pods.run_job(*restore, "-", volume=pods.volume(0), stdin=piped_backup)
+        assert b"Start the StatefulSet" in output.stdout
         await pods.scale(3)
         await pods.storage.until_whole(3, secret="other")
         async with pods.nodes[2].client(token) as client:

@@ -84,13 +84,17 @@ async def a_leader_that_dies_meanwhile_is_followed_when_it_is_back(cluster: Clus
     await eventually(lambda: has_no_leader(follower))
     async with follower.client() as client:
         assert (await client.get("/api/v1/certificate/metadata")).status_code == 200
-    refused = await new_token(follower, wait_for_leader=False)
-    assert refused.status_code == 503
-    assert refused.json()["type"].endswith("/storage-unavailable")
+    await eventually(lambda: refuses_writes_because_of_storage(follower))
     await cluster.bao.unseal()
     after = await until_written(follower)
     assert {before, after} <= await tokens_shown_by(follower)
     assert await cluster.wait_for_leader() in {follower, other}
+
+
+async def refuses_writes_because_of_storage(node: Node) -> bool:
+    refused = await new_token(node, wait_for_leader=False)
+    assert refused.status_code == 503
+    return bool(refused.json()["type"].endswith("/storage-unavailable"))
 
 
 async def shows(node: Node, token: str) -> bool:
