@@ -24,6 +24,8 @@ _BENCHES = {
     "plugins": "a DNS record with each family of providers",
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
+    "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
+    "connections": "memory and idle CPU time of three nodes with 10,000 connected agents",
     "ui": "pages of the web UI in a browser",
     "journeys": "how much code, and how many requests, a certificate takes",
     "imports": "importing the server, next to the packages that it is built on",
@@ -33,7 +35,7 @@ _BENCHES = {
 }
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
-_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "acme-server")
+_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", _CA),
@@ -62,6 +64,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
     parser.add_argument("--followers", type=_count, default=1000, help="agents: how many follow one node")
+    parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
     parser.add_argument("--peers", type=int, default=24, help="issue: certificates for lego and certbot")
     parser.add_argument("--in-flight", type=int, default=8, help="issue: orders at once")
     parser.add_argument("--only", action="append", choices=_CONTENDERS, help="issue: only these; may be repeated")

@@ -19,11 +19,13 @@ from tests.bench.agents import bench_agents
 from tests.bench.api import bench_api
 from tests.bench.busy import bench_busy
 from tests.bench.catalogue import bench_catalogue
+from tests.bench.connections import bench_connections
 from tests.bench.contenders import CONTENDERS
 from tests.bench.event_loop import bench_event_loop
 from tests.bench.failover import bench_failover
 from tests.bench.figures import say
 from tests.bench.fleet import bench_fleet
+from tests.bench.hosts import bench_hosts
 from tests.bench.http import bench_http
 from tests.bench.imports import bench_imports
 from tests.bench.issue import Plan, bench_issue
@@ -63,6 +65,8 @@ def run(given: Namespace) -> None:
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
         "agent": partial(bench_agent, rounds),
         "agents": partial(bench_agents, given.agents, 10, given.followers),
+        "hosts": partial(bench_hosts, given.rounds or 9),
+        "connections": partial(bench_connections, given.connections),
         "ui": partial(bench_ui, rounds),
         "journeys": bench_journeys,
         "imports": partial(bench_imports, rounds),

@@ -1,0 +1,252 @@
+"""Measures the memory and idle CPU time of three nodes to which 10,000 agents are connected.
+
+The agents are simulated in this process, with real TLS connections and the agent's requests and intervals: a long poll
+of 50 seconds, the list of certificates on a new connection every five minutes, and a report every hour. They belong to
+five owners, because a node accepts 2,000 waiting requests for each owner, and share 50 certificates and tokens.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import resource
+import ssl
+import tempfile
+from base64 import b64encode
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import attrs
+import h11
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent.daemon import LongPollTimings
+from acme_manager.domain.certificate import encode_quoted_text
+from acme_manager.domain.times import format_go_time
+from acme_manager.util.clock import SystemClock
+from acme_manager.util.concurrency import map_concurrently
+from tests.bench.figures import say, table
+from tests.bench.machine import cpu_of
+from tests.bench.parts import BenchFailed
+from tests.bench.ring_start import memory_of, ready
+from tests.parts.cluster import ZONE, open_cluster
+from tests.parts.node import COMMAND, Node
+from tests.parts.stock import Record, Stock, record_of, store
+from tests.parts.tended import ISSUER
+from tests.parts.tls import self_signed
+
+_CERTIFICATES = 50
+_OWNERS = 5
+_POLL_SECONDS = LongPollTimings().poll_timeout
+_LIST_INTERVAL_SECONDS = 300.0
+_REPORT_INTERVAL_SECONDS = 3600.0
+_MAX_CONCURRENT_STARTS = 32
+_MAX_CONCURRENT_REPORTS = 8
+_BASELINE_SECONDS = 15.0
+_SETTLE_SECONDS = 10.0
+_MEASURED_SECONDS = 60.0
+_TIMEOUT_SECONDS = 1800.0  # generous for a busy machine
+
+
+class Connection:
+    """An HTTP/1.1 connection over TLS that costs far less memory than the agent's client."""
+
+    def __init__(self, stream: trio.abc.Stream, token: str) -> None:
+        self._stream = stream
+        self._http = h11.Connection(h11.CLIENT)
+        self._headers = [("Host", "node"), ("Authorization", f"Bearer {token}"), ("User-Agent", "acme-manager-client")]
+
+    async def request(self, method: str, path: str, document: Any = None) -> Any:
+        """Send a request to the API, and return the JSON response. Raises BenchFailed unless it succeeds."""
+        body = b"" if document is None else json.dumps(document).encode()
+        headers = [*self._headers, ("Content-Length", str(len(body)))]
+        events = (
+            h11.Request(method=method, target=f"/api/v1{path}", headers=headers),
+            h11.Data(body),
+            h11.EndOfMessage(),
+        )
+        await self._stream.send_all(b"".join(self._http.send(event) for event in events))
+        status = 0
+        content = b""
+        while not isinstance(event := self._http.next_event(), h11.EndOfMessage):
+            if event is h11.NEED_DATA:
+                self._http.receive_data(await self._stream.receive_some())
+            elif isinstance(event, h11.Response):
+                status = event.status_code
+            elif isinstance(event, h11.Data):
+                content += event.data
+        if status >= 300:
+            raise BenchFailed(f"{method} {path} responded with status {status}: {content[:300]!r}")
+        self._http.start_next_cycle()
+        return json.loads(content or "null")
+
+    async def close(self) -> None:
+        await trio.aclose_forcefully(self._stream)
+
+
+@attrs.define(kw_only=True)
+class SimulatedAgents:
+    """The agents. `counts` has the numbers of their completed requests and of their errors, by kind."""
+
+    nodes: Sequence[Node]
+    tokens: Sequence[str]
+    tls: ssl.SSLContext
+    certificates: dict[int, Any] = attrs.field(factory=dict)  # the response of /events, by the number of the token
+    counts: Counter[str] = attrs.field(factory=Counter)
+    starting: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_STARTS))
+
+    async def send_first_reports(self, count: int) -> None:
+        """Report all hosts directly to the leader, which is much faster than one connection for each host."""
+
+        async def report_hosts_of_token(first: int) -> None:
+            connection = await self._connect(first, self.nodes[0])
+            certificates = self.certificates[first] = await connection.request("GET", "/events")
+            for number in range(first, count, len(self.tokens)):
+                await connection.request("POST", "/certificate/report", _build_report(number, certificates))
+            await connection.close()
+
+        await map_concurrently(report_hosts_of_token, range(len(self.tokens)), max_concurrency=_MAX_CONCURRENT_REPORTS)
+
+    async def run_agent(self, number: int) -> None:
+        """Connect, and keep a long poll open. Never returns."""
+        async with self.starting:
+            connection = await self._connect(number)
+        self.counts["connected"] += 1
+        digest = self.certificates[number % len(self.tokens)]["digest"]
+        wait = random.Random(number).uniform(0, _POLL_SECONDS)  # real agents start at different times
+        try:
+            while True:
+                await connection.request("GET", f"/events?digest={digest}&wait={wait:.1f}")
+                self.counts["polls"] += 1
+                wait = _POLL_SECONDS
+        finally:
+            await connection.close()
+
+    async def _connect(self, number: int, node: Node | None = None) -> Connection:
+        url = urlsplit((node or self.nodes[number % len(self.nodes)]).url)
+        stream = trio.SSLStream(await trio.open_tcp_stream(url.hostname, url.port), self.tls)
+        await stream.do_handshake()
+        return Connection(stream, self.tokens[number % len(self.tokens)])
+
+    async def check_periodically(self, number: int) -> None:
+        """Fetch the list of certificates, and sometimes report. Never returns."""
+        rng = random.Random(-number)
+        certificates = self.certificates[number % len(self.tokens)]
+        await trio.sleep(rng.uniform(0, _LIST_INTERVAL_SECONDS))
+        while True:
+            connection = await self._connect(number)
+            try:
+                await connection.request("GET", "/certificate/metadata")
+                self.counts["lists"] += 1
+                if rng.random() < _LIST_INTERVAL_SECONDS / _REPORT_INTERVAL_SECONDS:
+                    report = _build_report(number, certificates) | {
+                        "version": f"{rng.random()}"
+                    }  # so that it is stored
+                    await connection.request("POST", "/certificate/report", report)
+                    self.counts["reports"] += 1
+            except BenchFailed:
+                self.counts["failed checks"] += 1
+            finally:
+                await connection.close()
+            await trio.sleep(_LIST_INTERVAL_SECONDS)
+
+
+def _build_report(number: int, certificates: Any) -> dict[str, Any]:
+    installed = [
+        {name: certificate[name] for name in ("issuer", "domain", "fingerprint")} | {"served": {"ok": True}}
+        for certificate in certificates["certificates"]
+    ]
+    return {"host": f"host-{number:05}", "version": "bench", "certificates": installed}
+
+
+def _build_certificate_record(stock: Stock, number: int) -> Record:
+    secret = stock.secret(number)
+    now = SystemClock().now()
+    certificate = replace(
+        secret.certificate,
+        owner=f"team{number % _OWNERS}",
+        issuer=ISSUER,
+        quoted_csr=encode_quoted_text(""),
+        domain=f"site{number}.{ZONE}",
+        expires=format_go_time(now + timedelta(days=80)),
+        renewal_date=format_go_time(now + timedelta(days=50)),
+    )
+    return record_of(attrs.evolve(secret, certificate=certificate))
+
+
+async def _measure_cpu_percent(nodes: Sequence[Node], seconds: float) -> list[float]:
+    before = [cpu_of(node.program.pid) for node in nodes]
+    started = trio.current_time()
+    await trio.sleep(seconds)
+    elapsed = trio.current_time() - started
+    return [100 * (cpu_of(node.program.pid) - used) / elapsed for node, used in zip(nodes, before, strict=True)]
+
+
+def _measure_megabytes(nodes: Sequence[Node]) -> list[float]:
+    return [memory_of(node.program.pid)[0] for node in nodes]
+
+
+async def _measure_with_agents(nodes: Sequence[Node], agents: SimulatedAgents, count: int) -> None:
+    figures = {"CPU without agents, % of a core": await _measure_cpu_percent(nodes, _BASELINE_SECONDS)}
+    figures["memory without agents, MB"] = _measure_megabytes(nodes)
+    with trio.fail_after(_TIMEOUT_SECONDS):
+        await agents.send_first_reports(count)
+    say("all hosts have reported")
+    async with trio.open_nursery() as nursery:
+        for number in range(count):
+            nursery.start_soon(agents.run_agent, number)
+        with trio.fail_after(_TIMEOUT_SECONDS):
+            while agents.counts["connected"] < count:
+                await trio.sleep(_SETTLE_SECONDS)
+                say(f"connected: {agents.counts['connected']:,}")
+        for number in range(count):
+            nursery.start_soon(agents.check_periodically, number)
+        await trio.sleep(_POLL_SECONDS)  # until the shortened first polls are over, and the reports are in storage
+        before = agents.counts.copy()
+        figures["CPU with agents, % of a core"] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
+        figures["memory with agents, MB"] = _measure_megabytes(nodes)
+        rows = [(label, *(f"{value:.1f}" for value in values)) for label, values in figures.items()]
+        say(table([(f"{count:,} agents", "leader", "follower", "follower"), *rows]))
+        say(
+            f"requests in these {_MEASURED_SECONDS:g} s: {dict(agents.counts - before)}; in total: "
+            f"{dict(agents.counts)}"
+        )
+        nursery.cancel_scope.cancel()
+
+
+async def bench_connections(count: int) -> None:
+    """Print the memory and CPU use of three nodes, without agents and with `count` agents. Raises BenchFailed."""
+    _, max_open_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if max_open_files < count + 1000:
+        raise BenchFailed(f"{count:,} agents need {count + 1000:,} open files: raise the hard limit (ulimit -Hn)")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_open_files, max_open_files))
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
+    with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
+        folder = Path(name)
+        certificate, key = self_signed(folder)
+        flags = (f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}")
+        common = {"ring_keys": [b64encode(bytes(32)).decode()]}
+        async with open_cluster(folder, start=False, flags=flags, common=common, command=COMMAND) as cluster:
+            await store(cluster.bao, range(_CERTIFICATES), partial(_build_certificate_record, Stock()))
+            for node in cluster.nodes:
+                node.use(cluster.bao)  # not through the proxy in this busy process
+                node.program.start()
+            for node in cluster.nodes:
+                await ready(node, within=_TIMEOUT_SECONDS)
+            leader = await cluster.wait_until_formed(within=_TIMEOUT_SECONDS)
+            tokens = [
+                await leader.new_token(f"team{number % _OWNERS}", scope=["read"], domains=[f"site{number}.{ZONE}"])
+                for number in range(_CERTIFICATES)
+            ]
+            nodes = [leader, *cluster.others(leader)]
+            await _measure_with_agents(nodes, SimulatedAgents(nodes=nodes, tokens=tokens, tls=tls), count)
+            if await cluster.wait_for_leader() is not leader:
+                say("the leader has changed during the run, so the columns may be mixed up")

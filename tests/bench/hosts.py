@@ -1,0 +1,192 @@
+"""Compares the CPU time of pages, API routes and metrics with 100 and with 10,000 hosts.
+
+Both nodes run in this process with in-memory storage, and take turns. Each host has its own token, three of 50
+certificates and a CRL. 2 % of the hosts have an outdated certificate, and 1 % are offline.
+"""
+
+from __future__ import annotations
+
+import gc
+import random
+import statistics
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from datetime import timedelta
+from functools import partial
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.installed_crl import InstalledCrl
+from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time
+from acme_manager.domain.token import Scope, Token, format_token_expiry
+from tests.bench.figures import say, table
+from tests.bench.parts import BenchFailed
+from tests.unit.api.world import ADMIN, Api, open_api
+from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import NOW, MovableClock
+from tests.unit.web.browser import administrator, owner
+
+SMALL_FLEET = 100
+LARGE_FLEET = 10_000
+_CERTIFICATES = 50
+_REPORTS_PER_SECOND = 3  # of 10,000 agents. The background refresh leaves a request at most one second's reports
+_WARM_UP_ROUNDS = 2
+_FIRST_CERTIFICATE = "owner=alice&issuer=test&domain=site-00.example"
+_PAGES = {
+    "overview": "",
+    "host list": "hosts",
+    "host list, second page": "hosts?offset=50",
+    "host list, by status": "hosts?status=ok&owner=alice",
+    "host list, search for a name": "hosts?q=host-00042",
+    "host list, search that matches all": "hosts?q=example+alice",
+    "host list, search for 'offline'": "hosts?q=offline",
+    "certificate list": "certificates",
+    "a certificate's deployments": f"certificate?{_FIRST_CERTIFICATE}&tab=deployments",
+}
+_ROUTES = ("/api/v1/alerts", "/api/v1/hosts?limit=50", "/metrics", "/metrics?certificates=due&tokens=due")
+
+Request = Callable[[], Awaitable[object]]
+
+
+@attrs.define
+class Fleet:
+    """A node and the hosts that report to it."""
+
+    api: Api
+    clock: MovableClock
+    size: int
+    certificates: list[Certificate] = attrs.field(factory=list)
+    report_count: int = 0
+
+    def populate(self) -> None:
+        """Add the certificates, and a token and a report for each host."""
+        state = self.api.world.state
+        for number in range(_CERTIFICATES):
+            self.certificates.append(certificate(f"site-{number:02}.example", issuer="test", serial=f"{number + 1:x}"))
+            state.publish_certificate(self.certificates[-1])
+        for number in range(self.size):
+            token = Token(
+                id=f"token-{number:05}",
+                token_hash="",
+                username="alice",
+                scope=(Scope.READ,),
+                purpose=f"host host-{number:05}",
+                expires=format_token_expiry(NOW + timedelta(days=30, minutes=number)),
+            )
+            state.tokens.put(token.id, token)
+            self.clock.at = NOW - timedelta(days=8 if number % 100 == 99 else 0)
+            self.report(number)
+        self.clock.at = NOW
+
+    def report(self, number: int) -> None:
+        """Accept a changed report from a host."""
+        self.report_count += 1
+        selected = random.Random(number).sample(self.certificates, 3)
+        installed = [self._build_installed(chosen) for chosen in selected]
+        if number % 50 == 7:
+            installed[0] = attrs.evolve(installed[0], fingerprint="old", served=ServedCertificateProbe(serial="abc"))
+        crl = InstalledCrl(
+            issuer="test", this_update=format_rfc3339(NOW), next_update=format_rfc3339(NOW + timedelta(days=30))
+        )
+        report = AgentHostReport(host=f"host-{number:05}", version="0.1.0", certificates=tuple(installed), crls=(crl,))
+        self.api.services.reports.accept_report("alice", report, sender=f"token-{number:05}")
+
+    def _build_installed(self, installed: Certificate) -> InstalledCertificate:
+        expiry = format_rfc3339(parse_go_time(installed.expires))
+        return InstalledCertificate(
+            issuer="test",
+            domain=installed.domain,
+            fingerprint=installed.fingerprint,
+            serial=installed.serial,
+            installed_at=format_rfc3339(NOW - timedelta(days=9) + timedelta(seconds=self.report_count)),
+            check="localhost:443",
+            served=ServedCertificateProbe(ok=True, serial=installed.serial, not_after=expiry),
+        )
+
+    def receive_reports(self) -> None:
+        """Accept the reports that arrive within a second, from hosts that are not offline."""
+        for _ in range(self.size * _REPORTS_PER_SECOND // LARGE_FLEET):
+            self.report(self.report_count * 100 % self.size + self.report_count % 99)
+
+    def renew_all(self) -> None:
+        """Replace all certificates, so that every host has outdated ones."""
+        for old in self.certificates:
+            expires = format_go_time(parse_go_time(old.expires) + timedelta(days=1))
+            self.api.world.state.publish_certificate(replace(old, fingerprint="renewed", serial="ff", expires=expires))
+
+
+async def _list_requests(api: Api) -> Mapping[str, Request]:
+    admin_browser = await administrator(api)
+    owner_browser = await owner(api)
+
+    async def get_page(browser, address: str) -> None:
+        page = await browser.get(address)
+        if page.status != 200:
+            raise BenchFailed(f"/ui/{address} responded with status {page.status}")
+
+    async def get_route(path: str) -> None:
+        response = await api.client.get(path, headers=ADMIN | {"Accept-Encoding": "gzip"})  # as Prometheus does
+        await response.get_data()
+        if response.status_code != 200:
+            raise BenchFailed(f"{path} responded with status {response.status_code}")
+
+    return {
+        **{name: partial(get_page, admin_browser, address) for name, address in _PAGES.items()},
+        "overview of an owner": partial(get_page, owner_browser, ""),
+        "navigation (on the issuer list)": partial(get_page, admin_browser, "issuers"),
+        **{path: partial(get_route, path) for path in _ROUTES},
+    }
+
+
+async def _measure_milliseconds(request: Request) -> float:
+    started = time.process_time()
+    await request()
+    return (time.process_time() - started) * 1000
+
+
+async def _compare(
+    fleets: Sequence[Fleet], requests: Sequence[Mapping[str, Request]], rounds: int, *, with_reports: bool
+) -> Mapping[str, str]:
+    """Return the median CPU times of each request on both nodes, and their ratio."""
+    results = {}
+    for name in requests[0]:
+        times: list[list[float]] = [[] for _ in fleets]
+        for _ in range(_WARM_UP_ROUNDS + rounds):
+            for fleet, fleet_requests, fleet_times in zip(fleets, requests, times, strict=True):
+                if with_reports:
+                    fleet.receive_reports()
+                fleet_times.append(await _measure_milliseconds(fleet_requests[name]))
+        small, large = (statistics.median(fleet_times[_WARM_UP_ROUNDS:]) for fleet_times in times)
+        results[name] = f"{small:5.1f} {large:5.1f} {large / small:4.1f}x"
+    return results
+
+
+async def bench_hosts(rounds: int) -> None:
+    """Print the CPU time of each request with both fleet sizes, in three situations."""
+    async with AsyncExitStack() as stack:
+        fleets = []
+        for size in (SMALL_FLEET, LARGE_FLEET):
+            clock = MovableClock()
+            fleets.append(Fleet(await stack.enter_async_context(open_api(clock=clock)), clock, size))
+            fleets[-1].populate()
+        count_large_fleet = partial(fleets[-1].api.services.hosts.count_hosts, ALL_CERTIFICATES)
+        first_query = await _measure_milliseconds(count_large_fleet)
+        requests = [await _list_requests(fleet.api) for fleet in fleets]
+        gc.collect()
+        situations = {"no changes": await _compare(fleets, requests, rounds, with_reports=False)}
+        situations["reports arrive"] = await _compare(fleets, requests, rounds, with_reports=True)
+        for fleet in fleets:
+            fleet.renew_all()
+        after_renewal = await _measure_milliseconds(count_large_fleet)
+        situations["all hosts outdated"] = await _compare(fleets, requests, rounds, with_reports=True)
+    say(f"ms of CPU with {SMALL_FLEET} hosts, with {LARGE_FLEET:,} hosts, and the ratio; medians of {rounds} rounds")
+    say(
+        table([("", *situations), *((name, *(column[name] for column in situations.values())) for name in requests[0])])
+    )
+    say(f"building an index of {LARGE_FLEET:,} hosts, once for each kind of viewer: {first_query:.0f} ms of CPU")
+    say(f"updating it after the renewal of all certificates: {after_renewal:.0f} ms of CPU")
