@@ -48,7 +48,10 @@ def _run(arguments: Sequence[str], environ: Mapping[str, str], stdin: str) -> Cl
         redirect_stdout(output),
         redirect_stderr(errors),
     ):
-        exit_code = main(arguments)
+        try:
+            exit_code = main(arguments)
+        except SystemExit as exit_request:  # shell completion
+            exit_code = exit_request.code
     return CliResult(exit_code, output.buffer.getvalue().decode(), errors.buffer.getvalue().decode())
 
 

@@ -14,7 +14,10 @@ from acme_manager.admin_cli.text import format_relative_time
 
 group = Group(
     "acme-client",
-    help="Give ACME clients such as certbot and Caddy access to this server.",
+    help="""Give ACME clients such as certbot and Caddy access to this server.
+
+    If an account starts with '-', put '--' before the account, and all options before '--'.
+    """,
     examples="""
     acme-manager acme-client eab shop-ci
     acme-manager acme-client pending
@@ -56,7 +59,7 @@ def show_eab_credentials(session: Session, token: str | None) -> None:
 @_token_argument
 @click.pass_obj
 def list_accounts(session: Session, token: str | None) -> None:
-    """List the ACME accounts that use a token, or your own token."""
+    """List the ACME accounts that have certificates through a token, or through your own token."""
     client, token_id = _select_token(session, token)
     columns: Columns = {
         "Account": "account",

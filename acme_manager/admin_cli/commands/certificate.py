@@ -10,6 +10,7 @@ from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import certificate_download, certificate_order, certificate_revocation
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import csv_option, limit_option, list_option, normalize_key_type, search_argument
 from acme_manager.admin_cli.output import (
@@ -118,13 +119,31 @@ def list_certificates(
 )
 @certificate_argument
 @click.pass_obj
-def show_certificate(session: Session, /, **selection: Any) -> None:
-    """Show a certificate: its status, what each host serves, its orders and its versions."""
+def show_certificate(session: Session, /, **selection: Any) -> int:
+    """Show a certificate: its status, what each host serves, its orders and its versions.
+
+    If the certificate does not exist because its first order is running or has failed, give its ID: the command then
+    shows that order, and the exit code is 4.
+    """
     reference = find_certificate(session.client, **selection)
-    details = session.client.get("/certificates/details", reference.query)
+    try:
+        details = session.client.get("/certificates/details", reference.query)
+    except ApiError as error:
+        attempts = session.client.get("/certificate/attempts", reference.query) if error.status == 404 else []
+        if not attempts:
+            raise
+        session.print_result({"id": reference.id, "attempts": attempts}, f"{reference.id} does not exist.")
+        if not session.json:
+            _print_attempt(attempts[0])
+        return ExitCode.NEEDS_ATTENTION
     if session.json:
         print_json(details)
-        return
+    else:
+        _print_details(details)
+    return ExitCode.SUCCESS
+
+
+def _print_details(details: JsonObject) -> None:
     _print_summary(details)
     print_section("Hosts", details["deployments"], {"Host": "host", **DEPLOYMENT_COLUMNS})
     for attempt in details["attempts"][:1]:

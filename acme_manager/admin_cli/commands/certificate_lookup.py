@@ -51,12 +51,12 @@ class CertificateRef(NamedTuple):
 
     @property
     def path(self) -> str:
-        """The path for GET and DELETE, which also need `query`. A name like `metadata` can't be part of the path."""
+        """The path for GET and DELETE, which also need `query`. With a name, the path is ignored."""
         return build_path("certificate", self.issuer or "-", self.domain or "-")
 
 
 def parse_certificate_id(text: str) -> CertificateRef | None:
-    """Parse `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. Return None for a domain, a name or a URI such as a SPIFFE ID."""
+    """Parse `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. Return None for any other text, such as a domain."""
     parts = text.split("/", 2)
     if len(parts) == 1 or not all(parts):
         return None
@@ -85,7 +85,7 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
             f"several certificates match '{certificate}'", "\n  ".join(["Use one of these IDs:", *matches])
         )
     similar = client.get_all("/certificates", {**filters, "q": certificate}, limit=_MAX_CANDIDATES)
-    advice = "Run 'acme-manager certificate list' to see the certificates that you can access."
+    advice = "Run 'acme-manager certificate list'. For running and failed requests, run 'acme-manager status'."
     if similar:
         advice = "\n  ".join(["Did you mean one of these?", *(match["id"] for match in similar)])
     raise CliError(f"no certificate has the name or primary domain '{certificate}'", advice)

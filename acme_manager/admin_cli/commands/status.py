@@ -57,7 +57,7 @@ def _print_summary(url: str, summary: JsonObject) -> None:
             ("Server", url),
             ("Cluster", describe_cluster_health(summary["cluster"])),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
-            ("Running orders", len(summary["running_orders"]) or None),
+            ("Running orders", [order["certificate"]["id"] for order in summary["running_orders"]]),
             ("Bulk operations", operations),
             ("Outage", _describe_outage(summary["outage"])),
             ("Alerts", color_by_severity(alert_text, summary["severity"])),

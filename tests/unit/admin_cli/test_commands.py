@@ -1,0 +1,298 @@
+"""The commands of `acme-manager`, against the API of an in-memory node with two teams and a host."""
+
+from __future__ import annotations
+
+import shlex
+import stat
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import attrs
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key, pkcs12
+from structlog.testing import capture_logs
+
+from acme_manager.admin_cli import client
+from tests.integration.site import case
+from tests.parts.admin_cli import CliResult, run_cli
+from tests.unit.access import scene as scenes
+from tests.unit.access.principals import Principal
+from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, Scene, open_scene
+from tests.unit.api.served import serving
+from tests.unit.api.test_audit import audited
+from tests.unit.domain.test_pem_files import make_certificate, pem
+
+ADMIN = Principal.ADMINISTRATOR
+SHOP = Principal.PLAIN_TOKEN
+BLOG = Principal.OTHER_TOKEN
+
+
+@attrs.frozen
+class Cli:
+    scene: Scene
+    url: str
+
+    async def run(self, line: str, caller: Principal = ADMIN, *, expect: int = 0, stdin: str = "") -> CliResult:
+        environ = {"ACME_MANAGER_URL": self.url}
+        if caller is ADMIN:
+            environ["ACME_MANAGER_API_KEY"] = "admin"
+        else:
+            environ["ACME_MANAGER_TOKEN"] = self.scene.bearers[caller]
+        result = await run_cli(*shlex.split(line), environ=environ, stdin=stdin)
+        assert result.exit_code == expect, (line, result)
+        return result
+
+    async def text(self, line: str, caller: Principal = ADMIN, **options) -> str:
+        result = await self.run(line, caller, **options)
+        return result.stdout + result.stderr
+
+    async def json(self, line: str, caller: Principal = ADMIN, **options):
+        return (await self.run(f"{line} --json", caller, **options)).json()
+
+    async def confirm(self, line: str, caller: Principal = ADMIN, **options) -> str:
+        """Check that a command changes nothing without a terminal, then run it with --yes."""
+        before = self.scene.snapshot()
+        assert "repeat the command with --yes" in await self.text(line, caller, expect=2)
+        assert self.scene.snapshot() == before
+        command, separator, positional = line.partition(" -- ")
+        return await self.text(f"{command} --yes{separator}{positional}", caller, **options)
+
+
+@pytest.fixture(autouse=True)
+def work_in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@asynccontextmanager
+async def open_cli():
+    with capture_logs():
+        async with open_scene(Path.cwd()) as scene, serving(scene.acme_test_server.http.app) as server:
+            yield Cli(scene, server.url)
+
+
+def is_private(name: str) -> bool:
+    return stat.S_IMODE(Path(name).stat().st_mode) == 0o600
+
+
+async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monkeypatch):
+    async with open_cli() as cli:
+        with case("a request names what is missing"):
+            assert "--owner OWNER" in await cli.text("certificate request a.shop.example", expect=2)
+            assert "--issuer test" in await cli.text("certificate request a.shop.example", SHOP, expect=2)
+            wildcard = "certificate request '*.shop.example' --issuer other"
+            assert "a wildcard needs DNS-01" in await cli.text(wildcard, SHOP, expect=2)
+        with case("a request prints no private key"):
+            line = "certificate request a.shop.example b.shop.example --issuer test --name site --label env=prod"
+            record = await cli.json(line, SHOP)
+            assert (record["id"], record["san"], "private_key" in record) == ("shop/site", "b.shop.example", False)
+        with case("lists have all pages, and filters"):
+            monkeypatch.setattr(client, "_PAGE_SIZE", 1)
+            assert len(await cli.json("certificate list")) == 2
+            assert len(await cli.json("certificate list --limit 1")) == 1
+            assert [entry["id"] for entry in await cli.json("certificate list --label env=prod")] == ["shop/site"]
+            assert await cli.json("certificate list", BLOG) == []
+            assert DOMAIN in await cli.text("certificate list --csv")
+        with case("an update keeps the other settings"):
+            record = await cli.json("certificate update a.shop.example --key-type 'ECDSA P-384'")
+            assert (record["key_type"], record["san"], record["labels"]) == ("ec384", "b.shop.example", "env=prod")
+            assert "labels" not in await cli.json("certificate update site --clear labels")
+            assert "can't change" in await cli.text(f"certificate update {DOMAIN} --domain x.shop.example", expect=2)
+        with case("PEM files"):
+            assert "private key is not included" in await cli.text("certificate download site")
+            assert not (tmp_path / "site.key").exists()
+            await cli.confirm("certificate download site", SHOP)
+            key = load_pem_private_key((tmp_path / "site.key").read_bytes(), None)
+            leaf, *_ = x509.load_pem_x509_certificates((tmp_path / "site.crt").read_bytes())
+            assert (leaf.public_key() == key.public_key(), is_private("site.key")) == (True, True)
+            assert "token create --owner shop" in await cli.text("certificate download site --part key", expect=3)
+        with case("PKCS#12"):
+            await cli.run("certificate download site --part pkcs12 -o iis.pfx", SHOP, stdin="correct horse\n")
+            assert pkcs12.load_pkcs12((tmp_path / "iis.pfx").read_bytes(), b"correct horse").cert.certificate == leaf
+            assert is_private("iis.pfx")
+        with case("a CSR is sent, but never a private key"):
+            line = "certificate request c.shop.example --issuer test --owner shop --csr"
+            assert "contains a private key" in await cli.text(f"{line} site.key", expect=2)
+            (tmp_path / "c.der").write_bytes(build_csr("c.shop.example"))
+            await cli.run(f"{line} c.der")
+            assert "has no private key" in await cli.text(
+                "certificate download c.shop.example --part key", SHOP, expect=1
+            )
+
+
+async def test_certificates_are_renewed_deleted_and_revoked_by_an_unambiguous_name():
+    async with open_cli() as cli:
+        record = await cli.json("certificate request a.shop.example b.shop.example --issuer test --name site", SHOP)
+        with case("an ambiguous or unknown name changes nothing"):
+            await cli.run("certificate request a.shop.example --issuer test", SHOP)
+            assert "shop/test/a.shop.example" in await cli.text("certificate revoke a.shop.example --yes", expect=2)
+            assert "shop/site" in await cli.text("certificate revoke b.shop.example --yes", expect=1)
+            await cli.run("certificate revoke shop/site --yes", BLOG, expect=1)
+        with case("renew, delete, restore and revoke"):
+            assert (await cli.json("certificate renew site"))["serial"] != record["serial"]
+            await cli.confirm("certificate revoke site --earlier-versions")
+            restore = (await cli.confirm("certificate delete site")).partition("acme-manager ")[2]
+            assert "Restored shop/site" in await cli.text(restore)
+            await cli.confirm("certificate revoke site --reason cessationOfOperation")
+            await cli.run("certificate restore shop/site", expect=1)
+
+
+def build_csr(domain: str) -> bytes:
+    key = ec.generate_private_key(ec.SECP256R1())
+    builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(domain)]), critical=False)
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
+
+
+async def test_tokens_teams_and_approvals(tmp_path):
+    async with open_cli() as cli:
+        with case("a new token expires, and only its secret goes to standard output"):
+            result = await cli.run("token create --owner shop --name ci --scope create,read --domain '*.shop.example'")
+            assert cli.scene.services.tokens.authenticate(result.stdout.strip()).duration == "90d"
+        with case("an empty variable or an unwritable file creates no token"):
+            count = len(await cli.json("token list"))
+            await cli.run("token create --owner shop --scope read --domain ''", expect=2)
+            await cli.run("token create --owner shop --scope read -o missing/token", expect=2)
+            assert len(await cli.json("token list")) == count
+        with case("rotation and updates keep the restrictions"):
+            await cli.confirm("token rotate shop/ci --duration 30d -o ci.token")
+            token = await cli.json("token update ci --purpose deploy --renewable-for 1y")
+            assert (token["domains"], token["duration"], token["purpose"]) == (["*.shop.example"], "30d", "deploy")
+            assert cli.scene.services.tokens.authenticate((tmp_path / "ci.token").read_text().strip()).id == token["id"]
+            assert is_private("ci.token")
+            assert "HMAC key" in await cli.text("acme-client eab ci")
+            assert "domains" not in await cli.json("token update ci --clear domains")
+            await cli.confirm("token revoke ci")
+            await cli.run("token show ci", expect=1)
+        with case("a secret in place of an ID is not repeated"):
+            assert cli.scene.bearers[SHOP] not in await cli.text(f"token show {cli.scene.bearers[SHOP]}", expect=1)
+        with case("a team"):
+            await cli.run("team create pay --group staff --contact pay@example.com --max-certificates 5")
+            await cli.run("team create pay", expect=1)
+            team = await cli.json("team update pay --max-token-days 90 --clear max-certificates")
+            assert (team["groups"], team["contact"], team["max_certificates"]) == (["staff"], "pay@example.com", 0)
+            await cli.run("token create --owner pay --scope read")
+            assert "Deleted the team" in await cli.confirm("team delete pay")
+            assert await cli.json("token list --owner pay") == []
+        with case("another team's name"):
+            line = f"certificate request {PROTECTED_DOMAIN} --issuer test --purpose checkout"
+            approve = (await cli.text(line, BLOG, expect=5)).partition("acme-manager ")[2]
+            (request,) = await cli.json("approval list --status pending", SHOP)
+            assert "checkout" in await cli.text(f"approval show {request['id']}", SHOP)
+            assert request["id"] in await cli.text("approval queue", BLOG)
+            await cli.confirm(f"approval cancel blog/test/{PROTECTED_DOMAIN}", BLOG)
+            assert "is denied" in await cli.confirm(f"approval deny {request['id']}", SHOP)
+            await cli.run(approve, BLOG, expect=1)
+            assert "is approved" in await cli.text(approve, SHOP)
+            assert "Issued blog/test/" in await cli.text(line, BLOG)
+            assert "is withdrawn" in await cli.confirm(f"approval withdraw {request['id']}", SHOP)
+
+
+async def test_status_hosts_discovery_and_audit(tmp_path):
+    async with open_cli() as cli, audited(cli.scene):
+        with case("status explains an alert, and its commands work as printed"):
+            await scenes.given_failed_request(cli.scene)
+            status = await cli.text("status", SHOP, expect=4)
+            assert "the CA refuses" in status
+            commands = [
+                line.partition(": acme-manager ")[2] for line in status.splitlines() if ": acme-manager " in line
+            ]
+            assert "the CA refuses" in await cli.text(commands[0], SHOP, expect=4)
+            assert "failed.shop.example" in await cli.text(f"alert show {cli.scene.values['alert']}")
+            assert "Dismissed 1" in await cli.text(commands[-1], SHOP)
+        with case("a certificate shows what its hosts serve"):
+            await cli.run(f"certificate renew {DOMAIN}")
+            assert f"{HOST}  Deploying" in await cli.text(f"certificate show {DOMAIN}")
+            assert f"shop/test/{DOMAIN}  Deploying" in await cli.text(f"host show {HOST}")
+        with case("discovered certificates"):
+            (tmp_path / "found.pem").write_text(
+                pem(make_certificate("printer.example", "printer.example", by="Another CA"))
+            )
+            assert "Imported 1" in await cli.text("discovery import found.pem")
+            (entry,) = await cli.json("discovery list printer")
+            assert "discovery list --key-type" in await cli.text(f"certificate list --key-type {entry['key_type']}")
+            await cli.run(f"discovery ignore --reason vendor -- {entry['id']}")
+            assert "vendor" in await cli.text(f"discovery show -- {entry['id']}")
+            await cli.run(f"certificate download {DOMAIN} --part pkcs12 -o with-key.pfx", SHOP, stdin="correct horse")
+            assert "Nothing was sent" in await cli.text("discovery import with-key.pfx", expect=2)
+        with case("hosts"):
+            assert "/install/" in (await cli.run(f"host add {DOMAIN}")).stdout
+            await cli.run(f"host redeploy {HOST}")
+            assert f"Revoke and delete shop/test/{DOMAIN}" in await cli.text(f"host lock-out {HOST} --dry-run")
+            await cli.confirm(f"host remove {HOST} --revoke-tokens")
+            assert await cli.json("host list") == []
+        with case("who did that?"):
+            await cli.run(f"certificate delete {DOMAIN} --yes", SHOP)
+            (entry,) = await cli.json("audit list store --action certificate.delete")
+            assert entry["actor"] == f"token {cli.scene.plain_token.id}"
+        with case("ACME clients and nodes"):
+            await scenes.given_pending_account(cli.scene)
+            (account,) = await cli.json("acme-client pending")
+            await cli.confirm(f"acme-client deny -- {account['id']}")
+            await cli.run(f"acme-client approve --token {cli.scene.values['token']} -- {account['id']}")
+            assert await cli.json("acme-client pending") == []
+            await cli.confirm(f"cluster remove-node {cli.scene.values['dead_node']}")
+            await cli.confirm("cluster accept-storage")
+
+
+async def test_bulk_operations_show_a_preview_and_need_a_selection():
+    async with open_cli() as cli:
+        assert "--all" in await cli.text("operation revoke --yes", expect=2)
+        assert "0 certificates" in await cli.text("operation revoke --owner nobody --yes", expect=1)
+        assert (await cli.json("operation replace --owner shop --revoke --dry-run"))["total"] == 1
+        assert await cli.json("operation list") == []
+        assert "Changed 1" in await cli.confirm("operation label --owner shop --add env=prod")
+        assert "Not possible" in await cli.text("operation transfer --owner shop --to blog --yes", expect=4)
+        assert "Selected: 1 certificate" in await cli.confirm("operation renew --label env=prod --no-wait")
+        (operation,) = await cli.json("operation list")
+        assert "is paused" in await cli.text(f"operation pause {operation['id']}")
+        assert "0 of 1" in await cli.text(f"operation wait {operation['id']}", expect=4)
+        assert "is running" in await cli.text(f"operation resume {operation['id']}")
+        assert "is aborted" in await cli.confirm(f"operation abort {operation['id']}")
+
+
+async def test_read_commands_print_text_and_json():
+    expected_texts = {
+        "alert list": "",
+        "certificate list": DOMAIN,
+        f"certificate show {DOMAIN}": "Versions",
+        "cluster show": "node-2",
+        "cluster preview-cleanup": "keep=",
+        "dns show": "Default challenges",
+        "host list": HOST,
+        "host list --unreported": "No enrolled host",
+        "issuer list": "https://ca.test/dir",
+        "issuer show test": "other",
+        "issuer rate-limits": DOMAIN,
+        "issuer list-roots test": "Root",
+        "issuer download test": "BEGIN CERTIFICATE",
+        "receiver list": "chat",
+        "receiver show chat": "config",
+        "report inventory": "shop=2",
+        "report compliance": "Audit log",
+        "team list": "shop-staff",
+        "team show shop": PROTECTED_DOMAIN,
+        "token list": "shop",
+    }
+    async with open_cli() as cli, audited(cli.scene):
+        await scenes.given_private_ca(cli.scene)
+        await scenes.given_acme_certificate(cli.scene)
+        expected_texts[f"acme-client list {cli.scene.tokens[Principal.ACME_ACCOUNT].id}"] = scenes.ACME_DOMAIN
+        for line, expected in expected_texts.items():
+            assert expected in await cli.text(line), line
+            assert isinstance(await cli.json(line), list | dict), line
+
+
+async def test_receivers_take_their_secrets_from_standard_input():
+    url = "https://hooks.slack.com/services/T0AAAAAAA/B0BBBBBBB/cccccccccccccccccccccccc"
+    async with open_cli() as cli:
+        assert "--url-file" in await cli.text("receiver create ops --type slack", expect=2)
+        output = await cli.text("receiver create ops --type slack --owner shop --quiet-hours sat,sun", stdin=url)
+        receiver = await cli.json("receiver update ops --min-severity critical --clear owners")
+        assert (receiver["type"], receiver["owners"], receiver["quiet_hours"]) == ("slack", [], ["sat,sun"])
+        assert "cccc" not in output + await cli.text("receiver show ops")
+        await cli.run("receiver create ops --type slack", stdin=url, expect=1)
+        await cli.confirm("receiver delete ops")
+        await cli.run("receiver show ops", expect=1)
