@@ -103,7 +103,13 @@ def request_certificate(
             "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
         )
     body = {**_encode_names(domains), **_encode_settings(settings)}
-    _add_default_issuer_and_challenge(client, owner, body)
+    if "issuer" not in body:
+        body["issuer"] = _choose_issuer(client, owner)
+    has_wildcard = any("*" in domain for domain in domains)
+    if has_wildcard and not body.keys() & {"dns_challenge", "http_challenge"}:
+        body["dns_challenge"] = _choose_dns_challenge(client, body["issuer"])
+        if body["dns_challenge"]:
+            print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
     if dry_run:
         return _check_request(session, client, owner, body)
     query = {"owner": owner, "queue": True, "purpose": purpose}
@@ -228,35 +234,33 @@ def _read_csr(file_name: str) -> str:
     return base64.b64encode(content).decode()
 
 
-def _add_default_issuer_and_challenge(client: ApiClient, owner: str | None, body: JsonObject) -> None:
-    """Choose the only issuer, and for a wildcard at an issuer that uses HTTP-01, the only DNS provider."""
-    needs_dns = "*" in body["domain"] + body["san"] and not body.keys() & {"dns_challenge", "http_challenge"}
-    if "issuer" in body and not needs_dns:
-        return
-    options = client.get("/certificates/options", {"owner": owner})
-    issuers = {issuer["name"]: issuer for issuer in options["issuers"]}
-    if "issuer" not in body:
-        if len(issuers) != 1:
-            lines = [f"--issuer {name}: {issuer['description']}" for name, issuer in issuers.items()]
-            advice = "\n  ".join(["Add one of these options:", *lines])
-            raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
-        (body["issuer"],) = issuers
-    uses_http = issuers.get(body["issuer"], {}).get("challenge") in options["http_challenges"]
-    if needs_dns and uses_http:
-        body["dns_challenge"] = _choose_dns_challenge(client, options["dns_credentials"])
-        print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
+def _choose_issuer(client: ApiClient, owner: str | None) -> str:
+    """Return the only issuer that the caller may use. Raises InvalidInput."""
+    issuers = client.get("/certificates/options", {"owner": owner})["issuers"]
+    if len(issuers) == 1:
+        return str(issuers[0]["name"])
+    lines = [f"--issuer {issuer['name']}: {issuer['description']}" for issuer in issuers]
+    advice = "\n  ".join(["Add one of these options:", *lines])
+    raise InvalidInput("no issuer was given", advice if issuers else "Ask an administrator to allow an issuer.")
 
 
-def _choose_dns_challenge(client: ApiClient, credentials: list[str]) -> str:
-    """Return the only usable value for `dns_challenge`. Raises InvalidInput."""
-    if "auto" in credentials:  # the server selects the credentials by zone
-        return "auto"
-    providers = client.get("/dns")["providers"]
-    choices = credentials + [
-        provider["name"] for provider in providers if provider["ready"] and not provider["alias_of"]
+def _choose_dns_challenge(client: ApiClient, issuer_name: str) -> str:
+    """Return the only usable DNS provider for a wildcard, or nothing unless the issuer uses HTTP-01.
+
+    Raises InvalidInput.
+    """
+    setup = client.get("/dns")
+    if not any(issuer["name"] == issuer_name and issuer["http_challenge"] for issuer in setup["issuers"]):
+        return ""
+    if any(credentials["zones"] for credentials in setup["credentials"]):
+        return "auto"  # the server selects the credentials by zone
+    choices = [credentials["name"] for credentials in setup["credentials"]]
+    choices += [provider["name"] for provider in setup["providers"] if provider["ready"] and not provider["alias_of"]]
+    choices += [
+        plugin["name"] for plugin in setup["plugins"] if plugin["type"] == "dns" and not plugin["missing_variables"]
     ]
     if len(choices) == 1:
-        return choices[0]
+        return str(choices[0])
     advice = "Ask an administrator to configure a DNS provider. 'acme-manager dns show' shows the current setup."
     if choices:
         advice = f"Add --dns-challenge with one of: {', '.join(choices)}."
