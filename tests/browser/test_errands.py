@@ -92,19 +92,17 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     expect(reason.first).to_be_hidden()  # an entry has two lines
     person.clicks()
     person.go()
-    expect(person.page.get_by_role("heading", level=1)).to_have_text(
-        "Outage in progress: clients see certificate errors"
-    )
-    expect(person.page.get_by_role("heading", level=1)).to_be_in_viewport()
-    expect(person.page.locator("#summary")).to_contain_text("The next outage is expected on")
-    first = person.page.locator("#wrong li").first
+    expect(person.page.locator("#status-title")).to_have_text("Outage in progress")
+    expect(person.page.locator("#status")).to_contain_text("Next outage expected in")
+    first = person.page.locator("#alerts .alert").first
+    expect(first.get_by_role("heading")).to_be_in_viewport()
     expect(first).to_contain_text("late.example.com")
     assert person.clicks() == 0
     first.get_by_role("button", name="Retry now").click()
     expect(person.page.locator("h1 .status")).to_have_text("Issued")
     person.go()
-    expect(person.page.get_by_role("heading", level=1)).to_contain_text("Outage expected in")
-    expect(person.page.locator("#summary")).to_contain_text("soon.example.com")
+    expect(person.page.locator("#status-title")).to_contain_text("Outage expected in")
+    expect(person.page.locator("#status")).to_contain_text("soon.example.com")
 
 
 def test_search_accepts_common_spellings_and_expiring_filter_is_one_click(anna: Person) -> None:
