@@ -109,9 +109,15 @@ def owner_page_urls() -> dict[str, str]:
     shop = urlencode(SHOP)
     return {
         "home": "",
-        "certificates": "certificates?columns=domain&columns=issuer&columns=condition&columns=expires&columns=labels",
+        "certificates": (
+            "certificates?columns=domain&columns=issuer&columns=condition&columns=deployment&columns=expires&columns=labels"
+        ),
         "no certificate": "certificates?q=nothing",
         "certificate": f"certificate?{shop}",
+        "certificate deployments": f"certificate?{shop}&tab=deployments",
+        "certificate history": f"certificate?{shop}&tab=history",
+        "certificate installation": f"certificate?{shop}&tab=installation",
+        "certificate-revoke-earlier": f"certificate-revoke-earlier?{shop}",
         "request that failed": f"certificate?{urlencode(NOWHERE)}",
         "certificate-request": "certificate-request?domain=new.example.test&issuer=pebble",
         "certificate-update": f"certificate-update?{shop}",

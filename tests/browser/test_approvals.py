@@ -18,9 +18,9 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
     admin.page.get_by_role("button", name="Save").click()
 
     alice.go("certificate-request?issuer=pebble")
-    expect(alice.page.get_by_label("Purpose")).to_be_hidden()
-    alice.page.get_by_label("Domains", exact=True).fill(NAME)
-    alice.page.get_by_label("Purpose").fill("New checkout service")
+    expect(alice.page.get_by_label("Note for the approvers")).to_be_hidden()
+    alice.page.get_by_role("textbox", name="Domains").fill(NAME)
+    alice.page.get_by_label("Note for the approvers").fill("New checkout service")
     assert violations(alice.page) == []
     alice.page.get_by_role("button", name="Request approval").click()
     expect(alice.page.locator("h1 .status")).to_have_text("Pending approval")
@@ -28,4 +28,4 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
 
     admin.go("approvals")
     admin.page.get_by_role("row", name="New checkout service").get_by_role("button", name="Approve").click()
-    expect(alice.page.locator("h1 .status")).to_have_text("Issued")
+    expect(alice.page.locator("h1 .status")).to_have_text("Valid")

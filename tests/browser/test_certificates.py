@@ -26,7 +26,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
     alice.clicks()
     page.get_by_role("link", name="Certificates", exact=True).click()
     page.get_by_role("link", name="Request a certificate").first.click()
-    fill_in_while_it_is_looked_at(page)
+    fill_in_with_live_preflight(page)
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["requested"])).to_be_visible()
@@ -36,25 +36,25 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
         expect(page.locator("#attempts .steps li.done")).to_have_text(
             [re.compile("ordered"), re.compile("challenge"), re.compile("validated")]
         )
-    expect(page.locator("h1 .status")).to_have_text("Issued")
+    expect(page.locator("h1 .status")).to_have_text("Valid")
     expect(page.locator("#flash")).to_contain_text("has been issued")
-    expect(page.locator("#attempts .steps li.done")).to_have_count(6)
     assert alice.stayed()
 
     download_for_old_windows(alice)
-    first = fingerprint(page)
+    first_serial = read_serial(page)
     with hold_next_finalization(behind):
         page.get_by_role("button", name="Renew now").click()
         expect(page.locator("h1 .status")).to_have_text("In progress")
         alice.stay()
-        assert fingerprint(page) == first
-    expect(page.locator("h1 .status")).to_have_text("Issued")
-    expect(page.locator("#facts [data-copy]").first).not_to_have_attribute("data-copy", first)
-    expect(page.locator("#versions tbody tr")).to_have_count(2)
+        assert read_serial(page) == first_serial
+    expect(page.locator("h1 .status")).to_have_text("Valid")
+    expect(page.locator("#details [data-copy]").first).not_to_have_attribute("data-copy", first_serial)
     assert alice.stayed()
 
-    copied = page.locator("#facts .one > div", has_text="Serial").locator("[data-copy]")
-    serial = int(copied.get_attribute("data-copy") or "", 16)
+    serial = int(read_serial(page), 16)
+    page.get_by_role("link", name="History").click()
+    expect(page.locator("#versions tbody tr")).to_have_count(2)
+    expect(page.locator("#attempts .steps").last.locator("li.done")).to_have_count(6)
     revoke(alice)
     alice.stay()
     expect(page.get_by_role("link", name="shop.example.test")).to_have_count(0)
@@ -69,11 +69,11 @@ def test_first_certificate_goes_from_empty_form_to_host(
     admin.go("certificate-request")
     admin.clicks()
     page.get_by_label("Owner").fill("first")
-    page.get_by_label("Domains", exact=True).fill("https://host.example.test/, *.host.example.test")
+    page.get_by_role("textbox", name="Domains").fill("https://host.example.test/, *.host.example.test")
     page.get_by_label("Issuer").select_option("pebble")
     page.get_by_role("button", name="Request certificate").click()
     expect(page.locator("#flash")).to_contain_text("has been issued")
-    page.get_by_text("Manual installation").click()
+    page.get_by_role("link", name="Install", exact=True).click()
     page.get_by_role("link", name="Create a token for first").click()
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy the token now")).to_be_visible()
@@ -157,7 +157,7 @@ def test_snippets_use_browser_url_if_proxy_hides_it(admin: Person, stage: Stage,
         route.fulfill(response=response, body=text)
 
     admin.page.route("**/ui/certificate?*", hide)
-    admin.go(f"certificate?{urlencode(SHOP)}")
+    admin.go(f"certificate?{urlencode(SHOP)}&tab=installation")
     lines = admin.page.get_by_label("nginx, step 3")
     expect(lines).to_contain_text(f"ACME_MANAGER_URL={admin.url}/api/v1")
 
@@ -167,20 +167,20 @@ async def request(stage: Stage, domain: str) -> None:
         (await client.post(CERTIFICATES, json={"issuer": "pebble", "domain": domain})).raise_for_status()
 
 
-def fill_in_while_it_is_looked_at(page: Page) -> None:
-    ahead = page.locator("#ahead")
-    expect(ahead).to_contain_text("Enter a domain and select an issuer")
+def fill_in_with_live_preflight(page: Page) -> None:
+    results = page.locator("#preflight-results")
+    expect(results).to_contain_text("Enter a name and select an issuer")
     page.wait_for_load_state()  # input from before the script runs is not checked
-    page.get_by_label("Domains", exact=True).press_sequentially("shop.elsewhere.example")
+    page.get_by_role("textbox", name="Domains").press_sequentially("shop.elsewhere.example")
     page.get_by_label("Issuer").select_option("pebble")
-    expect(ahead.locator(".status.bad").first).to_be_visible()
-    page.get_by_label("Domains", exact=True).fill("shop.example.test")
-    expect(ahead.locator(".status.bad")).to_have_count(0)
-    expect(ahead.locator("#passed")).to_be_visible()
+    expect(results.locator(".status.bad").first).to_be_visible()
+    page.get_by_role("textbox", name="Domains").fill("shop.example.test")
+    expect(results.locator(".status.bad")).to_have_count(0)
+    expect(results.locator("#passed")).to_be_visible()
 
 
-def fingerprint(page: Page) -> str:
-    return page.locator("#facts [data-copy]").first.get_attribute("data-copy") or ""
+def read_serial(page: Page) -> str:
+    return page.locator("#details [data-copy]").first.get_attribute("data-copy") or ""
 
 
 def download_for_old_windows(person: Person) -> None:
@@ -218,20 +218,20 @@ def test_selection_and_focus_survive_live_update(
 ) -> None:
     page = admin.page
     admin.go("certificates?sort=domain")
-    tick = page.get_by_role("checkbox", name=f"Select {SHOP['domain']}")
+    checkbox = page.get_by_role("checkbox", name=f"Select {SHOP['domain']}")
     link = page.get_by_role("link", name=SHOP["domain"])
-    tick.check()
+    checkbox.check()
     link.focus()
     admin.stay()
     behind.call(request, behind.value, "aaa.example.test")
     expect(page.get_by_role("link", name="aaa.example.test")).to_be_visible()
-    expect(tick).to_be_checked()
+    expect(checkbox).to_be_checked()
     expect(link).to_be_focused()
     assert admin.stayed()
     expect(page.get_by_text("1 selected")).to_be_in_viewport()
     page.get_by_role("button", name="Renew", exact=True).click()
     expect(page.get_by_role("heading", name="Renew 1 certificate?")).to_be_visible()
-    expect(page.locator("#comes-to")).to_contain_text(SHOP["domain"])
+    expect(page.locator("#preview-details")).to_contain_text(SHOP["domain"])
 
 
 def test_private_key_pasted_into_search_is_never_sent_in_a_url(alice: Person) -> None:

@@ -87,9 +87,9 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     person = new_person(office.value.url, viewport=PHONE)
     person.log_in("admin")
     person.go("certificates")
-    reason = person.page.locator("#found .explained > .muted")
-    assert reason.count()
-    expect(reason.first).to_be_hidden()  # an entry has two lines
+    row = person.page.locator("#certificate-list tbody tr").first
+    expect(row.get_by_text("Expired", exact=True)).to_be_visible()
+    expect(row.get_by_text("ECDSA P-256")).to_be_hidden()  # an entry has two lines
     person.clicks()
     person.go()
     expect(person.page.locator("#status-title")).to_have_text("Outage in progress")
@@ -99,25 +99,24 @@ def test_phone_shows_expired_certificates_and_next_expiries(new_person: NewPerso
     expect(first).to_contain_text("late.example.com")
     assert person.clicks() == 0
     first.get_by_role("button", name="Retry now").click()
-    expect(person.page.locator("h1 .status")).to_have_text("Issued")
+    expect(person.page.locator("h1 .status")).to_have_text("Valid")
     person.go()
     expect(person.page.locator("#status-title")).to_contain_text("Outage expected in")
     expect(person.page.locator("#status")).to_contain_text("soon.example.com")
 
 
-def test_search_accepts_common_spellings_and_expiring_filter_is_one_click(anna: Person) -> None:
-    page, rows = anna.page, anna.page.locator("#found tbody tr")
+def test_search_accepts_common_spellings_and_expiring_filter_is_in_view(anna: Person) -> None:
+    page, rows = anna.page, anna.page.locator("#certificate-list tbody tr")
     anna.go("certificates")
     page.get_by_role("searchbox").fill("münchen")
     expect(rows).to_have_count(1)
     expect(rows).to_contain_text("münchen.example.com")
     page.get_by_role("searchbox").fill("")
     expect(rows).not_to_have_count(1)
-    page.get_by_text("Filters", exact=True).click()
-    page.get_by_label("Expires within (days)").fill("7")
+    page.get_by_role("combobox", name="Expires").select_option("7")
     expect(rows.filter(has_text="shop")).to_have_count(0)
     expect(rows.filter(has_text="soon.example.com")).to_have_count(1)
-    assert anna.clicks() == 1
+    assert anna.clicks() == 0
 
 
 def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Person) -> None:
@@ -125,7 +124,7 @@ def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Per
     for action in ("Edit labels", "Replace"):
         anna.go("certificates?limit=100")
         page.get_by_role("searchbox").fill("shop")
-        expect(page.locator("#found tbody tr")).to_have_count(MANY)
+        expect(page.locator("#certificate-list tbody tr")).to_have_count(MANY)
         anna.clicks()
         page.get_by_label("Select all on this page").click()
         expect(page.get_by_text(f"{MANY} selected")).to_be_in_viewport()
@@ -140,17 +139,17 @@ def test_selected_certificates_are_labelled_and_replaced_from_the_list(anna: Per
             expect(page.get_by_text(FLASH_MESSAGES["started"])).to_be_visible()
         assert anna.clicks() == 3
     anna.go("certificates?label=team%3Dshop")
-    expect(page.locator("#found tbody tr")).to_have_count(MANY)
+    expect(page.locator("#certificate-list tbody tr")).to_have_count(MANY)
 
 
 def test_selection_survives_search_pagination_and_navigation(anna: Person) -> None:
-    page, search, number = anna.page, anna.page.get_by_role("searchbox"), anna.page.locator("[data-ticked]")
+    page, search, number = anna.page, anna.page.get_by_role("searchbox"), anna.page.locator("[data-selected-count]")
     anna.go("certificates")
     for found, name in enumerate(("shop01.example.com", "soon.example.com"), 1):
         search.fill("there is no such name")
-        expect(page.locator("#found tbody tr")).to_have_count(0)
+        expect(page.locator("#certificate-list tbody tr")).to_have_count(0)
         search.fill(name)
-        expect(page.locator("#found tbody tr")).to_have_count(1)
+        expect(page.locator("#certificate-list tbody tr")).to_have_count(1)
         page.get_by_label("Select all on this page").check()
         expect(number).to_have_text("1 selected" if found == 1 else "2 selected, 1 not shown")
     search.fill("")
@@ -163,8 +162,8 @@ def test_selection_survives_search_pagination_and_navigation(anna: Person) -> No
     page.get_by_label("Select all on this page").check()
     page.get_by_role("link", name="Next", exact=True).click()
     expect(number).to_have_text("10 selected, 10 not shown")
-    page.locator("#found tbody input").first.check()
-    page.locator("#found tbody a").first.click()
+    page.locator("#certificate-list tbody input").first.check()
+    page.locator("#certificate-list tbody a").first.click()
     expect(page.get_by_role("heading", level=1)).to_contain_text("example.com")
     page.go_back()
     expect(number).to_have_text("11 selected, 10 not shown")
@@ -186,13 +185,13 @@ def test_back_and_reload_restore_input_without_resubmitting(anna: Person) -> Non
     page.reload()
     expect(page.get_by_label("Valid for")).to_have_value("soon")
     anna.go("certificates")
-    page.locator("#found tbody input").first.check()
+    page.locator("#certificate-list tbody input").first.check()
     page.get_by_role("button", name="Edit labels").click()
     expect(page.get_by_label("Add")).to_be_visible()
     hosts.click()
     expect(page.get_by_role("heading", level=1)).to_have_text("Hosts")
     page.go_back()
-    expect(page.locator("[data-ticked]")).to_have_text("1 selected")
+    expect(page.locator("[data-selected-count]")).to_have_text("1 selected")
 
 
 def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
@@ -201,7 +200,7 @@ def test_key_compromise_preview_takes_two_clicks(anna: Person) -> None:
     page.get_by_role("link", name="Private keys were compromised").click()
     page.get_by_label("Owners").fill("alice")
     page.get_by_role("button", name="Preview").click()
-    expect(page.locator("#comes-to")).to_contain_text("Key compromise")
+    expect(page.locator("#preview-details")).to_contain_text("Key compromise")
     assert anna.clicks() == 2
 
 
@@ -210,13 +209,12 @@ def test_deletion_is_undone_with_one_click_and_audited_with_owner(anna: Person) 
     anna.go(address_of("gone.example.com"))
     page.locator("#more-menu summary").click()
     page.get_by_role("link", name="Delete…").click()
-    page.get_by_label("Type gone.example.com to confirm").fill("gone.example.com")
     page.get_by_role("button", name="Delete").click()
     expect(page.get_by_text(FLASH_MESSAGES["deleted"])).to_be_visible()
     assert anna.clicks() == 3
     page.get_by_role("button", name="Undo").click()
     expect(page.get_by_text(FLASH_MESSAGES["restored"])).to_be_visible()
-    page.locator("#facts > summary").click()
+    page.get_by_role("link", name="History").click()
     page.get_by_role("link", name="View changes in the audit log").click()
     expect(page.get_by_role("row").filter(has_text="Deleted a certificate")).to_contain_text("API key")
     assert anna.clicks() == 3
@@ -255,9 +253,9 @@ def test_failed_request_is_corrected_in_its_form(anna: Person) -> None:
     page.get_by_role("link", name="Edit the request").click()
     assert anna.clicks() == 1
     expect(page.get_by_label("Issuer")).to_have_value("test")
-    page.get_by_label("Domains", exact=True).fill("accepted.example.com")
+    page.get_by_role("textbox", name="Domains").fill("accepted.example.com")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status")).to_have_text("Issued")
+    expect(page.locator("h1 .status")).to_have_text("Valid")
     assert anna.clicks() == 1
 
 
@@ -270,9 +268,9 @@ def test_owner_gets_certificate_and_key_for_nginx_in_four_clicks(
     alice.go("certificate-request")
     alice.clicks()
     expect(page.get_by_label("Issuer")).to_have_value("test")  # the issuer that she used last
-    page.get_by_label("Domains", exact=True).fill("https://www.bücher.example.com/path")
+    page.get_by_role("textbox", name="Domains").fill("https://www.bücher.example.com/path")
     page.get_by_role("button", name="Request certificate").click()
-    expect(page.locator("h1 .status")).to_have_text("Issued")
+    expect(page.locator("h1 .status")).to_have_text("Valid")
     page.locator("#download-menu summary").click()
     entries = page.locator("#download-menu .menu-body").locator("a, button")
     assert len({round(box["x"]) for element in entries.all() if (box := element.bounding_box())}) == 1

@@ -63,9 +63,9 @@ def test_live_update_keeps_scroll_position_and_selection(
     page = alice.page
     page.set_viewport_size(NARROW)
     alice.go(f"certificates?columns={COLUMNS}&q=example.test")
-    table = page.locator("#found .scroll")
+    table = page.locator("#certificate-list .scroll")
     table.locator("tr", has_text=SHOP["domain"]).locator("code").last.dblclick()
-    state = "[document.querySelector('#found .scroll').scrollLeft, getSelection().toString()]"
+    state = "[document.querySelector('#certificate-list .scroll').scrollLeft, getSelection().toString()]"
     place, marked = page.evaluate(state)
     assert place > 0
     assert marked
@@ -109,7 +109,7 @@ def test_live_update_waits_while_the_mouse_moves(admin: Person) -> None:
 
 
 def test_stale_preflight_results_are_not_shown(alice: Person) -> None:
-    page, old = alice.page, '<p id="ahead">of the old name</p>'
+    page, old = alice.page, '<p id="preflight-results">of the old name</p>'
     page.clock.install(time=0)
     page.clock.pause_at(1)
     alice.go("certificate-request")
@@ -130,7 +130,7 @@ def test_stale_preflight_results_are_not_shown(alice: Person) -> None:
             page.clock.run_for(200)
             page.mouse.move(place, 300)
     page.clock.run_for(2000)
-    assert page.locator("#ahead[aria-busy]", has_not_text="of the old name").count() == 1
+    assert page.locator("#preflight-results[aria-busy]", has_not_text="of the old name").count() == 1
 
 
 @pytest.mark.parametrize("tab", ["same", "new"])
@@ -156,12 +156,12 @@ def test_input_typed_before_script_loads_is_searched_and_checked(alice: Person, 
     page, scripts = alice.page, list[Route]()
     page.route("**/app.js*", lambda route: scripts.append(route))  # noqa: PLW0108 as above
     for address, field, typed, shown in (
-        ("certificates", "Search", "no such name", "#found :text('No matching certificate')"),
-        ("certificate-request?issuer=pebble", "Domains", "early.example.test", "#passed"),
+        ("certificates", "#in-q", "no such name", "#certificate-list :text('No matching certificate')"),
+        ("certificate-request?issuer=pebble", "#in-domain", "early.example.test", "#passed"),
     ):
         with page.expect_request("**/app.js*"):
             page.goto(f"{alice.url}/ui/{address}", wait_until="commit")
-        page.locator("main").get_by_label(field, exact=True).fill(typed)
+        page.locator(field).fill(typed)
         expect(page.locator(shown)).to_have_count(0)
         scripts.pop().continue_()
         expect(page.locator(shown)).to_be_visible()
@@ -171,7 +171,7 @@ def test_shared_link_does_not_change_saved_columns(alice: Person, furniture: Sam
     assert furniture
     page = alice.page
     alice.go("certificates")
-    heads = page.locator("#found thead")
+    heads = page.locator("#certificate-list thead")
     page.locator("#columns-menu summary").click()
     page.get_by_label("Serial", exact=True).check()
     expect(heads).to_contain_text("Serial")
@@ -207,7 +207,7 @@ def test_dates_match_the_page_language_in_every_locale(
     person = new_person(locale=locale)
     person.log_in(stage.node.token)
     person.go("certificates?columns=expires")
-    expires = person.page.locator("#found time[datetime]").first
+    expires = person.page.locator("#certificate-list time[datetime]").first
     year = str(expires.get_attribute("datetime"))[:4]
     expect(expires).to_have_attribute("title", re.compile(rf"^\w+day,? \d+ \w+ {year} at "))
 
@@ -235,7 +235,7 @@ def test_page_updates_when_proxy_buffers_events(alice: Person, behind: Backstage
     alice.go("certificates?q=held")
     behind.call(issue, behind.value, "held.example.test")
     alice.page.clock.run_for(MINUTE / 4 * 1000)
-    expect(alice.page.locator("#found")).to_contain_text("held.example.test")
+    expect(alice.page.locator("#certificate-list")).to_contain_text("held.example.test")
 
 
 async def issue(stage: Stage, domain: str) -> None:

@@ -36,7 +36,7 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
     assert furniture
     page, search = admin.page, admin.page.get_by_label("Search everything")
     admin.go("certificates")
-    rows = page.locator("#found tbody tr").count()
+    rows = page.locator("#certificate-list tbody tr").count()
     admin.clicks()
     page.keyboard.press("/")
     expect(search).to_be_focused()
@@ -45,7 +45,7 @@ def test_partial_name_is_found_from_any_page_by_keyboard(admin: Person, furnitur
         re.compile("Showing results for “shop exam”")
     )
     assert violations(page) == []
-    assert page.locator("#found tbody tr").count() == rows > 0
+    assert page.locator("#certificate-list tbody tr").count() == rows > 0
     page.keyboard.press("Enter")
     expect(page.get_by_role("heading", level=1)).to_contain_text(SHOP["domain"])
     page.wait_for_load_state()  # a key that is pressed before the script runs does nothing
@@ -80,14 +80,14 @@ def test_main_menu_entries_are_consecutive_tab_stops(admin: Person) -> None:
 def test_certificate_is_requested_without_a_mouse(alice: Person) -> None:
     page = alice.page
     alice.go("certificate-request")
-    page.get_by_label("Domains", exact=True).focus()
+    page.get_by_role("textbox", name="Domains").focus()
     page.keyboard.type("keys.example.test")
     tab_to(page, page.get_by_label("Issuer"))
     page.keyboard.type("web")
     tab_to(page, page.get_by_role("button", name="Request certificate"))
     page.keyboard.press("Enter")
     expect(page.locator("#flash .note")).to_be_visible()
-    expect(page.locator("h1 .status")).to_have_text("Issued")
+    expect(page.locator("h1 .status")).to_have_text("Valid")
 
 
 def tab_to(page: Page, wanted: Locator, most: int = 25) -> None:

@@ -164,7 +164,7 @@ def test_long_owners_and_labels_do_not_overflow_the_card(admin: Person, behind: 
 
     behind.call(keep, behind.value)
     admin.go("certificates")
-    expect(admin.page.locator("#found")).to_contain_text("north.example.test")
+    expect(admin.page.locator("#certificate-list")).to_contain_text("north.example.test")
     assert crowded(admin) == []
 
 
@@ -216,7 +216,7 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
     problems["not found"] = violations(page) + seen_on_phone(person)
     person.go("certificate-request")
     page.get_by_label("Owner").fill("a/b")
-    page.get_by_label("Domains", exact=True).fill("not a name")
+    page.get_by_role("textbox", name="Domains").fill("not a name")
     page.get_by_label("Issuer").select_option("pebble")
     with person.foreseeing(400):
         page.get_by_role("button", name="Request certificate").click()
@@ -246,9 +246,9 @@ def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson
     menu.get_by_role("link", name="Certificates").tap()
     expect(page).to_have_title("Certificates · ACME Manager")
     expect(menu).to_be_hidden()
-    row = page.locator("#found tbody tr").filter(has_text="www.example.test")
+    row = page.locator("#certificate-list tbody tr").filter(has_text="www.example.test")
     expect(row).to_be_visible()
-    boxes = row.locator("th, td:not(.pick)").evaluate_all(
+    boxes = row.locator("th, td:not(.select-cell)").evaluate_all(
         "(cells) => cells.map((one) => one.getBoundingClientRect().toJSON()).filter((one) => one.height)"
     )
     assert len(boxes) > 3

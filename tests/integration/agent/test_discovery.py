@@ -102,7 +102,7 @@ async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_
         assert {name: state for name, (state, _) in seen.items()} == dict.fromkeys(NAMES, "unknown")
         assert [seen[name][1].partition(":")[2] for name in NAMES] == [str(path) for path in files[::2]]
         listed = unescape((await client.get("/ui/findings")).text)
-        assert listed.count(":443 ") == len(NAMES)
+        assert listed.count(":443\n") == len(NAMES)
 
         for name in NAMES:
             (link,) = re.findall(rf'"certificate-request\?([^"]*domain={name}[^"]*)"', listed)

@@ -69,7 +69,7 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         form = (await admin.get("certificates")).form("operation-preview")
         serials = tuple(certificate.serial for certificate in api.services.certificates.list(ALICE.read_access)[:2])
         form_page = await admin.post("certificates-labels", form.with_({"serials": serials}))
-        assert form_page.root.one("h1").text == "Labels of 2 certificates"
+        assert form_page.root.one("h1").text == "Edit the labels of 2 certificates"
         error_page = await admin.submit(form_page.form("certificates-label"), add="nonsense")
         assert (error_page.status, error_page.form("certificates-label").values["add"]) == (400, "nonsense")
         done = await admin.submit(error_page.form("certificates-label"), add="env=prod")

@@ -136,7 +136,7 @@ async def test_selected_certificates_are_transferred_in_ui() -> None:
         form = (await admin.get("certificates")).form("operation-preview")
         (certificate,) = api.services.certificates.list(ALICE.read_access)
         form_page = await admin.post("certificates-owner", form.with_({"serials": certificate.serial}))
-        assert form_page.root.one("h1").text == "Owner of 1 certificate"
+        assert form_page.root.one("h1").text == "Change the owner of 1 certificate"
         error_page = await admin.submit(form_page.form("certificates-transfer"), to="wed")
         assert (error_page.status, error_page.form("certificates-transfer").values["to"]) == (400, "wed")
         done = await admin.submit(error_page.form("certificates-transfer"), to="web ")

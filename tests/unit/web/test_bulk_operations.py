@@ -19,7 +19,7 @@ from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_para
 from tests.unit.web.browser import administrator, owner
 
 
-async def make(api: Api, clock: MovableClock, *owners: str) -> None:
+async def issue_certificates(api: Api, clock: MovableClock, *owners: str) -> None:
     for name in owners:
         await api.world.certificates.request(attrs.evolve(ALICE, username=name), certificate_params())
     clock.at = NOW + timedelta(hours=1)
@@ -27,7 +27,7 @@ async def make(api: Api, clock: MovableClock, *owners: str) -> None:
 
 async def test_bulk_operation_lifecycle() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice", "bob")
+        await issue_certificates(api, clock, "alice", "bob")
         admin = await administrator(api)
         assert "No bulk operations yet" in (await admin.get("operations")).text
         form = (await admin.get("operation-new")).form("operation-preview")
@@ -58,8 +58,8 @@ async def test_bulk_operation_lifecycle() -> None:
 
         page = await admin.follow(started)
         assert "has been started" in page.said
-        assert "0 done 2 remaining" in page.id("operation-now").text
-        assert page.id("what").text.count("test") == 1
+        assert "Done 0 Remaining 2" in page.id("operation-status").text
+        assert page.id("details").text.count("test") == 1
         page = await admin.follow(await admin.submit(page.form("operation-pause")))
         assert "no new orders are started" in page.said
         page = await admin.follow(await admin.submit(page.form("operation-resume")))
@@ -78,38 +78,38 @@ async def test_bulk_operation_lifecycle() -> None:
 
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice", "bob")
+        await issue_certificates(api, clock, "alice", "bob")
         admin = await administrator(api)
         table = await admin.get("certificates")
         serials = tuple(field["value"] for field in table.root.all("input", name="serials"))
         for kind, title in (("renew", "Renew"), ("replace", "Replace"), ("revoke", "Revoke")):
             preview = await admin.submit(table.form("operation-preview"), kind=kind, serials=serials)
             assert preview.root.one("h1").text == f"{title} 2 certificates?"
-            assert "Certificates example.com, example.com" in preview.id("comes-to").text
-            assert not any(serial in preview.id("comes-to").text for serial in serials)
+            assert "Certificates example.com, example.com" in preview.id("preview-details").text
+            assert not any(serial in preview.id("preview-details").text for serial in serials)
 
 
 async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice", "bob", "carol")
+        await issue_certificates(api, clock, "alice", "bob", "carol")
         (first, *_) = api.world.state.certificates.records()
         api.world.state.publish_certificate(replace(first, acme_account="a", acme_client="Caddy/2"))
         admin = await administrator(api)
-        causes = (await admin.get("operations")).id("causes")
-        (link,) = (link for link in causes.all("a") if link.text == "Phase out an old key type")
+        scenarios = (await admin.get("operations")).id("scenarios")
+        (link,) = (link for link in scenarios.all("a") if link.text == "Phase out an old key type")
         form = (await admin.get(link["href"])).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
-        assert "2 certificates 2 days total duration 1 certificate per day" in preview.id("comes-to").text
-        assert "Caddy/2 generates the key" in preview.id("unable").text
+        assert "Certificates 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
+        assert "Caddy/2 generates the key" in preview.id("unchanged-keys").text
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
-        assert "Certificates that still have an old key type: ec256" in page.id("operation-now").text
+        assert "Certificates that still have an old key type: ECDSA P-256" in page.id("details").text
 
-        (link,) = (link for link in causes.all("a") if "mass-revocation drill" in link.text)
+        (link,) = (link for link in scenarios.all("a") if "mass-revocation drill" in link.text)
         preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="1"))
         assert page.root.one("h1").text.startswith("Drill: replace 1 certificate")
-        assert "0 of 1 verified as deployed" in page.id("outcome").text
+        assert "Verified as deployed 0 of 1" in page.id("outcome").text
         assert "“Drill: replace 1 certificate”" in (await admin.get("operation-abort?id=2")).root.one("h1").text
         assert "0 of 1" in (await admin.get("operations")).id("drills").text
         assert "Drill: replace 1 certificate" in (await admin.get()).id("progress").text
@@ -117,15 +117,15 @@ async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> 
 
 async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
     async with open_api(clock=(clock := MovableClock()), fallback={"second": second_ca()}) as api:
-        await make(api, clock, "alice")
+        await issue_certificates(api, clock, "alice")
         admin = await administrator(api)
         (link,) = [link["href"] for link in (await admin.get("operations")).root.all("a") if "Migrate to" in link.text]
         form = (await admin.get(link)).form("operation-preview")
         assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("'to' must be one of")
         preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
-        assert "New issuer second" in preview.id("comes-to").text
-        assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("comes-to").text
-        assert "second 1 no known rate limit" in preview.id("by-issuer").text
+        assert "New issuer second" in preview.id("preview-details").text
+        assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("preview-details").text
+        assert "second 1 No known rate limit" in preview.id("by-issuer").text
         started = await admin.submit(preview.form("operation-start"), typed="1")
         assert "New issuer second" in (await admin.follow(started)).text
         assert "Move 1 certificate" in (await admin.get()).id("progress").text
@@ -133,7 +133,7 @@ async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
 
 async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice")
+        await issue_certificates(api, clock, "alice")
         ((_, certificate),) = api.world.state.certificates.items()
         serials = [certificate.serial, *(f"{number:036x}" for number in range(1, 2501))]
         admin = await administrator(api)
@@ -148,7 +148,7 @@ async def test_long_list_of_serial_numbers_can_be_pasted() -> None:
 
 async def test_link_prefills_form_and_preview_links_back() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice")
+        await issue_certificates(api, clock, "alice")
         admin = await administrator(api)
         page = await admin.get(
             "operation-new?kind=renew&serials=0A:1B&serials=2c&issuers=gone&labels=env%3Dprod&owners=alice"
@@ -163,11 +163,11 @@ async def test_link_prefills_form_and_preview_links_back() -> None:
         assert marked.root.one("h1").text == "Replace certificates marked for early renewal?"
         api.world.ca.said = replace(api.world.ca.said, renewal_info=False)
         form = (await admin.get("operation-new?kind=replace&ari=on&issuers=test")).form("operation-preview")
-        untold = await admin.submit(form)
-        assert "None of your CAs announces upcoming revocations" in untold.said
-        (paste,) = (link["href"] for link in untold.root.all("a") if link.text == "Paste serial numbers")
+        without_ari = await admin.submit(form)
+        assert "None of your CAs announces upcoming revocations" in without_ari.said
+        (paste,) = (link["href"] for link in without_ari.root.all("a") if link.text == "Paste serial numbers")
         assert "serials" in (await admin.get(paste)).form("operation-preview").values
-        assert not any(one.has_form("operation-start") for one in (preview, untold))
+        assert not any(page.has_form("operation-start") for page in (preview, without_ari))
         back = await admin.submit(preview.form("operation-new"))
         assert back.form("operation-preview").values | {"form_token": ""} == values | {"form_token": ""}
 
@@ -198,7 +198,7 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(typed: dict[
 
 async def test_bulk_operations_require_admin() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
-        await make(api, clock, "alice")
+        await issue_certificates(api, clock, "alice")
         admin, alice = await administrator(api), await owner(api, *Scope)
         token = (await alice.get("certificates")).form("logout").values["form_token"]
         for address in ("operations", "operation?id=1", "operation-new", "operation-abort?id=1"):
@@ -235,5 +235,8 @@ def test_failures_are_grouped_by_error_message() -> None:
         BulkOperationFailure(key="bob/test/b.example", cause="", error="b.example is refused"),
     ]
     (first, refused), (second, others) = group_failures_by_cause(failures)
-    assert (first, [id.key for id in refused]) == (("", "a.example is refused"), [one.key for one in failures[1:]])
+    assert (first, [id.key for id in refused]) == (
+        ("", "a.example is refused"),
+        [failure.key for failure in failures[1:]],
+    )
     assert (second, [id.key for id in others]) == (("dns", "no record"), ["alice/www"])

@@ -131,19 +131,22 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
         assert "administrator" in api.services.certificates.get_attempts(EXAMPLE)[0]["reason"]
 
 
-async def test_replaced_versions_are_listed_and_revoked_with_one_click() -> None:
+async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> None:
     async with open_with_certificate() as (api, first):
         alice = await owner(api)
-        assert not (await alice.get(f"certificate?{OF_EXAMPLE}")).has_form("certificate-revoke-earlier")
+        history = f"certificate?{OF_EXAMPLE}&tab=history"
+        assert "Revoke earlier versions" not in (await alice.get(history)).text
         await api.services.certificates.renew(EXAMPLE, "a test")
-        page = await alice.get(f"certificate?{OF_EXAMPLE}")
-        assert page.id("versions").text.count("Valid") == 3  # including the column heading
-        done = await alice.submit(page.form("certificate-revoke-earlier"))
-        assert done.goes_to == f"certificate?{OF_EXAMPLE}&said=earlier-revoked"
+        versions = (await alice.get(history)).id("versions")
+        assert versions.text.count("Valid") == 2
+        form = (await alice.get(versions.one("a", class_="danger")["href"])).form("certificate-revoke-earlier")
+        assert (await alice.submit(form)).status == 400
+        done = await alice.submit(form, typed="example.com")
+        assert done.goes_to == f"{history}&said=earlier-revoked"
         assert api.world.ca.revoked == [(first.cert, RevocationReason.superseded)]
-        page = await alice.get(f"certificate?{OF_EXAMPLE}")
+        page = await alice.get(history)
         assert "destroyed" in page.id("versions").text
-        assert not page.has_form("certificate-revoke-earlier")
+        assert "Revoke earlier versions" not in page.text
 
 
 async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> None:
@@ -176,13 +179,16 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         assert api.services.certificates.list(ALL_CERTIFICATES) == []
 
 
-async def test_deletion_requires_confirmation_and_revokes_only_on_request() -> None:
-    for change, revoked in (({}, []), ({"revoke": "on", "reason": "cessationOfOperation"}, [5])):
+async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
+    for change, revoked in (
+        ({}, []),
+        ({"revoke": "on", "reason": "cessationOfOperation", "confirm": "example.com"}, [5]),
+    ):
         async with open_with_certificate() as (api, _):
             admin = await administrator(api)
             form = await form_on(admin, "certificate-delete")
-            assert list((await admin.submit(form, confirm="")).wrong()) == ["confirm"]
-            done = await admin.submit(form, confirm="example.com", **change)
+            assert list((await admin.submit(form, revoke="on", reason="superseded")).wrong()) == ["confirm"]
+            done = await admin.submit(form, **change)
             assert done.goes_to.startswith("certificates?said=deleting" if revoked else "certificates?said=deleted+")
             await api.settle()
             assert [reason for _, reason in api.world.ca.revoked] == revoked
@@ -218,7 +224,9 @@ async def test_forms_keep_input_when_there_is_no_leader() -> None:
         assert isinstance(cluster, Follower)
         cluster.leading = False
         for page, form in forms.items():
-            typed = {"labels": "a=b"} if page == "certificate-update" else {"confirm": "example.com"}
+            typed = {"certificate-update": {"labels": "a=b"}, "certificate-revoke": {"confirm": "example.com"}}.get(
+                page, {}
+            )
             response = await admin.submit(form, **typed, reason="superseded")
             assert response.status == 503
             assert "no node leads yet" in response.said

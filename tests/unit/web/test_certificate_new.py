@@ -19,9 +19,11 @@ from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.certificates.choices import RequestChoiceService
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup, memory_dns
+from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
 from tests.unit.api.served import Follower
 from tests.unit.api.test_audit import open_audited
 from tests.unit.api.world import open_api
+from tests.unit.services.cataloguing import certificate
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, certificate_params, preflight
 from tests.unit.web.browser import Browser, Page, administrator, owner
@@ -57,8 +59,8 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
         assert record.san == "www.example.com,shop.example.com,a.example.com"
         assert (record.days, record.renewal_days, record.labels) == (30, "5-10", "env=prod,team=web")
         assert (record.key_type, record.dns_challenge, record.bundle) == ("EC384", "auto", True)
-        noted = (await api.services.audit.search(AuditSearchCriteria(action="certificate"), limit=10)).entries
-        assert [(one.action, one.object, one.owner) for one in noted] == [
+        entries = (await api.services.audit.search(AuditSearchCriteria(action="certificate"), limit=10)).entries
+        assert [(entry.action, entry.object, entry.owner) for entry in entries] == [
             ("certificate.request", "alice/shop", "alice")
         ]
 
@@ -72,22 +74,26 @@ async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> N
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "bob", "issuer": "test", "domain": "https://www.example.com/shop,\n example.com.; "}
-        ahead = (await admin.post("certificate-check", form.with_(typed))).id("ahead")
-        assert "finance already has a certificate for these domains, valid for 3 months." in ahead.text
-        assert ahead.all("a", href="certificate?owner=finance&issuer=test&domain=%2A.example.com")
-        assert "'bob' is a new owner: check the spelling" in ahead.text
-        assert "www.example.com, example.com" in ahead.one(id="passed").text
+        results = (await admin.post("certificate-check", form.with_(typed))).id("preflight-results")
+        assert "finance already has a certificate for these domains, valid for 3 months." in results.text
+        assert results.all("a", href="certificate?owner=finance&issuer=test&domain=%2A.example.com")
+        assert "'bob' is a new owner: check the spelling" in results.text
+        assert "www.example.com, example.com" in results.one(id="passed").text
         assert (await admin.submit(form, **typed)).goes_to.startswith("certificate?owner=bob&issuer=test&domain=www")
         await api.settle()
         assert (
             api.services.certificates.get_metadata(CertificateId("bob", "test", "www.example.com")).san == "example.com"
         )
-        error_page = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id("ahead")
+        error_page = (await admin.post("certificate-check", form.with_({**typed, "domain": "a..b"}))).id(
+            "preflight-results"
+        )
         assert [element.text for element in error_page.all("li") if element.text.startswith("Problem")] == [
             'Problem Domains "a..b" has two dots in a row, or one at its start'
         ]
         for owner, problem in (("a/b", "'a/b' must be a name without slashes"), ("", "enter the user or team")):
-            error_page = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id("ahead")
+            error_page = (await admin.post("certificate-check", form.with_({**typed, "owner": owner}))).id(
+                "preflight-results"
+            )
             assert f"Problem Owner {problem}" in error_page.text
 
 
@@ -108,7 +114,7 @@ async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() ->
         api.token(username="bob")
         admin = await administrator(api)
         page = await admin.get("certificate-request?domain=example.com&issuer=test")
-        assert [option["value"] for option in page.id("owners").all("option")] == ["bob"]
+        assert [option["value"] for option in page.id("suggestions-owner").all("option")] == ["bob"]
         for invalid in ("", "../bob", "a/b"):
             refused = await send(admin, owner=invalid)
             assert (refused.status, list(refused.wrong())) == (400, ["owner"])
@@ -206,9 +212,12 @@ async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
         admin = await administrator(api)
         form = (await admin.get(FORM)).form(FORM)
         typed = {"owner": "alcie", "domain": "example.com", "issuer": "test"}
-        assert "did you mean 'alice'?" in (await admin.post("certificate-check", form.with_(typed))).id("ahead").text
+        assert (
+            "did you mean 'alice'?"
+            in (await admin.post("certificate-check", form.with_(typed))).id("preflight-results").text
+        )
         typed = {"owner": "alice", "domain": "https://www.exampel.com/", "issuer": "test"}
-        found = (await admin.post("certificate-check", form.with_(typed))).id("ahead").text
+        found = (await admin.post("certificate-check", form.with_(typed))).id("preflight-results").text
         assert "did you mean www.example.com?" in found
         assert "'alice'" not in found
 
@@ -223,18 +232,18 @@ async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None
         page = await alice.post("certificate-check", form.with_({"domain": "example.com", "issuer": "test"}))
         assert page.status == 200
         assert page.form(FORM).values["domain"] == "example.com"
-        first = page.id("ahead").all(class_="findings")[0].all("li")[0]
+        first = page.id("preflight-results").all(class_="check-results")[0].all("li")[0]
         assert first.text.startswith("Problem CAA example.com: CAA 0 issue")
         assert first.all("button", data_copy='example.com. CAA 0 issue "ca.test"')
-        assert "to fix first" in page.id("ahead").text
+        assert "to fix first" in page.id("preflight-results").text
 
         page = await alice.post(
             "certificate-check", form.with_({"domain": "example.com", "issuer": "test", "days": "x"})
         )
-        assert "'days' must be a whole number" in page.id("ahead").text
+        assert "'days' must be a whole number" in page.id("preflight-results").text
         assert (
-            "Enter a domain and select an issuer"
-            in (await alice.post("certificate-check", form.values)).id("ahead").text
+            "Enter a name and select an issuer"
+            in (await alice.post("certificate-check", form.values)).id("preflight-results").text
         )
 
         await api.services.certificates.request(ALICE, certificate_params())
@@ -251,10 +260,10 @@ async def test_issuer_choices_show_status_in_html_and_json() -> None:
         api.services.budgets.record_failure("other", EXAMPLE_NAMES, error)
         alice = await owner(api)
         page = await alice.get(FORM)
-        assert "test · healthy" in page.id("in-issuer").text
+        assert page.id("in-issuer").one("option", value="test").text == "test"
         assert "other · paused until 24 Nov 13:00 UTC" in page.id("in-issuer").text
         assert "bare · unavailable" in page.id("in-issuer").text
-        assert "the account can't be read" in page.id("from-whom").text
+        assert "the account can't be read" in page.id("server-issuers").text
         assert [option["value"] for option in page.id("profiles").all("option")] == ["shortlived"]
         document = (await alice.json(FORM)).json
         assert [issuer["name"] for issuer in document["issuers"]] == ["bare", "other", "test"]
@@ -302,9 +311,11 @@ async def test_form_input_is_restored_after_login() -> None:
         ("*.example.com", ["rfc2136"], "rfc2136"),
         ("example.com", ["rfc2136"], ""),
         ("*.example.com", ["cloudflare", "rfc2136"], None),
+        ("*.example.com", ["auto", "rfc2136"], "auto"),
+        ("*.known.example", ["auto", "rfc2136"], "rfc2136"),
     ],
 )
-async def test_wildcard_uses_the_only_dns_provider(monkeypatch, domain, providers, selected):
+async def test_wildcard_selects_its_dns_provider(monkeypatch, domain, providers, selected):
     find_choices = RequestChoiceService.list_choices
 
     async def with_providers(*args, **kwargs):
@@ -312,9 +323,31 @@ async def test_wildcard_uses_the_only_dns_provider(monkeypatch, domain, provider
 
     monkeypatch.setattr(RequestChoiceService, "list_choices", with_providers)
     async with open_api() as api:
+        api.world.state.publish_certificate(certificate("www.known.example", issuer="test", dns_challenge="rfc2136"))
         page = await send(await owner(api), domain=domain)
         await api.settle()
         if selected is None:
             assert "a wildcard requires dns-01" in page.wrong()["challenge"]
         else:
             assert api.services.certificates.get_metadata(replace(EXAMPLE, domain=domain)).dns_challenge == selected
+
+
+@pytest.mark.parametrize("built_in", [True, False])
+async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
+    class ClientRoleEngine(RootOnlyEngine):
+        async def read_if_allowed(self, path):
+            return {} if built_in else {"server_flag": False, "client_flag": True}
+
+    async with open_api() as api:
+        alice = await owner(api)
+        assert "Client certificates need a private CA" in (await alice.get(FORM)).id("client-issuers").text
+        assert (await send(alice, usage="client")).status == 400
+
+        add_private_ca(api.world.base, "private", ClientRoleEngine(), built_in=built_in)
+        page = await alice.get(FORM)
+        assert "private" not in page.id("in-issuer").text
+        assert page.form(FORM).values["usage"] == "server"
+        assert (await alice.get(f"{FORM}?issuer=private")).form(FORM).values["usage"] == "client"
+        sent = await send(alice, usage="client", domain="worker", challenge="http:kvring")
+        assert sent.goes_to == "certificate?owner=alice&issuer=private&domain=worker&usage=client&said=requested"
+        assert api.world.ca.placed == []

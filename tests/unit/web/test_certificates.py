@@ -5,14 +5,18 @@ from __future__ import annotations
 import csv
 import io
 import itertools
+from datetime import timedelta
 
 import pytest
 
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.csv_text import escape_csv_cell
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
+from tests.unit.services.world import NOW
 from tests.unit.web.browser import Page, administrator, owner
 
 MANY = (
@@ -33,7 +37,7 @@ def titles(page: Page) -> list[str]:
 
 
 def column_headings(page: Page) -> list[str]:
-    return [head.text for head in page.root.one("thead").all("th") if head.all("a") or head.text == "Hosts"]
+    return [head.text for head in page.root.one("thead").all("th") if head.text != "Selected"]
 
 
 async def test_rows_are_searched_filtered_and_sorted() -> None:
@@ -55,12 +59,12 @@ async def test_rows_are_searched_filtered_and_sorted() -> None:
             assert titles(await admin.get(address)) == expected, address
 
 
-async def test_quick_filters_link_to_their_rows_and_keep_other_filters() -> None:
+async def test_status_tabs_link_to_their_rows_and_keep_other_filters() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
         admin = await administrator(api)
         page = await admin.get("certificates?q=example")
-        shown = {link.text: link["href"] for link in page.root.all("a", class_="quick-filter")}
+        shown = {link.text: link["href"] for link in page.root.one("nav", aria_label="By status").all("a")}
         assert titles(await admin.get(shown["Issuer missing 1"])) == ["c.example"]
         assert "q=example" in shown["Issuer missing 1"]
         assert "All 4" in shown
@@ -71,12 +75,13 @@ async def test_columns_are_in_the_url_and_remembered() -> None:
         publish_certificates(api, *MANY)
         admin = await administrator(api)
         usual = column_headings(await admin.get("certificates"))
-        assert usual == ["Status", "Domain", "Issuer", "Owner", "Expires", "Next renewal", "Labels"]
+        assert usual == ["Domain", "Status", "Deployment", "Expires", "Issuer", "Key type", "Owner", "Labels"]
         page = await admin.get("certificates?columns=hosts&columns=serial&columns=domain&columns=x&remember=columns")
         assert column_headings(page) == ["Domain", "Serial", "Hosts"]
         assert "columns=domain%2Cserial%2Chosts" in page.root.one("thead").all("a")[0]["href"]
         assert column_headings(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
-        assert column_headings(await admin.get("certificates?columns=issuer")) == ["Issuer"]  # a link from another user
+        from_shared_link = await admin.get("certificates?columns=issuer")
+        assert column_headings(from_shared_link) == ["Domain", "Issuer"]
         assert column_headings(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
 
 
@@ -95,7 +100,7 @@ async def test_owner_sees_own_certificates_without_owner_column() -> None:
             assert titles(page) == []
             message = (
                 "You can see only the certificates of alice." in page.text,
-                bool(page.root.all("input", id="in-owner")),
+                bool(page.root.all("select", id="in-owner")),
             )
             assert message == (("owner=bob" in address),) * 2
             assert (await alice.json(address)).json == []
@@ -153,8 +158,10 @@ async def test_long_exports_are_complete() -> None:
 async def test_serial_numbers_are_protected_from_rounding_in_csv_and_unchanged_in_json() -> None:
     serials = {"a.example": "5108180234714197", "b.example": "12e45", "c.example": "7e4d12"}
     async with open_api() as api:
-        known = (certificate(name, issuer="test", serial=one, labels=f"old={one}") for name, one in serials.items())
-        publish_certificates(api, *known)
+        records = (
+            certificate(name, issuer="test", serial=serial, labels=f"old={serial}") for name, serial in serials.items()
+        )
+        publish_certificates(api, *records)
         admin, found = await administrator(api), []
         for accept in ("text/html", "*/*"):
             text = (await admin.get("certificates-csv?sort=domain", Accept=accept)).body
@@ -210,3 +217,46 @@ def test_no_cell_is_a_formula_with_any_delimiter(text: str) -> None:
         csv.writer(file).writerow(["first", escape_csv_cell(text.replace("{}", sign)), "last"])
         cells = [cell for row in csv.reader(io.StringIO(file.getvalue()), delimiter=delimiter) for cell in row]
         assert [cell for cell in cells if cell.strip().startswith(sign)] == []
+
+
+async def test_search_finds_key_types_and_fingerprints_in_any_spelling():
+    fingerprint = "0a" + "2048" + "c3" * 29
+    async with open_api() as api:
+        publish_certificates(
+            api,
+            certificate("rsa.example", issuer="test", encryption="RSA-2048"),
+            certificate("large.example", issuer="test", encryption="RSA-4096", leaf_sha256=fingerprint),
+            certificate("curve.example", issuer="test", encryption="ECDSA-256"),
+        )
+        admin = await administrator(api)
+        for spellings, expected in (
+            (("rsa2048", "RSA-2048", "RSA+2048"), "rsa.example"),
+            (("ec256", "ECDSA-256", "ECDSA+P-256", "ecdsa"), "curve.example"),
+            ((fingerprint, bytes.fromhex(fingerprint).hex(":").upper()), "large.example"),
+        ):
+            for spelling in spellings:
+                assert titles(await admin.get(f"certificates?q={spelling}")) == [expected], spelling
+
+
+async def test_certificate_status_and_deployment_status_do_not_hide_each_other():
+    valid = certificate("valid.example", issuer="test", age=10, fingerprint="new")
+    failing = certificate("failing.example", issuer="test", age=10, fingerprint="new")
+    async with open_api() as api:
+        publish_certificates(api, valid, failing, certificate("unused.example", issuer="test", age=10))
+        api.world.state.renewals.put(failing.key, RenewalState(leaf="new", failures=1, error="no such zone"))
+        for record, days_left in ((valid, -1), (failing, 5)):
+            probe = ServedCertificateProbe(ok=False, not_after=(NOW + timedelta(days=days_left)).isoformat())
+            installed = InstalledCertificate(issuer="test", domain=record.domain, fingerprint="old", served=probe)
+            api.services.reports.accept_report("alice", AgentHostReport(host=record.domain, certificates=(installed,)))
+        admin = await administrator(api)
+        for query, expected in (
+            ("deployment=expired", "valid.example Valid Expired on host 0/1 in 80 days"),
+            ("deployment=outdated", "failing.example Renewal failed Outdated on host 0/1 in 80 days"),
+            ("deployment=none", "unused.example Valid Not reported in 80 days"),
+            ("deployment=expired&columns=condition", "valid.example Valid Expired on host"),
+        ):
+            (row,) = (await admin.get(f"certificates?{query}")).root.one("tbody").all("tr")
+            assert row.text.startswith(expected)
+        for record, action in ((valid, "View affected hosts"), (failing, "Renew now")):
+            page = await admin.get(f"certificate?owner=alice&issuer=test&domain={record.domain}")
+            assert page.id("certificate-page").one(class_="primary").text == action

@@ -102,7 +102,16 @@ async def test_certificate_with_a_managed_successor_is_called_replaced() -> None
         await api.world.certificates.request(
             ALICE, certificate_params(domain="shop.example.com", san="www.shop.example.com")
         )
-        (row,) = (await alice.get("findings")).id("found").one("tbody").all("tr")
+        (row,) = (await alice.get("findings")).id("discovery-list").one("tbody").all("tr")
         assert " Replaced " in row.text
         (found,) = (await alice.json("findings")).json
         assert (found["verdict"], found["replaced"]) == ("ours", True)
+
+
+async def test_expired_certificate_is_marked_and_found_by_key_type():
+    expired = make_certificate("old.example.com", "old.example.com", by="Other CA", ends=NOW - timedelta(days=3))
+    async with open_api() as api:
+        alice = await owner(api)
+        await alice.submit((await alice.get("findings-add")).form("findings-add"), text=pem(expired))
+        assert "3 days ago Expired" in (await alice.get("findings?q=ECDSA+P-256")).id("discovery-list").text
+        assert "No matching certificates" in (await alice.get("findings?q=RSA+2048")).text

@@ -23,7 +23,7 @@ from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
 
-PAGE = "certificate?owner=alice&issuer=test&domain=example.com"
+PAGE = "certificate?owner=alice&issuer=test&domain=example.com&tab=installation"
 PLAIN = Certificate(owner="web", issuer="le", domain="*.example.com", san="example.com", key_type="rsa2048")
 ODD = Certificate(owner="web", issuer="le", domain="example.com", name="no: 'a' $b; #{c} \"d\"")
 
@@ -33,9 +33,9 @@ PIN = "sha256//5FLH+cLeZ36j+La8Gu0zaHLX3t1hgj3Lu/g8Jz2L4j4="
 
 def guide(certificate: Certificate, name: str) -> SetupGuide:
     return next(
-        one
-        for one in build_installation_guides(certificate, ServerEndpoint("https://acme.test", PIN))
-        if one.name == name
+        candidate
+        for candidate in build_installation_guides(certificate, ServerEndpoint("https://acme.test", PIN))
+        if candidate.name == name
     )
 
 
@@ -54,9 +54,9 @@ def test_agent_config_is_valid_and_web_server_paths_are_safe(certificate: Certif
     path.write_text(config.text)
     loaded = load_agent_config(path, {}, pull=True)
     assert not loaded.warnings
-    (one,) = loaded.config.certificates
-    assert (one.domain, one.issuer, one.name) == (certificate.domain, certificate.issuer, certificate.name)
-    assert (one.san, one.key_type) == (certificate.san, certificate.key_type)
+    (entry,) = loaded.config.certificates
+    assert (entry.domain, entry.issuer, entry.name) == (certificate.domain, certificate.issuer, certificate.name)
+    assert (entry.san, entry.key_type) == (certificate.san, certificate.key_type)
     flags = f"FLAGS=-client.pull-only -client.tls-pinned-key={PIN}"
     assert shlex.split(settings.text) == ["ACME_MANAGER_URL=https://acme.test/api/v1", flags]
     identity = certificate.name or f"{certificate.issuer}/{certificate.domain}"
@@ -69,7 +69,7 @@ def test_agent_config_is_valid_and_web_server_paths_are_safe(certificate: Certif
 
 def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_guide() -> None:
     own = replace(PLAIN, quoted_csr=encode_quoted_text("x"))
-    assert [one.name for one in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
+    assert [guide.name for guide in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
         "With curl, for anything else",
         "Windows, IIS",
     ]
@@ -132,12 +132,21 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
             return [leaf]
 
         monkeypatch.setattr(type(api.services.certificates), "get_chain", chain)
-        recipes = copied(await (await administrator(api)).get(PAGE))
+        page = await (await administrator(api)).get(PAGE)
+        for client in ("curl", "Python", "Java", "a browser"):
+            assert f"Call a service with {client}" in page.id("client-usage").text
+        recipes = copied(page)
+        assert "curl --cert example.com.fullchain.pem" in recipes
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
         assert "listen 443" not in recipes
         code, _ = await api.services.host_codes.create_enrollment_code(certificate)
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
+
+        leaf = replace(leaf, usages=("server auth", "client auth"))
+        admin = await administrator(api)
+        assert "listen 443" in copied(await admin.get(PAGE))
+        assert "listen 443" not in copied(await admin.get(f"{PAGE}&usage=client"))
 
 
 async def test_pages_explain_second_host_for_host_generated_key() -> None:

@@ -57,9 +57,9 @@ async def test_page_shows_next_expiries_and_planned_renewals() -> None:
         page = await admin.follow(await admin.get("fleet-part?first=1&last=1"))
         assert "a.example" in page.root.one("h1").text
         page = await admin.follow(await admin.get("fleet-part?first=2&last=1"))
-        assert "c.example" not in page.id("found").text
-        assert "a.example" in page.id("found").text
-        assert "b.example" in page.id("found").text
+        assert "c.example" not in page.id("certificate-list").text
+        assert "a.example" in page.id("certificate-list").text
+        assert "b.example" in page.id("certificate-list").text
         nobody = await owner(api, username="bob")
         assert "No certificates yet" in (await nobody.follow(await nobody.get("fleet-part?first=5&last=9"))).text
         for address in ("fleet", "fleet-part"):

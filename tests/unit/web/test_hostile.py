@@ -91,7 +91,7 @@ async def test_caller_supplied_text_is_escaped() -> None:
         await api.services.fetches.flush()
         for address in (
             "audit?q=zqforward",
-            f"certificate?owner={EVE.owner}&issuer=test&domain={EVE.domain('issued')}",
+            f"certificate?owner={EVE.owner}&issuer=test&domain={EVE.domain('issued')}&tab=deployments",
         ):
             check(await admin.get(address))
         failed = await Browser(api).submit((await Browser(api).get("login")).form("login"), secret=HARM)

@@ -23,7 +23,7 @@ async def test_page_after_form_submission_waits_for_replication(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     compile_template_with_dependencies(
-        "certificate_request.html"
+        "certificates/unissued.html"
     )  # otherwise this runs in a thread, for which the mock clock doesn't wait
     async with open_api() as api, trio.open_nursery() as nursery:
         browser, pages = await administrator(api), list[Page]()

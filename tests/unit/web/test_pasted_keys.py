@@ -53,7 +53,7 @@ async def test_the_csr_pasted_with_a_key_stays_in_the_form() -> None:
         alice = await owner(api)
         form = (await alice.get(REQUEST)).form(REQUEST)
         page = await alice.post("certificate-check", form.with_(TYPED))
-        assert "A private key was pasted here." in page.id("ahead").text
+        assert "A private key was pasted here." in page.id("preflight-results").text
         page = await alice.submit(form, **TYPED)
         assert (page.status, list(page.wrong())) == (400, ["csr"])
         assert "generate a new key" in page.wrong()["csr"]
