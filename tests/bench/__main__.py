@@ -35,7 +35,7 @@ _BENCHES = {
 }
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
-_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server")
+_CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
     "pebble": ("pebble", _CA),

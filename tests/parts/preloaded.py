@@ -75,6 +75,8 @@ def _run(connection: socket.socket, script: str) -> int:
     for number, file in enumerate(files):
         os.dup2(file, number)
         os.close(file)
+    # The inherited object remembers whether the preloaded Python's own output was seekable.
+    sys.stdout = open(1, "w", encoding=sys.stdout.encoding, closefd=False)  # noqa: SIM115
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environ)

@@ -253,6 +253,14 @@ async def test_bulk_operations_show_a_preview_and_need_a_selection():
         assert "is aborted" in await cli.confirm(f"operation abort {operation['id']}")
 
 
+async def test_lock_out_revokes_the_token_of_a_host():
+    async with open_cli() as cli:
+        assert "Removed 0 hosts" in await cli.confirm("host prune")
+        assert "no agent packages" in await cli.text("host upgrade", expect=1)
+        assert "Revoked 1 token" in await cli.confirm(f"host lock-out {HOST}")
+        await cli.run("certificate list", Principal.HOST_TOKEN, expect=3)
+
+
 async def test_read_commands_print_text_and_json():
     expected_texts = {
         "alert list": "",
@@ -296,3 +304,4 @@ async def test_receivers_take_their_secrets_from_standard_input():
         await cli.run("receiver create ops --type slack", stdin=url, expect=1)
         await cli.confirm("receiver delete ops")
         await cli.run("receiver show ops", expect=1)
+        assert "Not delivered" in await cli.text("receiver test chat", expect=1)  # its URL can't be read
