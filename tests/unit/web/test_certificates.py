@@ -245,7 +245,9 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         publish_certificates(api, valid, failing, certificate("unused.example", issuer="test", age=10))
         api.world.state.renewals.put(failing.key, RenewalState(leaf="new", failures=1, error="no such zone"))
         for record, days_left in ((valid, -1), (failing, 5)):
-            probe = ServedCertificateProbe(ok=False, not_after=(NOW + timedelta(days=days_left)).isoformat())
+            probe = ServedCertificateProbe(
+                ok=False, serial="0a", not_after=(NOW + timedelta(days=days_left)).isoformat()
+            )
             installed = InstalledCertificate(issuer="test", domain=record.domain, fingerprint="old", served=probe)
             api.services.reports.accept_report("alice", AgentHostReport(host=record.domain, certificates=(installed,)))
         admin = await administrator(api)

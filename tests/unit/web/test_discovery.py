@@ -112,6 +112,6 @@ async def test_expired_certificate_is_marked_and_found_by_key_type():
     expired = make_certificate("old.example.com", "old.example.com", by="Other CA", ends=NOW - timedelta(days=3))
     async with open_api() as api:
         alice = await owner(api)
-        await alice.submit((await alice.get("findings-add")).form("findings-add"), text=pem(expired))
+        await alice.submit((await alice.get("findings-add")).form("findings-add"), text=scan(pem(expired)))
         assert "3 days ago Expired" in (await alice.get("findings?q=ECDSA+P-256")).id("discovery-list").text
         assert "No matching certificates" in (await alice.get("findings?q=RSA+2048")).text
