@@ -255,7 +255,7 @@ async def test_bulk_operations_show_a_preview_and_need_a_selection():
 
 async def test_lock_out_revokes_the_token_of_a_host():
     async with open_cli() as cli:
-        assert "Removed 0 hosts" in await cli.confirm("host prune")
+        assert "no hosts are offline" in await cli.confirm("host prune", expect=1)
         assert "no agent packages" in await cli.text("host upgrade", expect=1)
         assert "Revoked 1 token" in await cli.confirm(f"host lock-out {HOST}")
         await cli.run("certificate list", Principal.HOST_TOKEN, expect=3)
