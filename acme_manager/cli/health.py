@@ -42,12 +42,7 @@ def _probe_health_endpoint(flags: Flags) -> str:
         host, port = parse_listen_address(flags.listen_address)
         if not port:
             return f"unhealthy: {LISTEN_ADDRESS} must include the port that the server listens on"
-        status = ""
-        if not flags.tls_cert_file:
-            with socket.create_connection((host, port)) as stream:  # without a host, on any loopback address
-                status = _request_health_status_line(flags, stream)
-        if not status.startswith(_OK_STATUS_PREFIX):  # config.yml may enable TLS, but is too slow to load here
-            status = _request_health_over_tls(flags, host, port) or status
+        status = _request_health_status(flags, host, port)
     except (ConfigInvalid, OSError, ValueError) as error:
         return f"unhealthy: {flags.listen_address}: {getattr(error, 'strerror', None) or error}"
     if status.startswith(_OK_STATUS_PREFIX):
@@ -55,6 +50,23 @@ def _probe_health_endpoint(flags: Flags) -> str:
     if status == _CLIENT_CERT_REQUIRED_STATUS:
         return f"healthy: {flags.listen_address} answers, but requires a client certificate"
     return f"unhealthy: {flags.listen_address} answers {status or 'nothing'}"
+
+
+def _request_health_status(flags: Flags, host: str | None, port: int) -> str:
+    """Return the HTTP status line, with or without TLS. config.yml may enable TLS, but is too slow to load here."""
+    if flags.tls_cert_file:
+        return _request_health_over_tls(flags, host, port)
+    if flags.health_rollout:  # TLS first: a server with TLS would refuse this path without it, and log every refusal
+        return _request_health_over_tls(flags, host, port) or _request_health_without_tls(flags, host, port)
+    status = _request_health_without_tls(flags, host, port)
+    if status.startswith(_OK_STATUS_PREFIX):
+        return status
+    return _request_health_over_tls(flags, host, port) or status
+
+
+def _request_health_without_tls(flags: Flags, host: str | None, port: int) -> str:
+    with socket.create_connection((host, port)) as stream:  # without a host, on any loopback address
+        return _request_health_status_line(flags, stream)
 
 
 def _request_health_over_tls(flags: Flags, host: str | None, port: int) -> str:

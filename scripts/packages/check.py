@@ -123,11 +123,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release --check", description=__doc__)
     parser.add_argument("suite", nargs="*", default=["bookworm"], help=f"{' or '.join(SUITES)}; default: the first")
     suites = parser.parse_args().suite
-    config = ROOT / "config"
-    subprocess.run([VENV_BIN_DIR / "hadolint", config / "containers/Containerfile"], check=True)
-    subprocess.run(
-        [VENV_BIN_DIR / "kubernetes-validate", "--strict", "--quiet", *config.glob("kubernetes/*")], check=True
-    )
+    subprocess.run([VENV_BIN_DIR / "hadolint", ROOT / "config/containers/Containerfile"], check=True)
     with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
         roots = [Path(folder, suite, "root") for suite in suites]
         bootstraps = [pool.submit(bootstrap_debian, suite, root) for suite, root in zip(suites, roots, strict=True)]

@@ -174,7 +174,7 @@ def print_diagnostics() -> None:
     for engine in ("docker", "podman"):
         subprocess.run([engine, "ps", "--all"], timeout=60, check=False)
         for container in run(engine, "ps", "--all", "--quiet").split():
-            subprocess.run([engine, "logs", "--tail=25", container], timeout=60, check=False)
+            subprocess.run([engine, "logs", "--tail=15", container], timeout=60, check=False)
 
 
 STEPS = {

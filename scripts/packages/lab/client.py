@@ -25,6 +25,7 @@ _RESPONSE_TIMEOUT_SECONDS = 30.0  # a node holds a write for up to 25 s during a
 _ORDER_TIMEOUT_SECONDS = 120.0
 _REQUEST_PAUSE_SECONDS = 0.3
 _TRAFFIC_AFTER_DISRUPTION_SECONDS = 5.0
+_REPLICATION_SECONDS = 3.0  # only the node that answered a write is certain to have its result at once
 
 
 class ApiClient:
@@ -41,9 +42,11 @@ class ApiClient:
         self.token = ""
 
     def create_token(self, owner: str) -> str:
-        """Create and return a token with all scopes."""
+        """Create a token with all scopes, and return the token once the other nodes have it too."""
         body = {"username": owner, "scope": ["create", "read", "update", "delete"], "duration": "90d"}
-        return self._send("POST", "/token", {"X-API-Key": self._api_key}, body)["token"]
+        token = self._send("POST", "/token", {"X-API-Key": self._api_key}, body)["token"]
+        time.sleep(_REPLICATION_SECONDS)
+        return token
 
     def order_certificate(self, domain: str) -> None:
         """Order a certificate from the lab's CA."""
@@ -130,6 +133,7 @@ def require_no_failed_request(client: ApiClient, domain: str) -> Iterator[None]:
         f"slowest read {reads.slowest_seconds:.1f} s, slowest write {writes.slowest_seconds:.1f} s"
     )
     require(not errors, "\n".join(["requests have failed:", *errors]))
+    time.sleep(_REPLICATION_SECONDS)
     stored_labels = client.read_certificate(domain)["labels"]
     require(stored_labels == acknowledged_labels[-1], f"the last write was lost: the labels are {stored_labels}")
 
