@@ -10,6 +10,7 @@ import gc
 import random
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
@@ -26,6 +27,7 @@ from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_t
 from acme_manager.domain.token import Scope, Token, format_token_expiry
 from tests.bench.figures import say, table
 from tests.bench.parts import BenchFailed
+from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW, MovableClock
@@ -51,6 +53,23 @@ _PAGES = {
 _ROUTES = ("/api/v1/alerts", "/api/v1/hosts?limit=50", "/metrics", "/metrics?certificates=due&tokens=due")
 
 Request = Callable[[], Awaitable[object]]
+
+
+class GroupedMapNode(SingleNode):
+    """A node that, like the real shared map, scans only the entries of one kind for a prefix."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._keys_by_kind = defaultdict[str, set[str]](set)
+
+    def items(self, prefix: str) -> list[tuple[str, bytes]]:
+        kind, slash, _ = prefix.partition("/")
+        keys = self._keys_by_kind[kind] if slash else self._entries
+        return [(key, self._entries[key]) for key in keys if key.startswith(prefix) and key in self._entries]
+
+    def _set(self, key: str, value: bytes | None) -> None:
+        self._keys_by_kind[key.partition("/")[0]].add(key)
+        super()._set(key, value)
 
 
 @attrs.define
@@ -172,7 +191,9 @@ async def bench_hosts(rounds: int) -> None:
         fleets = []
         for size in (SMALL_FLEET, LARGE_FLEET):
             clock = MovableClock()
-            fleets.append(Fleet(await stack.enter_async_context(open_api(clock=clock)), clock, size))
+            fleets.append(
+                Fleet(await stack.enter_async_context(open_api(clock=clock, cluster=GroupedMapNode())), clock, size)
+            )
             fleets[-1].populate()
         count_large_fleet = partial(fleets[-1].api.services.hosts.count_hosts, ALL_CERTIFICATES)
         first_query = await _measure_milliseconds(count_large_fleet)

@@ -22,7 +22,13 @@ from acme_manager.domain.certificate_status import (
     evaluate_deployment_state,
     summarize_deployment,
 )
-from acme_manager.domain.condition import CONDITION_CODES, FAILED_REQUEST_RETENTION, ConditionCode, ConditionInputs
+from acme_manager.domain.condition import (
+    CONDITION_CODES,
+    FAILED_REQUEST_RETENTION,
+    ConditionCode,
+    ConditionInputs,
+    ConditionRemedy,
+)
 from acme_manager.domain.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.forecast import NEVER, ForecastCertificate
 from acme_manager.domain.host_report import HostDeploymentStatus
@@ -88,6 +94,8 @@ class CatalogueRowCache:
         self.reports = reports
         self.attempts = make_unsuccessful_attempts_table(deps.ring)
         self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
+        # Overview entries of certificates whose hosts need a fix, each with its time: in a large fleet, most do.
+        self.host_problem_entries: dict[str, tuple[datetime, CatalogueEntry]] = {}
         self.is_active = False  # True after the first query
         self.update_needed = WakeupEvent()
         self.version = 0  # changes with the list of certificates, but not with their conditions
@@ -152,6 +160,7 @@ class CatalogueRowCache:
         return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:
+        self.host_problem_entries.pop(key, None)
         certificate = self.state.certificates.get(key)
         if certificate is None:
             self._remove_row(key)
@@ -358,7 +367,7 @@ class CertificateCatalogue:
             total=len(visible),
             seen=verified_count,
             counts=_fill_missing_codes_with_zero(counts),
-            wrong=await self._build_entries(urgent, now),
+            wrong=[self._get_problem_entry(row, now) async for row in CooperativeIterator(urgent)],
             wrong_total=len(problem_rows),
             requests=self._list_failed_requests(access, now, max_problems),
             following=await self._build_entries(upcoming, now),
@@ -391,6 +400,15 @@ class CertificateCatalogue:
             entries += [self._build_entry(row, now) for row in rows[start : start + _ROWS_PER_CHECKPOINT]]
             await trio.lowlevel.checkpoint()
         return entries
+
+    def _get_problem_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
+        """Return an entry for the overview. A problem on hosts is reused, with its timeline, until the row changes."""
+        built_at, entry = self._rows.host_problem_entries.get(row.key, (now, None))
+        if entry is None or now < built_at:
+            entry = self._build_entry(row, now)
+            if entry.condition.remedy is ConditionRemedy.HOSTS:
+                self._rows.host_problem_entries[row.key] = (now, entry)
+        return entry
 
     def _build_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
         facts = self._rows.collect_condition_facts(row.certificate, now)

@@ -99,7 +99,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         if status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
         elif status.is_outdated or reports.is_outdated(installed, certificate):
-            plan = self.evaluator.plans.plan_renewal_or_none(certificate, self.now)
+            plan = self.evaluator.get_renewal_plan(certificate)
             facts = ConditionInputs(validity=validity, plan=plan)
             served_expiry = installed.served.end if installed.served else None
             has_expired = served_expiry is not None and served_expiry <= self.now

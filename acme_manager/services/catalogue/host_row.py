@@ -72,7 +72,7 @@ def build_host_row(
     earliest_outages = dict[str, HostOutage]()
     for outage in outages:
         earliest_outages.setdefault(outage.prediction.obstacle, outage)
-    inputs = _RowInputs(evaluator, host, now)
+    inputs = _RowInputs(evaluator, host)
     inputs.times += [outage.prediction.at for outage in outages]
     offline_since = status.reported if status.silent else 0
     row = HostRow(
@@ -97,10 +97,9 @@ def remove_owner_from_key(key: str) -> str:
 class _RowInputs:
     """Collects the dependencies and transition times of a host's status and outages."""
 
-    def __init__(self, evaluator: HostEvaluator, host: HostReport, now: datetime) -> None:
+    def __init__(self, evaluator: HostEvaluator, host: HostReport) -> None:
         self._evaluator = evaluator
         self._host = host
-        self._now = now
         self.times = list(iter_crl_transition_times(host))
         self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
         self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
@@ -129,7 +128,7 @@ class _RowInputs:
             self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
             yield served.end
         self.times += iter_deployment_transition_times(certificate)
-        plan = self._evaluator.plans.plan_renewal_or_none(certificate, self._now)
+        plan = self._evaluator.get_renewal_plan(certificate)
         facts = ConditionInputs(validity=validity, plan=plan)
         yield facts.deployment_deadline
         yield facts.predecessor_expires_at

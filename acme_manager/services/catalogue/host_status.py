@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import operator
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 
@@ -11,11 +12,11 @@ import msgspec
 
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.renewal_plan import RenewalPlan, get_validity_period
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
@@ -182,6 +183,19 @@ class HostEvaluator:
     reports: HostReportRegistry
     plans: RenewalPlanner
     clock: Clock
+    _plans: dict[str, tuple[tuple[object, ...], RenewalPlan | None]] = attrs.field(factory=dict, init=False)
+
+    def get_renewal_plan(self, certificate: Certificate) -> RenewalPlan | None:
+        """Return a certificate's plan for its renewal window. It is cached, because many hosts need it at once."""
+        key = certificate.key
+        inputs = (certificate, self.state.renewals.get(key), self.state.open_operations, self.plans.policy)
+        cached = self._plans.get(key)
+        if cached is None or not all(map(operator.is_, cached[0], inputs)):
+            if len(self._plans) >= _MAX_CACHED_PLANS:
+                self._plans.clear()
+            cached = (inputs, self.plans.plan_renewal_or_none(certificate, self.clock.now()))
+            self._plans[key] = cached
+        return cached[1]
 
     def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
         """Return a host's status; None if the host is not visible.
@@ -243,7 +257,7 @@ class HostEvaluator:
             if use.needs_attention:
                 until = served.end if served and use.is_outdated else None
                 facts = ConditionInputs(
-                    validity=lifetime, plan=self.plans.plan_renewal_or_none(certificate, now), predecessor_end=until
+                    validity=lifetime, plan=self.get_renewal_plan(certificate), predecessor_end=until
                 )
                 severity = facts.compute_outdated_host_severity(now)
                 if not facts.is_deployment_overdue(use, now):
@@ -314,6 +328,7 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 HOST_ALERT_PREFIX = "host "
+_MAX_CACHED_PLANS = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _STATES_BY_URGENCY = list(HostDeploymentStatus)
 _UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {

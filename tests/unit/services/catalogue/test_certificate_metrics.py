@@ -217,6 +217,10 @@ async def test_token_metrics_show_scopes_and_expiry_but_no_secret(shelf: Shelf) 
         ({"id": "t2", "expires": "Never", **facts}, float("inf")),
     ]
     assert b"hhh" not in b"".join(await shelf.certificate_metrics.render_metrics(openmetrics=True))
+    due = b"".join(await shelf.certificate_metrics.render_metrics(openmetrics=False, due_tokens_only=True))
+    assert (b'id="t1"' in due, b'id="t2"' in due) == (True, False)
+    shelf.state.tokens.remove("t1")
+    assert [labels["id"] for labels, _ in (await shelf.read())["token_expiry"]] == ["t2"]
 
 
 async def test_scrape_yields_to_other_tasks_and_tolerates_concurrent_changes(
