@@ -16,8 +16,8 @@ from acme_manager.acme_server.api import (
     deny_pending_account,
     get_accounts_awaiting_approval,
     get_eab_credentials,
+    remove_all_pending_accounts,
 )
-from acme_manager.acme_server.api import remove_all_pending_accounts as clear_list
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.acme_accounts import list_acme_accounts_using_token
@@ -41,12 +41,12 @@ async def show_pending_acme_clients() -> Response:
     settings = current_services().settings.config.acme_server
     pending = get_accounts_awaiting_approval() if settings.url else ()
     return await render_page_or_json(
-        "acme_clients.html",
+        "acme_clients/pending.html",
         viewer,
         to_builtins(pending),
-        waiting=[(account, from_unix_milliseconds(account.created_at)) for account in pending],
+        pending=[(account, from_unix_milliseconds(account.created_at)) for account in pending],
         tokens=_list_tokens_with_eab() if pending else (),
-        possible=settings.approval,
+        is_approval_enabled=settings.approval,
     )
 
 
@@ -69,7 +69,7 @@ async def submit_deny_acme_client(_viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "acme-clients-clear", "acme_account.clear", admin=True)
 async def submit_clear_pending_acme_clients(_viewer: Viewer, _form: Form) -> Response:
     """Remove all pending clients from the list."""
-    clear_list()
+    remove_all_pending_accounts()
     return redirect_to("acme-clients", said="clients-cleared")
 
 
@@ -99,14 +99,14 @@ async def show_eab_credentials(viewer: Viewer, form: Form) -> Response:
     ]
     account_usage = list_acme_accounts_using_token(token)
     return await render_page(
-        "acme_key.html",
+        "acme_clients/eab_credentials.html",
         viewer,
         section="tokens" if viewer.can_manage_tokens() else "",
         token=token,
-        key=credentials,
-        clients=client_guides,
-        users=account_usage[:_MAX_LISTED_ACCOUNTS],
-        others=len(account_usage[_MAX_LISTED_ACCOUNTS:]),
+        credentials=credentials,
+        client_guides=client_guides,
+        accounts=account_usage[:_MAX_LISTED_ACCOUNTS],
+        omitted_account_count=len(account_usage[_MAX_LISTED_ACCOUNTS:]),
     )
 
 

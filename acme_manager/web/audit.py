@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
@@ -16,12 +19,13 @@ from acme_manager.api.audit import (
 )
 from acme_manager.api.downloads import get_csv_byte_order_mark
 from acme_manager.api.request import current_request, current_services
-from acme_manager.domain.access import ALL_CERTIFICATES
+from acme_manager.api.viewer import Viewer
 from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditRecord, AuditSearchCriteria
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
-from acme_manager.domain.titles import build_certificate_page_url
-from acme_manager.errors import InvalidRequest
+from acme_manager.domain.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.token import Scope
+from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.certificate import DELETE_AUDIT_ACTION
 from acme_manager.web.page import (
@@ -32,28 +36,40 @@ from acme_manager.web.page import (
     render_page_or_json,
     wants_json,
 )
+from acme_manager.web.token_list import can_open_token_page
 from acme_manager.web.viewer import get_current_viewer, require_admin_or_auditor
 
 routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
 
 _ENTRIES_PER_PAGE = 50
-_EVENT_FILTER_CHOICES = (
-    ("", "all events"),
-    ("changes", "changes"),
-    ("certificate", "certificates"),
-    ("key", "private keys"),
-    ("token", "tokens"),
+_CHANGES_FILTER = "changes"
+_EVENT_FILTER_OPTIONS = (
+    (_CHANGES_FILTER, "Changes"),
+    ("certificate", "Certificates"),
+    ("key", "Private keys"),
+    ("approval", "Approvals"),
+    ("host", "Hosts"),
+    ("team", "Teams"),
+    ("token", "Tokens"),
     ("api_key", "API keys"),
-    ("operation", "bulk operations"),
-    ("login", "logins"),
-    ("ring", "cluster"),
-    ("storage", "storage"),
-    ("config", "configuration"),
+    ("operation", "Bulk operations"),
+    ("login", "Logins"),
+    ("ring", "Cluster"),
+    ("storage", "Storage"),
+    ("config", "Configuration"),
     ("acme", "ACME clients"),
 )
 _ROUTINE_ACTIONS = frozenset(
     {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "api_key.refused"}
 )
+
+
+class AuditObject(msgspec.Struct, frozen=True):
+    """The object of an entry. `restore_link` is set for a deleted certificate that the viewer may restore."""
+
+    text: str
+    link: str = ""
+    restore_link: str = ""
 
 
 @routes.get("/audit")
@@ -75,15 +91,15 @@ async def show_audit_log_page() -> Response:
         audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
     filters = {name: args.get(name, "") for name in ("q", "action", "actor", "object", "from", "to")}
     return await render_page_or_json(
-        "audit.html",
+        "audit/log.html",
         viewer,
         build_audit_page_response(audit_page),
-        found=audit_page,
+        audit_page=audit_page,
         filters=filters,
-        kinds=_EVENT_FILTER_CHOICES,
+        event_options=_list_event_options(filters["action"]),
         events=AUDIT_ACTIONS,
-        way_back=_get_restore_page_url,
-        spans=_build_date_range_presets(current_services().clock.now().astimezone(get_browser_time_zone())),
+        describe_object=partial(_describe_object, viewer),
+        date_ranges=_build_date_range_presets(current_services().clock.now().astimezone(get_browser_time_zone())),
         error=error,
     )
 
@@ -113,19 +129,39 @@ async def export_audit_csv() -> Response:
 async def show_audit_verification() -> Response:
     """Verify the hash chain of the stored entries. A changed, missing or swapped entry breaks the chain."""
     viewer = await require_admin_or_auditor()
-    verdict = await current_services().audit.verify_hash_chain(get_query_number("begin") or 1)
-    return await render_page("audit_verify.html", viewer, verdict=verdict)
+    verification = await current_services().audit.verify_hash_chain(get_query_number("begin") or 1)
+    return await render_page("audit/verification.html", viewer, verification=verification)
 
 
-def _get_restore_page_url(entry: AuditRecord) -> str:
-    """Return the page that can restore a deleted certificate; empty if there is nothing to restore."""
-    if (
-        entry.action != DELETE_AUDIT_ACTION
-        or entry.refused
-        or current_services().certificates.list(ALL_CERTIFICATES, entry.object)
-    ):
-        return ""
-    return build_certificate_page_url(CertificateId.from_key(entry.object))
+def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
+    """Return the options of the event filter, including a single action that a link has selected."""
+    if selected_action in AUDIT_ACTIONS and selected_action not in dict(_EVENT_FILTER_OPTIONS):
+        return (*_EVENT_FILTER_OPTIONS, (selected_action, AUDIT_ACTIONS[selected_action].label))
+    return _EVENT_FILTER_OPTIONS
+
+
+def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
+    """Return an entry's object, with a link if it is a certificate or token that still exists."""
+    if entry.action.startswith("token."):
+        return _describe_token(viewer, entry.object)
+    if not entry.action.startswith(("certificate.", "key.")) or not entry.object:
+        return AuditObject(entry.object)
+    certificate_id = CertificateId.from_key(entry.object)
+    page_url = build_certificate_page_url(certificate_id)
+    if current_services().certificates.list(viewer.read_access, entry.object):
+        return AuditObject(entry.object, link=page_url)
+    is_deletion = entry.action == DELETE_AUDIT_ACTION and not entry.refused
+    if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):
+        return AuditObject(entry.object, restore_link=page_url)
+    return AuditObject(entry.object)
+
+
+def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
+    with suppress(TokenNotFound):
+        token = current_services().tokens.get_token(token_id)
+        if can_open_token_page(viewer, token):
+            return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
+    return AuditObject(token_id)
 
 
 def _build_date_range_presets(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:
@@ -146,7 +182,7 @@ def _apply_ui_audit_filters(query: AuditSearchCriteria) -> AuditSearchCriteria:
     `from` and `to` are inclusive days in the browser's time zone: people enter days, API clients exact times. The
     action `changes` selects all actions except the routine actions that change nothing.
     """
-    if query.action == _EVENT_FILTER_CHOICES[1][0]:
+    if query.action == _CHANGES_FILTER:
         is_visible = query.seen or bool
         query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE_ACTIONS and is_visible(entry))
     args = current_request().args

@@ -49,6 +49,7 @@ PAGE_SIZES = (25, 50, 100, 200)
 DEFAULT_PAGE_SIZE = 50
 LINK_ONLY_FILTERS: Mapping[str, str] = {
     "weakness": "Weakness",
+    "automation": "Automation",
     "lifetime": "Lifetime",
     "profile": "Profile",
     "issued_by": "Issued by",
@@ -58,7 +59,7 @@ LINK_ONLY_FILTERS: Mapping[str, str] = {
     "expires": "Expires between",
     "expired": "Expired, or expired on a host",
 }
-"""The labels of the filters that are shown only if they are set. The Overview and the Inventory link to them."""
+"""The labels of the filters that are shown only if they are set. The Overview and the reports link to them."""
 
 _FILTERS = (
     "q",

@@ -62,21 +62,20 @@ async def show_cluster_page() -> Response:
     if viewer.oversees:
         data["warned"] = app_services.node_watch.log_warnings_by_node()
     return await render_page_or_json(
-        "cluster.html",
+        "cluster/status.html",
         viewer,
         data,
-        ring=status,
-        picture=ClusterDiagram(status.members),
+        cluster=status,
+        diagram=ClusterDiagram(status.members),
         statistics=statistics,
         rates=app_services.node_watch.traffic_rates(),
         worker_runs=worker_runs,
-        troubled={run.worker for run in worker_runs if run.error or run.is_overdue(now)},
-        parts=app_services.health.latest,
+        failing_workers={run.worker for run in worker_runs if run.error or run.is_overdue(now)},
+        health=app_services.health.latest,
         settings=app_services.settings,
-        configuration=app_services.node_watch.config_digest,
-        differ=status.configurations_differ,
-        warned=data.get("warned"),
-        read_at=next((run.ended for run in worker_runs if run.worker == _CONFIG_WORKER_NAME), None),
+        config_digest=app_services.node_watch.config_digest,
+        warnings_by_node=data.get("warned"),
+        config_read_at=next((run.ended for run in worker_runs if run.worker == _CONFIG_WORKER_NAME), None),
     )
 
 
@@ -90,11 +89,10 @@ async def show_remove_node_form(viewer: Viewer, form: Form, error: BaseException
     if not member.gone and error is None:
         raise Conflict(f"the node '{member.name}' is {member.state}; to remove it, stop it and wait until it is down")
     return await render_page(
-        "cluster_forget.html",
+        "cluster/remove_node.html",
         viewer,
-        ring=status,
+        cluster=status,
         member=member,
-        votes=status.votes - 1 if member.voter else status.votes,
         failure=error,
     )
 
@@ -120,15 +118,15 @@ async def submit_storage_resync(viewer: Viewer, _form: Form) -> Response:
         "Tokens removed": result.tokens_gone,
     }
     changes = {title: sorted(keys) for title, keys in keys_by_change.items() if keys}
-    return await render_page("cluster_resync.html", viewer, done=result, changes=changes)
+    return await render_page("cluster/resync_result.html", viewer, result=result, changes=changes)
 
 
 class ClusterDiagram:
     """The SVG layout of the nodes on a circle around (0, 0), clockwise from the top. `size` is a node's size."""
 
     def __init__(self, nodes: Sequence[ClusterMemberRow]) -> None:
-        self.many = len(nodes) > _MAX_HORIZONTAL_LABELS
-        if self.many:
+        self.is_crowded = len(nodes) > _MAX_HORIZONTAL_LABELS
+        if self.is_crowded:
             radius = max(_MIN_CIRCLE_RADIUS, len(nodes) * _MIN_ARC_PER_NODE / math.tau)
             self.size = _CROWDED_NODE_SIZE
         else:
@@ -136,24 +134,24 @@ class ClusterDiagram:
             self.size = _NODE_SIZE
         self.radius = round(radius, 1)
         edge = radius + self.size
-        self.spots = [
-            ClusterDiagramNode(node, index / len(nodes), radius, self.size, self.many)
+        self.symbols = [
+            ClusterDiagramNode(node, index / len(nodes), radius, self.size, self.is_crowded)
             for index, node in enumerate(nodes)
         ]
         # Estimate the width of each label. It has one line if there are many nodes, else two.
-        text_lengths = [(len(spot.name), len(spot.words)) for spot in self.spots]
+        text_lengths = [(len(symbol.name), len(symbol.status_text)) for symbol in self.symbols]
         label_widths = (
-            7.8 * (name + 1 + words) if self.many else 10.0 * max(name, words) for name, words in text_lengths
+            7.8 * (name + 1 + status) if self.is_crowded else 10.0 * max(name, status) for name, status in text_lengths
         )
         half_width = top = bottom = edge + _LABEL_GAP + max(label_widths, default=0)
-        if not self.many:
+        if not self.is_crowded:
             top = edge + _LABEL_GAP + 32
-            bottom = max([edge, *(spot.text_y + 24 for spot in self.spots)])
+            bottom = max([edge, *(symbol.text_y + 24 for symbol in self.symbols)])
         self.left = round(-half_width)
         self.top = round(-top)
         self.width = round(2 * half_width)
         self.height = round(top + bottom)
-        self.sentence = describe_cluster_diagram(nodes)
+        self.description = describe_cluster_diagram(nodes)
 
 
 def describe_cluster_diagram(nodes: Sequence[ClusterMemberRow]) -> str:
@@ -185,12 +183,12 @@ class ClusterDiagramNode:
         self.name = truncate_text(node.name, _MAX_LABEL_LENGTH)
         # SVG attributes of the label
         self.anchor = "end" if left_half else "start"
-        self.turned = ""
+        self.transform = ""
         y_offset = 0.0
         text_x = right * label_radius
         if is_crowded:
             degrees = math.degrees(angle) - 90 + (180 if left_half else 0)
-            self.turned = f"rotate({degrees:.1f} {right * label_radius:.1f} {-up * label_radius:.1f})"
+            self.transform = f"rotate({degrees:.1f} {right * label_radius:.1f} {-up * label_radius:.1f})"
         elif abs(right) < 0.2:
             self.anchor = "middle"
             y_offset = -18.0 if up > 0 else 12.0
@@ -201,4 +199,4 @@ class ClusterDiagramNode:
         self.text_x = round(text_x, 1)
         self.text_y = round(-up * label_radius + y_offset, 1)
         status_words = {"leader": node.leads, node.state: node.state != "alive", "not a voter": not node.voter}
-        self.words = ", ".join(word for word, applies in status_words.items() if applies)
+        self.status_text = ", ".join(word for word, applies in status_words.items() if applies)

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from datetime import timedelta
+
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_services
 from acme_manager.api.views.compliance import make_compliance_csv, make_cyclonedx_download
 from acme_manager.api.views.discovery import VERDICT_BADGES
-from acme_manager.domain.discovery import DiscoveryStatus
-from acme_manager.services.catalogue.compliance import AUDIT_LOOKBACK_DAYS
+from acme_manager.domain.audit import AUDIT_ACTIONS
+from acme_manager.domain.key_labels import normalize_key_type
+from acme_manager.domain.titles import build_page_url
+from acme_manager.services.catalogue.compliance import AUDIT_LOOKBACK_DAYS, ComplianceReport
+from acme_manager.services.catalogue.row import AUTOMATION_LEVELS
 from acme_manager.web.page import render_page
 from acme_manager.web.viewer import require_admin_or_auditor
 
@@ -20,16 +26,27 @@ async def show_compliance_report() -> Response:
     """Show the report."""
     viewer = await require_admin_or_auditor()
     report = await current_services().witness.build_report()
-    discovered_counts = {VERDICT_BADGES[DiscoveryStatus(name)][1]: number for name, number in report.elsewhere.items()}
-    losing = report.list_certificates_losing_client_auth(current_services().settings.issuers)
     return await render_page(
-        "readiness.html",
+        "reports/compliance.html",
         viewer,
-        found=report,
-        elsewhere=discovered_counts,
-        losing=losing,
-        looks_back=AUDIT_LOOKBACK_DAYS,
+        report=report,
+        automation_labels=AUTOMATION_LEVELS,
+        discovery_badges=VERDICT_BADGES,
+        losing_client_auth=report.list_certificates_losing_client_auth(current_services().settings.issuers),
+        manual_actions=_list_manual_actions(report),
+        lookback_days=AUDIT_LOOKBACK_DAYS,
+        normalize_key_type=normalize_key_type,
     )
+
+
+def _list_manual_actions(report: ComplianceReport) -> Sequence[tuple[str, int, str]]:
+    """Return the label and count of each manual action that occurred, with a link to its audit log entries."""
+    first_day = str((report.at - timedelta(days=AUDIT_LOOKBACK_DAYS)).date())
+    return [
+        (action.label, report.by_hand[action.label], build_page_url("audit", action=name, **{"from": first_day}))
+        for name, action in AUDIT_ACTIONS.items()
+        if report.by_hand.get(action.label)
+    ]
 
 
 @routes.get("/readiness-csv")

@@ -28,6 +28,7 @@ from acme_manager.services.catalogue.views import correct_search_typos
 from acme_manager.util.concurrency import PeriodicYielder
 from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
 from acme_manager.web.page import render_page_or_json
+from acme_manager.web.token_list import can_open_token_page
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_find", __name__, url_prefix="/ui")
@@ -128,9 +129,9 @@ async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandi
         ],
         "Hosts": await _collect_host_candidates(viewer, app_services.reports.all_reports().values()),
         "Tokens": [
-            (normalize_for_search(f"{token.purpose} {token.id}"), _make_token_hit(token))
+            (normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"), _make_token_hit(token))
             for token in app_services.tokens.list_tokens()
-            if token.purpose and (viewer.oversees or viewer.can_manage_tokens(token.username))
+            if (token.token_name or token.purpose) and can_open_token_page(viewer, token)
         ],
         "Owners": _make_certificate_filter_candidates(
             "owner", app_services.owners.list_owners() if viewer.sees_all else ()
@@ -142,7 +143,9 @@ async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandi
 
 
 def _make_token_hit(token: Token) -> SearchHit:
-    return SearchHit(title=token.purpose, link=build_page_url("tokens", q=token.id), detail=token.username)
+    return SearchHit(
+        title=token.token_name or token.purpose, link=build_page_url("token", id=token.id), detail=token.username
+    )
 
 
 def _make_certificate_filter_candidates(field: str, names: Iterable[str]) -> SearchCandidates:

@@ -29,8 +29,8 @@ from acme_manager.web import (
     dns,
     heatmap,
     hosts,
-    insights,
     install_scripts,
+    inventory,
     issuers,
     key_compromise,
     legacy,
@@ -42,6 +42,7 @@ from acme_manager.web import (
     private_ca,
     search,
     teams,
+    token_list,
     tokens,
 )
 from acme_manager.web.page import render_error_page, wants_json
@@ -62,11 +63,12 @@ SECURITY_HEADERS = {
 UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     assets.routes,
     live.routes,
-    insights.routes,
+    inventory.routes,
     heatmap.routes,
     login.routes,
     overview.routes,
     search.routes,
+    token_list.routes,
     tokens.routes,
     teams.routes,
     approvals.routes,

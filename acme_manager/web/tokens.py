@@ -1,13 +1,12 @@
-"""`/ui/tokens`: the pages that create, replace, rotate and revoke API tokens.
+"""The pages that create, edit, rotate and revoke API tokens.
 
 Administrators manage all tokens, and teams their own. A new secret is shown only once.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
-from datetime import datetime, timedelta
+from datetime import timedelta
 
 import attrs
 from quart import Blueprint, Response
@@ -17,18 +16,13 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import (
     add_token_owner_to_audit_entry,
     audit_token_change,
-    filter_tokens_by_creator,
-    token_to_json_without_hash,
 )
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import find_visible_certificate
-from acme_manager.api.views.tokens import token_matches_search
 from acme_manager.domain import formats
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.search import parse_search_terms
-from acme_manager.domain.times import parse_timestamp
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.domain.token import (
     NEVER_EXPIRES,
@@ -46,60 +40,13 @@ from acme_manager.services.access.tokens import compute_secret_version, compute_
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import SetupGuide, build_installation_guides
 from acme_manager.web.host_access import is_client_only_certificate
-from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.page import redirect_to, render_page
+from acme_manager.web.token_list import YEAR_DAYS, get_max_renewal_days
 
 routes = Blueprint("ui_tokens", __name__, url_prefix="/ui")
 
-_EXPIRY_WARNING_SECONDS = 14 * 86400.0
 _DEFAULT_VALIDITY_DAYS = 90
-_YEAR_DAYS = 365
-_RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the list offers to extend a shorter renewal period
-_RATE_LIMIT_FIELDS = frozenset({"rate_limit_window", "rate_limit_max_requests"})  # only administrators set them
-
-
-@routes.get("/tokens")
-async def show_tokens_page() -> Response:
-    """Show the visible tokens, or return them as JSON by ID, like the Go implementation but without hashes."""
-    viewer = await get_current_viewer()
-    args = current_request().args
-    if not viewer.sees_all:
-        viewer.require_token_manager(viewer.owner)
-    words = parse_search_terms(args.get("q", ""))
-    sees_people = viewer.oversees or viewer.leads
-    creator = args.get("created_by", "") if sees_people else ""
-    visible = [token for token in current_services().tokens.list_tokens() if viewer.can_see_owner(token.username)]
-    matching_tokens = [
-        token
-        for token in filter_tokens_by_creator(visible, creator)
-        if token_matches_search(token, words, sees_people=sees_people)
-    ]
-    matching_tokens.sort(key=lambda token: (token.username, token.id))
-    now = current_services().clock.now()
-    renewable = current_services().tokens.cluster_supports_format(formats.RENEWED_TOKENS)
-    hosts = Counter(
-        token_id for report in current_services().reports.all_reports().values() for token_id in report.senders
-    )
-    data = {token.id: token_to_json_without_hash(token, public=viewer.public) for token in matching_tokens}
-    return await render_page_or_json(
-        "tokens.html",
-        viewer,
-        data,
-        lookalikes=current_services().owners.find_confusable_owners(),
-        hosts=hosts,
-        renewal_days=_get_max_renewal_days,
-        sees_people=sees_people,
-        creator=creator,
-        creators=sorted({token.creator for token in visible if token.creator}) if sees_people else (),
-        **paginate(
-            matching_tokens,
-            lambda token: (
-                token,
-                *_get_token_expiry_status(token, now),
-                renewable and _should_offer_renewal_extension(token, now),
-            ),
-        ),
-    )
+_ADMIN_ONLY_FIELDS = frozenset({"token_name", "rate_limit_window", "rate_limit_max_requests"})
 
 
 @form_page(routes, "token-create", restorable=True)
@@ -123,7 +70,7 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     names = tuple(str(identifier) for identifier in certificate.identifiers)
     purpose = f"hosts with {format_certificate_title(certificate)}"[:100]
     params = TokenParams(username=certificate.owner, scope=(Scope.READ,), domains=names, purpose=purpose)
-    params = current_services().tokens.apply_default_lifetime(params, _YEAR_DAYS, HOST_RENEWABLE_DAYS)
+    params = current_services().tokens.apply_default_lifetime(params, YEAR_DAYS, HOST_RENEWABLE_DAYS)
     return await _render_token_form(viewer, params, certificate=certificate)
 
 
@@ -156,9 +103,12 @@ async def show_replace_token_form(viewer: Viewer, form: Form, error: BaseExcepti
             typed_max_requests=form["rate_limit_max_requests"],
             expected_version=expected_version,
         )
-    return await _render_token_form(
-        viewer, attrs.evolve(token_to_params(token), renewable_for=_format_remaining_renewal_days(token))
+    params = attrs.evolve(
+        token_to_params(token),
+        renewable_for=_format_remaining_renewal_days(token),
+        keep_secret=current_services().clock.now() < parse_token_expiry(token.expires),
     )
+    return await _render_token_form(viewer, params)
 
 
 def _format_remaining_renewal_days(token: Token) -> str:
@@ -173,12 +123,10 @@ def _format_remaining_renewal_days(token: Token) -> str:
 async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     """Change a token's permissions, and give it a new secret unless `keep_secret` is selected."""
     old_token = _get_managed_token(viewer, form)
-    submitted_fields = {
-        *form.fields,
-        "scope",
-    } & ALL_TOKEN_FIELDS  # a browser sends nothing for boxes that are not ticked
+    # A browser sends no `scope` if no checkbox is selected.
+    submitted_fields = {*form.fields, "scope"} & ALL_TOKEN_FIELDS
     if not viewer.admin:
-        submitted_fields = (submitted_fields | {"purpose"}) - _RATE_LIMIT_FIELDS
+        submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
     token, bearer = await current_services().tokens.replace_token(
         params, sent_fields=submitted_fields, expected_version=form["known"], by=current_request().actor_display_name
@@ -194,10 +142,10 @@ async def show_rotate_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     """Ask for confirmation before a token gets a new secret."""
     token = _get_managed_token(viewer, form)
     return await render_page(
-        "token_rotate.html",
+        "tokens/rotate.html",
         viewer,
         token=token,
-        known=compute_token_version(token),
+        version=compute_token_version(token),
         hosts=current_services().host_access.list_hosts_using_token(token),
         failure=error,
     )
@@ -211,7 +159,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     if not viewer.admin:
         if old_token.expires == NEVER_EXPIRES:
             raise InvalidRequest(
-                "this token never expires, so only an administrator can rotate its secret: choose Replace instead, "
+                "this token never expires, so only an administrator can rotate its secret: choose Edit instead, "
                 "and set 'Valid for'"
             )
         current_services().tokens.check_lifetime(old_token)
@@ -237,7 +185,7 @@ async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
     """Let the holder of a token renew it for a year from now on, or for as long as its team allows."""
     old_token = _get_managed_token(viewer, form)
     audit_token_change(
-        await current_services().tokens.set_renewal_period(old_token.id, f"{_get_max_renewal_days(old_token)}d"),
+        await current_services().tokens.set_renewal_period(old_token.id, f"{get_max_renewal_days(old_token)}d"),
         old_token,
     )
     return redirect_to("tokens", said="token-renewable")
@@ -252,13 +200,19 @@ async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     version = compute_secret_version(token)
     hosts = current_services().host_access.list_hosts_using_token(token)
     accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
-    orphans = [
+    acme_certificates = [
         format_certificate_title(certificate)
         for certificate in current_services().certificates.list(CertificateAccessFilter(token.username))
         if certificate.acme_account in accounts
     ]
     return await render_page(
-        "token_revoke.html", viewer, token=token, known=version, hosts=hosts, orphans=orphans, failure=error
+        "tokens/revoke.html",
+        viewer,
+        token=token,
+        version=version,
+        hosts=hosts,
+        acme_certificates=acme_certificates,
+        failure=error,
     )
 
 
@@ -285,12 +239,14 @@ def _get_managed_token(viewer: Viewer, form: Form) -> Token:
 def _enforce_team_token_rules(viewer: Viewer, params: TokenParams) -> TokenParams:
     """Apply the rules for non-administrators to the parameters of a token. Raises InvalidRequest.
 
-    A team's token must expire, can't have its own rate limit, and names its creator in its purpose.
+    A team's token must expire, can't have a name or its own rate limit, and names its creator in its purpose.
     """
     if viewer.admin:
         return params
     if not params.duration:
         raise InvalidRequest("a team's token must expire: enter a duration such as 90d in 'Valid for'", "duration")
+    if params.token_name:
+        raise InvalidRequest("only administrators can name a token: use 'Description' instead", "token_name")
     if params.rate_limit_window or params.rate_limit_max_requests:
         raise InvalidRequest("only administrators can set the rate limit of a token", "rate_limit_max_requests")
     return attrs.evolve(params, purpose=append_creator_to_purpose(params.purpose, viewer.name))
@@ -302,6 +258,7 @@ def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
         username=current_services().owners.resolve_owner_name(form.sent.get("username", ""))
         if viewer.admin
         else viewer.owner,
+        token_name=form["token_name"],
         purpose=form["purpose"],
         scope=form.get_values("scope"),
         duration=form["duration"],
@@ -309,9 +266,15 @@ def _parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
         rate_limit_window=form["rate_limit_window"],
         rate_limit_max_requests=form.get_int("rate_limit_max_requests"),
         domains=form.get_words("domains"),
-        issuers=form.get_words("issuers"),
+        issuers=_parse_issuers(form),
         keep_secret=viewer.admin and form.is_checked("keep_secret"),  # a team's secrets must expire
     )
+
+
+def _parse_issuers(form: Form) -> tuple[str, ...]:
+    """Return the issuers of the selected checkboxes and the patterns of the text field, which has the same name."""
+    words = " ".join(form.get_values("issuers")).replace(",", " ").split()
+    return tuple(dict.fromkeys(words))
 
 
 async def _render_token_form(
@@ -327,16 +290,16 @@ async def _render_token_form(
     tokens = current_services().tokens
     token = tokens.get_token(params.id) if params.id else None
     return await render_page(
-        "token_form.html",
+        "tokens/form.html",
         viewer,
+        token=token,
         params=params,
         certificate=certificate,
-        known=expected_version or (compute_token_version(token) if token else ""),
-        sees_more=token is not None and token.reads_beyond_write_access,
-        keep_purposes=tokens.cluster_supports_format(formats.PURPOSES),
-        keep_renewals=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
-        most=typed_max_requests or params.rate_limit_max_requests or "",
-        scopes=tuple(Scope),
+        version=expected_version or (compute_token_version(token) if token else ""),
+        supports_names=tokens.cluster_supports_format(formats.TOKEN_NAMES),
+        supports_descriptions=tokens.cluster_supports_format(formats.PURPOSES),
+        supports_renewal=tokens.cluster_supports_format(formats.RENEWED_TOKENS),
+        max_requests=typed_max_requests or params.rate_limit_max_requests or "",
         issuers=sorted(current_services().settings.issuers),
         restricted_issuers=sorted(
             name for name, issuer in current_services().settings.issuers.items() if issuer.restricted
@@ -356,36 +319,11 @@ async def _render_new_secret_page(
             certificate, endpoint, bearer, client_only=await is_client_only_certificate(certificate)
         )
     return await render_page(
-        "token_made.html",
+        "tokens/new_secret.html",
         viewer,
         token=token,
         bearer=bearer,
         certificate=certificate,
         guides=setup_guides,
         endpoint=endpoint,
-    )
-
-
-def _get_token_expiry_status(token: Token, now: datetime) -> tuple[str, str]:
-    """Return the severity and label of a token's expiry status."""
-    if token.expires == NEVER_EXPIRES:
-        return "warn", "Never expires"
-    expires_at = parse_timestamp(token.expires)
-    if expires_at is None or expires_at <= now:
-        return "bad", "Expired" if expires_at else "Unreadable"
-    expires_soon = (expires_at - now).total_seconds() < _EXPIRY_WARNING_SECONDS
-    return ("warn", "Expires soon") if expires_soon else ("good", "Valid")
-
-
-def _get_max_renewal_days(token: Token) -> int:
-    return current_services().tokens.cap_token_days(token.username, _YEAR_DAYS)
-
-
-def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
-    """Return whether a valid, expiring token can't be renewed, or only for a short time."""
-    until = parse_timestamp(token.renewal.until) if token.renewal else None
-    return (
-        token.expires != NEVER_EXPIRES
-        and now < parse_token_expiry(token.expires)
-        and (until is None or until - now < _RENEWAL_EXTENSION_THRESHOLD)
     )

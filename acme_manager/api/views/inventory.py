@@ -11,6 +11,7 @@ from acme_manager.api.downloads import make_csv_download
 from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.key_labels import format_key_type
 from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES
 from acme_manager.services.catalogue.views import CryptoInventory
 from acme_manager.services.catalogue.weaknesses import count_weaknesses
@@ -21,20 +22,20 @@ _LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLA
 class CertificateCountGroup(msgspec.Struct, frozen=True, kw_only=True):
     """Certificate counts by one property, such as the issuer.
 
-    `filter` names the matching filter of the certificate table. `nothing` is the label of an empty value.
+    `filter` names the matching filter of the certificate table. `empty_label` is the label of an empty value.
     """
 
     title: str
     filter: str
     counts: Mapping[str, int]
-    nothing: str = "None"
-    words: Mapping[str, str] = {}  # labels for values that are not self-explanatory
+    empty_label: str = "None"
+    labels: Mapping[str, str] = {}  # labels for values that are not self-explanatory
 
     @property
-    def lines(self) -> list[tuple[str, int, Mapping[str, str]]]:
+    def rows(self) -> list[tuple[str, int, Mapping[str, str]]]:
         """The label, count and table filter of each value."""
         return [
-            (self.words.get(value, value) or self.nothing, number, {self.filter: value or EMPTY_FILTER_VALUE})
+            (self.labels.get(value, value) or self.empty_label, number, {self.filter: value or EMPTY_FILTER_VALUE})
             for value, number in self.counts.items()
         ]
 
@@ -45,33 +46,38 @@ def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[C
         inventory.issued_by if inventory.issued_by != inventory.issuers else {}
     )  # they differ only after a CA failover
     groups = (
-        CertificateCountGroup(title="Issuers", filter="issuer", counts=inventory.issuers),
+        CertificateCountGroup(title="Issuer", filter="issuer", counts=inventory.issuers),
         CertificateCountGroup(title="Actually issued by", filter="issued_by", counts=issued_by),
-        CertificateCountGroup(title="Key types", filter="key_type", counts=inventory.key_types),
-        CertificateCountGroup(title="Lifetimes", filter="lifetime", counts=inventory.lifetimes, words=_LIFETIME_LABELS),
         CertificateCountGroup(
-            title="Profiles", filter="profile", counts=inventory.profiles, nothing="Default of the CA"
+            title="Key type",
+            filter="key_type",
+            counts=inventory.key_types,
+            labels={key_type: format_key_type(key_type) for key_type in inventory.key_types},
+        ),
+        CertificateCountGroup(title="Lifetime", filter="lifetime", counts=inventory.lifetimes, labels=_LIFETIME_LABELS),
+        CertificateCountGroup(
+            title="Profile", filter="profile", counts=inventory.profiles, empty_label="Default of the CA"
         ),
         CertificateCountGroup(
-            title="Challenges",
+            title="Challenge",
             filter="challenge",
             counts=inventory.challenges,
-            nothing="Unknown",
-            words=CHALLENGE_LABELS,
+            empty_label="Unknown",
+            labels=CHALLENGE_LABELS,
         ),
         CertificateCountGroup(
             title="Key created by",
             filter="key",
             counts=inventory.keys,
-            words={"host": "The host (CSR)", "server": "This server"},
+            labels={"host": "The host (CSR)", "server": "This server"},
         ),
         CertificateCountGroup(
             title="Renewed by",
             filter="client",
             counts=inventory.clients if set(inventory.clients) - {""} else {},
-            nothing="This server",
+            empty_label="This server",
         ),
-        CertificateCountGroup(title="Owners", filter="owner", counts=inventory.owners if viewer.sees_all else {}),
+        CertificateCountGroup(title="Owner", filter="owner", counts=inventory.owners if viewer.sees_all else {}),
     )
     return [group for group in groups if group.counts]
 

@@ -280,6 +280,10 @@ class HostReportRegistry:
         """Return a view of the keys of all certificates that a host reports."""
         return self._installed.keys()
 
+    def count_hosts_using_token(self, token_id: str) -> int:
+        """Return how many hosts have reported with a token."""
+        return self._sender_counts[token_id]
+
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
         """Return how many of a certificate's online hosts are not up to date, or None if no online host reports it."""
         return self.get_deployment_totals(certificate).counts

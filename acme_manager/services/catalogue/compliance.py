@@ -31,7 +31,7 @@ from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditChainVerification as ChainVerdict
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
-from acme_manager.services.catalogue.row import CatalogueRow
+from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, CatalogueRow, classify_automation
 from acme_manager.services.catalogue.weaknesses import is_included_in_reports
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
@@ -194,7 +194,7 @@ class ComplianceReporter:
             at=now,
             total=len(rows),
             unread=len(rows) - len(parsed),
-            automation=self._count_by_automation_level(rows),
+            automation=_count_by_automation_level(rows),
             elsewhere=_count_by_frequency(
                 [certificate.verdict for certificate in all_discovered if certificate.verdict in _UNMANAGED_VERDICTS]
             ),
@@ -234,19 +234,6 @@ class ComplianceReporter:
                 [certificate for fingerprint, certificate in by_fingerprint.items() if fingerprint not in self._leaves],
                 max_concurrency=_MAX_CONCURRENT_READS,
             )
-
-    def _count_by_automation_level(self, rows: Sequence[CatalogueRow]) -> Mapping[str, int]:
-        """Count the certificates by the last stage that they reach automatically."""
-        counts = Counter[str]()
-        for row in rows:
-            unverified_stage = "installed" if self.activity.reports.count_outdated_hosts(row.certificate) else "renewed"
-            if row.has_problem:
-                counts["wrong"] += 1
-            elif row.is_verified:
-                counts["served"] += 1
-            else:
-                counts[unverified_stage] += 1
-        return {name: counts[name] for name in ("served", "installed", "renewed", "wrong")}
 
     async def _count_manual_actions(self, now: datetime) -> tuple[Mapping[str, int], bool]:
         """Count manual actions in the audit log, and return whether the whole period was read.
@@ -324,6 +311,11 @@ class ComplianceReporter:
 def get_discovered_key_type(discovered: DiscoveredCertificate) -> str:
     """Return the key type of a discovered certificate, spelled like `LeafCertificateDetails.key`."""
     return discovered.encryption.removesuffix("-0")
+
+
+def _count_by_automation_level(rows: Sequence[CatalogueRow]) -> Mapping[str, int]:
+    counts = Counter(map(classify_automation, rows))
+    return {level: counts[level] for level in AUTOMATION_LEVELS}
 
 
 def _count_by_frequency(values: Sequence[str]) -> Mapping[str, int]:

@@ -207,6 +207,24 @@ def classify_lifetime(row: CatalogueRow) -> str:
     ]
 
 
+AUTOMATION_LEVELS: Mapping[str, str] = {
+    "served": "Auto-renewed and verified",
+    "installed": "Auto-renewed and installed",
+    "renewed": "Auto-renewed",
+    "wrong": "Needs attention",
+}
+"""The label of each automation level. The codes are part of the compliance report's exports."""
+
+
+def classify_automation(row: CatalogueRow) -> str:
+    """Return the last stage that a certificate reaches automatically, a key of AUTOMATION_LEVELS."""
+    if row.has_problem:
+        return "wrong"
+    if row.is_verified:
+        return "served"
+    return "renewed" if row.deployment is DeploymentState.NOT_REPORTED else "installed"
+
+
 FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "issuer": attrgetter("certificate.next_issuer"),
     "owner": attrgetter("certificate.owner"),
@@ -218,6 +236,7 @@ FILTER_PROPERTIES: Mapping[str, Callable[[CatalogueRow], str]] = {
     "client": attrgetter("certificate.acme_client"),
     "lifetime": classify_lifetime,
     "deployment": attrgetter("deployment"),
+    "automation": classify_automation,
 }
 """Properties for filters and counts, by name."""
 

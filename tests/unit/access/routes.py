@@ -547,6 +547,7 @@ ACCESS_PAGES = (
     Route("POST /ui/logout", LOGGED_IN, form={}),
     Route("POST /ui/login-owner", Principal.MEMBER, form={"owner": "shop"}, changes=False),
     Route("GET /ui/tokens", OVERSEERS | Principal.MEMBER, shows=PURPOSE),
+    Route("GET /ui/token", OVERSEERS | Principal.MEMBER, query=TOKEN, shows=PURPOSE),
     Route("GET /ui/token-create", ADMINISTRATOR | MEMBERS),
     Route("POST /ui/token-create", ADMINISTRATOR | MEMBERS, form=TOKEN_FIELDS),  # members: for their own team
     Route("GET /ui/token-replace", MANAGERS, query=TOKEN),

@@ -8,21 +8,21 @@ from acme_manager.api.views.cluster import ClusterMemberRow
 from acme_manager.web.cluster import ClusterDiagram, describe_cluster_diagram
 
 
-def some(number: int) -> list[ClusterMemberRow]:
+def make_nodes(number: int) -> list[ClusterMemberRow]:
     return [ClusterMemberRow(name=f"node-{index}", state="alive", leads=index == 1) for index in range(1, number + 1)]
 
 
 @pytest.mark.parametrize("number", [1, 2, 3, 5, 12, 13, 50])
 def test_nodes_fit_on_the_circle_without_overlap(number: int) -> None:
-    picture = ClusterDiagram(some(number))
-    places = [(spot.x, spot.y) for spot in picture.spots]
-    assert all(math.hypot(*place) == pytest.approx(picture.radius, abs=0.2) for place in places)
-    assert places[0] == (0.0, -picture.radius)  # the first is at the top
-    gaps = [math.dist(one, other) for at, one in enumerate(places) for other in places[:at]]
-    assert min(gaps, default=math.inf) > 2 * picture.size
-    for spot in picture.spots:
-        assert picture.left < spot.text_x < picture.left + picture.width
-        assert picture.top < spot.text_y < picture.top + picture.height
+    diagram = ClusterDiagram(make_nodes(number))
+    positions = [(symbol.x, symbol.y) for symbol in diagram.symbols]
+    assert all(math.hypot(*position) == pytest.approx(diagram.radius, abs=0.2) for position in positions)
+    assert positions[0] == (0.0, -diagram.radius)  # the first is at the top
+    gaps = [math.dist(position, other) for index, position in enumerate(positions) for other in positions[:index]]
+    assert min(gaps, default=math.inf) > 2 * diagram.size
+    for symbol in diagram.symbols:
+        assert diagram.left < symbol.text_x < diagram.left + diagram.width
+        assert diagram.top < symbol.text_y < diagram.top + diagram.height
 
 
 def test_node_state_is_shown_by_shape_label_and_description() -> None:
@@ -33,7 +33,7 @@ def test_node_state_is_shown_by_shape_label_and_description() -> None:
         ClusterMemberRow(name="d", state="left", voter=False),
         ClusterMemberRow(name="e", state="missing"),
     ]
-    drawn = {spot.name: (spot.shape, spot.words) for spot in ClusterDiagram(nodes).spots}
+    drawn = {symbol.name: (symbol.shape, symbol.status_text) for symbol in ClusterDiagram(nodes).symbols}
     assert drawn == {
         "a": ("circle", "leader"),
         "b": ("triangle", "suspect"),
@@ -48,9 +48,9 @@ def test_node_state_is_shown_by_shape_label_and_description() -> None:
 
 
 def test_long_name_is_truncated_in_diagram_but_not_in_description() -> None:
-    picture = ClusterDiagram([ClusterMemberRow(name="node-with-a-very-long-name", state="alive")])
-    assert picture.spots[0].name == "node-with-a-ver…"
-    assert picture.sentence.startswith("A cluster of 1 node; there is no leader")
+    diagram = ClusterDiagram([ClusterMemberRow(name="node-with-a-very-long-name", state="alive")])
+    assert diagram.symbols[0].name == "node-with-a-ver…"
+    assert diagram.description.startswith("A cluster of 1 node; there is no leader")
     assert "node-with-a-very-long-name is dead" in describe_cluster_diagram(
         [ClusterMemberRow(name="node-with-a-very-long-name", state="dead")]
     )

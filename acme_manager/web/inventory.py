@@ -1,4 +1,4 @@
-"""The Insights page, `/ui/inventory`: the CAs, keys and lifetimes in use, and their weaknesses.
+"""The Inventory page, `/ui/inventory`: the CAs, keys and lifetimes in use, and their weaknesses.
 
 Every figure links to the certificate table.
 """
@@ -18,29 +18,29 @@ from acme_manager.services.catalogue.row import WEAKNESSES
 from acme_manager.web.page import render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
-routes = Blueprint("ui_fleet", __name__, url_prefix="/ui")
+routes = Blueprint("ui_inventory", __name__, url_prefix="/ui")
 
 
 @routes.get("/inventory")
-async def show_insights_page() -> Response:
-    """Show the counts, with weaknesses at the top."""
+async def show_inventory_page() -> Response:
+    """Show the counts, and the weaknesses."""
     viewer = await get_current_viewer()
     crypto_inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
     groups = build_count_groups(crypto_inventory, viewer)
     discovered = await count_discovered_weaknesses(viewer)
     return await render_page_or_json(
-        "inventory.html",
+        "reports/inventory.html",
         viewer,
         msgspec.structs.asdict(crypto_inventory) | {"discovered_weaknesses": discovered},
-        found=crypto_inventory,
-        discovered=[(code, WEAKNESSES[code].description, count) for code, count in discovered.items()],
-        counted=[group for group in groups if len(group.counts) > 1],
-        same=[(group.title, *group.lines[0]) for group in groups if len(group.counts) == 1],
+        inventory=crypto_inventory,
+        discovered_weaknesses=[(code, WEAKNESSES[code].description, count) for code, count in discovered.items()],
+        varying_groups=[group for group in groups if len(group.counts) > 1],
+        uniform_groups=[group for group in groups if len(group.counts) == 1],
     )
 
 
 @routes.get("/inventory-csv")
-async def export_insights_csv() -> Response:
+async def export_inventory_csv() -> Response:
     """Return the figures as CSV, with the property, value and count on each line."""
     viewer = await get_current_viewer()
     return await make_inventory_csv(viewer)
