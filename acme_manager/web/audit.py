@@ -25,7 +25,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.token import Scope
-from acme_manager.errors import InvalidRequest, TokenNotFound
+from acme_manager.errors import InvalidRequest, StillStarting, TokenNotFound
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.certificate import DELETE_AUDIT_ACTION
 from acme_manager.web.page import (
@@ -49,6 +49,8 @@ _EVENT_FILTER_OPTIONS = (
     ("key", "Private keys"),
     ("approval", "Approvals"),
     ("host", "Hosts"),
+    ("issuer", "Issuers"),
+    ("problem", "Alerts"),
     ("team", "Teams"),
     ("token", "Tokens"),
     ("api_key", "API keys"),
@@ -57,7 +59,8 @@ _EVENT_FILTER_OPTIONS = (
     ("ring", "Cluster"),
     ("storage", "Storage"),
     ("config", "Configuration"),
-    ("acme", "ACME clients"),
+    ("acme_account", "ACME accounts"),
+    ("acme_order", "ACME orders"),
 )
 _ROUTINE_ACTIONS = frozenset(
     {"login", "login.refused", "logout", "key.read", "token.renew", "token.expire", "api_key.refused"}
@@ -142,10 +145,22 @@ def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
 
 def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     """Return an entry's object, with a link if it is a certificate or token that still exists."""
-    if entry.action.startswith("token."):
-        return _describe_token(viewer, entry.object)
-    if not entry.action.startswith(("certificate.", "key.")) or not entry.object:
-        return AuditObject(entry.object)
+    with suppress(StillStarting, TokenNotFound):
+        if entry.object and entry.action.startswith("token."):
+            return _describe_token(viewer, entry.object)
+        if entry.object and entry.action.startswith(("certificate.", "key.")):
+            return _describe_certificate(viewer, entry)
+    return AuditObject(entry.object)
+
+
+def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
+    token = current_services().tokens.get_token(token_id)
+    if not can_open_token_page(viewer, token):
+        return AuditObject(token_id)
+    return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
+
+
+def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     certificate_id = CertificateId.from_key(entry.object)
     page_url = build_certificate_page_url(certificate_id)
     if current_services().certificates.list(viewer.read_access, entry.object):
@@ -154,14 +169,6 @@ def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):
         return AuditObject(entry.object, restore_link=page_url)
     return AuditObject(entry.object)
-
-
-def _describe_token(viewer: Viewer, token_id: str) -> AuditObject:
-    with suppress(TokenNotFound):
-        token = current_services().tokens.get_token(token_id)
-        if can_open_token_page(viewer, token):
-            return AuditObject(token.token_name or token.purpose or token_id, link=build_page_url("token", id=token_id))
-    return AuditObject(token_id)
 
 
 def _build_date_range_presets(now: datetime) -> Sequence[tuple[str, dict[str, str]]]:

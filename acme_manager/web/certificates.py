@@ -32,7 +32,7 @@ from acme_manager.domain.labels import parse_label_filter
 from acme_manager.domain.titles import reveal_hidden_whitespace
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
-from acme_manager.services.catalogue.row import FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
+from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
 from acme_manager.services.catalogue.views import CatalogueQuery, FilterFacets
 from acme_manager.web.bulk_operations import quote_owner_name
 from acme_manager.web.filters import count_conditions_by_label
@@ -113,6 +113,7 @@ async def show_certificates_page() -> Response:
         filters=filters,
         select_filters=_build_select_filters(viewer, result.facets, filters),
         link_only_filters=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
+        automation_labels=AUTOMATION_LEVELS,
         weakness_descriptions={code: weakness.description for code, weakness in WEAKNESSES.items()},
         condition_tabs=count_conditions_by_label(result.counts),
         link_parameters=link_parameters | {"limit": query.limit if query.limit != DEFAULT_PAGE_SIZE else None},

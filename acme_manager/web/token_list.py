@@ -89,7 +89,7 @@ async def show_tokens_page() -> Response:
         filters=filters,
         owner_options=[(owner, reveal_hidden_whitespace(owner)) for owner in owners],
         creator_options=[(creator, creator) for creator in creators],
-        status=selected_status,
+        selected_status=selected_status,
         status_badges=_STATUS_BADGES,
         status_counts=Counter(status for _, status in matches),
         lookalikes=current_services().owners.find_confusable_owners(),

@@ -14,28 +14,28 @@ from tests.parts.node import API_KEY
 
 def test_dead_node_is_shown_without_reloading(admin: Person, behind: Backstage[Stage]) -> None:
     page, cluster = admin.page, behind.value.cluster
-    victim = next(node for node in cluster.nodes if node not in {behind.value.leader, behind.value.node})
+    stopped_node = next(node for node in cluster.nodes if node not in {behind.value.leader, behind.value.node})
     admin.go()
     expect(page.locator("#system")).to_contain_text("3 nodes")
-    row = page.get_by_role("row").filter(has_text=victim.name)
+    row = page.get_by_role("row").filter(has_text=stopped_node.name)
     admin.stay()
-    victim.program.kill()
+    stopped_node.program.kill()
     try:
         expect(page.locator("#system")).to_contain_text("2 of 3 nodes")
-        expect(page.locator("#alerts")).to_contain_text(f"No contact with {victim.name}")
+        expect(page.locator("#alerts")).to_contain_text(f"No contact with {stopped_node.name}")
         assert admin.stayed()
         page.locator("#system").get_by_role("link", name="Cluster").click()
         assert admin.clicks() == 1
         admin.stay()
         expect(row.locator(".status.bad, .status.warn").first).to_be_visible()
         assert admin.stayed()
-        page.get_by_role("link", name=f"Remove {victim.name}").click()
-        expect(page.get_by_role("heading", level=1)).to_contain_text(victim.name)
+        page.get_by_role("link", name=f"Remove… {stopped_node.name}").click()
+        expect(page.get_by_role("heading", level=1)).to_contain_text(stopped_node.name)
         assert violations(page) == []
         page.go_back()
         admin.stay()
     finally:
-        behind.call(lambda: cluster.start(victim))
+        behind.call(lambda: cluster.start(stopped_node))
         behind.call(cluster.wait_until_formed)
     expect(row.locator(".status.good").first).to_be_visible()
     assert admin.stayed()

@@ -46,7 +46,7 @@ def test_form_is_resubmitted_after_stop_and_token_is_copied_without_https(admin:
     create.click()
     page.get_by_role("button", name="Copy").click()
     expect(page.get_by_role("button", name="Copied")).to_be_focused()
-    token = page.locator(".copyable code")
+    token = page.get_by_role("group", name="Token", exact=True)
     token.click()
     assert page.evaluate("getSelection().toString()") == token.inner_text()
     page.keyboard.press("/")

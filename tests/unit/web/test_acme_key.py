@@ -44,7 +44,7 @@ async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -
         key = await acme.master_secret.get_eab_credentials(token)
         copied = copyable_texts(page)
         assert copied[:3] == [DIRECTORY, key.kid, key.hmac_key]
-        certbot = next(one for one in copied if one.startswith("certbot"))
+        certbot = next(text for text in copied if text.startswith("certbot"))
         assert f"--server {DIRECTORY}" in certbot
         assert f"--eab-kid {key.kid} --eab-hmac-key {key.hmac_key}" in certbot
         assert certbot.endswith("-d www.shop.example")
@@ -85,14 +85,14 @@ async def test_page_lists_clients_that_used_the_eab_credentials() -> None:
     async with open_acme_test_server() as acme_site:
         api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
         token, other = await acme_site.token("web"), await acme_site.token("web")
-        for one, name in ((token, "www.example.com"), (other, "api.example.com")):
+        for client_token, name in ((token, "www.example.com"), (other, "api.example.com")):
             client = acme_site.client()
-            await client.register(await acme_site.eab(one))
+            await client.register(await acme_site.eab(client_token))
             await client.certificate(name)
         await acme_site.world.services.fetches.flush()
         admin = await administrator(api)
         form = Form.read((await admin.get("tokens")).root.all("form", action="acme-key")[0])
-        listed = (await admin.submit(form, id=token.id)).id("users")
+        listed = (await admin.submit(form, id=token.id)).id("accounts")
         assert [link.text for link in listed.all("a")] == ["www.example.com"]
         assert "now from" in listed.text
 
@@ -110,7 +110,7 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
             assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
             api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
-            message = "renew until they register again. www.example.com"
+            message = "renew until they register again: www.example.com"
             assert message in (await admin.get(f"token-revoke?id={token.id}")).text
             assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
 
@@ -128,7 +128,7 @@ async def test_only_latest_clients_are_listed_without_reading_storage(
         monkeypatch.delattr(type(acme_site.acme.accounts), "find_by_id")
         api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)  # type: ignore[arg-type]
         admin = await administrator(api)
-        listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("users")
+        listed = (await admin.submit((await admin.get("tokens")).form("acme-key"))).id("accounts")
         assert len(listed.all("a")) == 1
         assert "Not shown: 2 more clients" in listed.text
 
@@ -151,7 +151,7 @@ async def test_acme_client_certificates_are_titled_by_domain() -> None:
             admin = await administrator(api)
             pages = await admin.get(), await admin.get("certificates")
             found = (link for page in pages for link in page.root.all("a") if link["href"].startswith("certificate?"))
-            links = {one.text: one["href"] for one in found}
+            links = {word: link["href"] for link in found for word in link.text.split() if "example.com" in word}
             assert sorted(links) == ["api.example.com", "www.example.com"]
             for domain, address in links.items():
                 page = await admin.get(address)

@@ -38,13 +38,20 @@ async def test_admin_sees_entries_newest_first_and_can_search() -> None:
         assert "b.example" in second
         assert "a.example" in first
         assert "Success" in first
-        assert "owner alice" in first
+        assert "alice" in page.id("entries").all("td", data_label="Owner")[-1].text
         form = page.form("audit")
         assert len(rows(await admin.submit(form, q="b.example"))) == 1
         assert len(rows(await admin.submit(form, action="certificate"))) == 2
         assert "No matching entries" in (await admin.submit(form, q="nothing like it")).text
         kept = (await admin.submit(form, q="b.example", action="certificate", to="2026-11-24")).form("audit").values
-        assert kept == {"q": "b.example", "action": "certificate", "from": "", "to": "2026-11-24"}
+        assert kept == {
+            "q": "b.example",
+            "action": "certificate",
+            "actor": "",
+            "object": "",
+            "from": "",
+            "to": "2026-11-24",
+        }
 
 
 async def test_unreadable_entries_are_not_reported_as_missing() -> None:
@@ -74,7 +81,7 @@ async def test_date_quick_filters_keep_the_search() -> None:
         await act(api, "alice", "a.example")
         admin = await administrator(api)
         page = await admin.get("audit?q=a.example")
-        links = {link.text: link["href"] for link in page.id("entries").all("a", class_="quick-filter")}
+        links = {link.text: link["href"] for link in page.id("entries").one(class_="tabs").all("a")}
         found = {text: len(rows(await admin.get(link))) for text, link in links.items()}
         assert found == {"Any time": 1, "Today": 1, "Yesterday": 0, "Last 7 days": 1}
         assert "q=a.example" in links["Yesterday"]
@@ -105,9 +112,7 @@ async def test_date_filter_uses_the_viewers_time_zone() -> None:
             admin.keep("acme_manager_zone", zone)
             page = await admin.get(f"audit?q=a.example&from={today}&to={today}")
             assert len(rows(page)) == 1, zone
-            (link,) = [
-                link["href"] for link in page.id("entries").all("a", class_="quick-filter") if link.text == "Today"
-            ]
+            (link,) = [link["href"] for link in page.id("entries").one(class_="tabs").all("a") if link.text == "Today"]
             assert f"from={today}" in link
 
 
@@ -164,3 +169,23 @@ async def test_audit_chain_can_be_verified() -> None:
         assert end not in (await admin.get("audit-verify?begin=1000")).text  # no verification has run here
         assert (await admin.get("audit-verify?begin=" + "9" * 5000)).status == 200
         assert end in (await admin.get("audit-csv")).body.splitlines()[-1]
+
+
+async def test_every_event_filter_matches_an_action() -> None:
+    async with open_api() as api:
+        options = (await (await administrator(api)).get("audit")).id("in-action").all("option")
+    prefixes = {action.partition(".")[0] for action in AUDIT_ACTIONS}
+    assert {option["value"] for option in options} - prefixes == {"", "changes"}
+
+
+async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope() -> None:
+    async with open_api() as api, audited(api):
+        await act(api, "alice", "a.example")
+        for name in ("a.example", "gone.example"):
+            api.services.audit.record_action(
+                action="certificate.delete", actor="API key", owner="alice", object=f"alice/test/{name}", status=204
+            )
+        for scopes, restore_links in (((Scope.READ,), []), ((Scope.READ, Scope.DELETE), ["Restore…"])):
+            page = await (await owner(api, *scopes)).get("audit?action=certificate.delete")
+            links = [link.text for link in page.id("entries").one("tbody").all("a")]
+            assert links == [*restore_links, "alice/test/a.example"]

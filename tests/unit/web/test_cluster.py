@@ -37,7 +37,7 @@ class ThreeNodeCluster(SingleNode):
                 "heartbeat": NOW - timedelta(minutes=5),
             },
         ]
-        return [one for one in found if one["name"] not in self.forgotten]
+        return [member for member in found if member["name"] not in self.forgotten]
 
     def get_statistics(self) -> dict[str, Any]:
         voters = [name for name in ("node-1", "node-2", "node-3") if name not in self.forgotten]
@@ -53,7 +53,10 @@ class ThreeNodeCluster(SingleNode):
 
 class Stopped(ThreeNodeCluster):
     def describe_members(self) -> list[dict[str, Any]]:
-        return [one | {"status": "left"} if one["name"] == "node-2" else one for one in super().describe_members()]
+        return [
+            member | {"status": "left"} if member["name"] == "node-2" else member
+            for member in super().describe_members()
+        ]
 
 
 class Leaderless(ThreeNodeCluster):
@@ -78,17 +81,17 @@ class Two(SingleNode):
 async def test_page_shows_members_leader_and_missing_nodes() -> None:
     async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         page = await (await administrator(api)).get("cluster")
-        picture = page.root.one("svg", class_="ring")
-        assert picture["role"] == "img"
+        diagram = page.root.one("svg", class_="cluster-diagram")
+        assert diagram["role"] == "img"
         assert (
             "node-1 is the leader; 1 of 3 voters are up and 2 are needed; node-2 is dead; node-3 is missing"
-            in (picture["aria-label"])
+            in (diagram["aria-label"])
         )
-        rows = [row.text for row in page.id("cluster-now").one("tbody").all("tr")]
+        rows = [row.text for row in page.id("cluster-status").one("tbody").all("tr")]
         assert "node-1 leader" in rows[0]
-        assert "Dead Remove node-2 yes" in rows[1]
+        assert rows[1].startswith("node-2 Dead")
         assert "5 minutes ago" in rows[1]
-        assert "Missing Remove node-3 yes" in rows[2]
+        assert rows[2] == "node-3 Missing Remove… node-3"
         links = {link["href"] for link in page.root.all("a") if "forget" in link["href"]}
         assert links == {"cluster-forget?name=node-2", "cluster-forget?name=node-3"}
 
@@ -113,7 +116,7 @@ async def test_dead_node_raises_no_second_alert_from_embedded_storage() -> None:
             servers.append(RaftServer(id=host, address=f"{host}:7949", status="voter", healthy=False))
             await api.services.dependencies.run_probe(look)
             alerts = compute_system_alerts(api.services.surroundings, {}, sees_all=True, is_admin=True)
-            titles = [one.title for one in alerts if one.key != "voters"]
+            titles = [alert.title for alert in alerts if alert.key != "voters"]
             assert titles == ["No contact with node-2", *more]
             assert ("Embedded storage reports: 1 more failure stops writes." in alerts[0].detail) is not bool(more)
 
@@ -131,8 +134,8 @@ async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
     async with open_api(replaced={"cluster": ThreeNodeCluster()}) as api:
         alice = await owner(api, Scope.READ)
         page = await alice.get("cluster")
-        assert page.root.all("svg", class_="ring")
-        for part in ("workers", "warned", "parts", "gossip", "map"):
+        assert page.root.all("svg", class_="cluster-diagram")
+        for part in ("workers", "warnings", "health", "diagnostics"):
             assert not page.root.all(id=part)
         assert not page.has_form("cluster-resync")
         assert (await alice.get("cluster-forget?name=node-2")).status == 403
@@ -148,7 +151,7 @@ async def test_member_is_forgotten_after_typed_confirmation() -> None:
         page = await admin.get("cluster-forget?name=node-2")
         assert (
             "needs 2 of its 3 voters, and 1 is up. Without node-2, the cluster needs 2 of 2, as many as before."
-            in page.said
+            in page.text
         )
         again = await admin.submit(page.form("cluster-forget"), typed="node-1")
         assert (again.status, again.wrong()) == (400, {"typed": "type 'node-2' to confirm"})
@@ -161,7 +164,7 @@ async def test_member_is_forgotten_after_typed_confirmation() -> None:
 async def test_stopped_member_can_be_forgotten_immediately() -> None:
     async with open_api(replaced={"cluster": Stopped()}) as api:
         page = await (await administrator(api)).get("cluster-forget?name=node-2")
-        assert "counts as a voter, although it has left" in page.said
+        assert "counts as a voter, although it has left" in page.text
 
 
 async def test_live_or_unknown_member_cannot_be_forgotten() -> None:
@@ -202,6 +205,6 @@ async def test_a_node_whose_configuration_differs_is_marked() -> None:
     watch = MixedConfigCluster(cluster, cast("Settings", None))
     async with open_api(replaced={"cluster": cluster, "node_watch": watch}) as api:
         page = await (await administrator(api)).get("cluster")
-        rows = [row.text for row in page.id("cluster-now").one("tbody").all("tr")]
+        rows = [row.text for row in page.id("cluster-status").one("tbody").all("tr")]
         assert "Differs" not in rows[0]
         assert "aaaaaaaaaaaa Differs" in rows[1]

@@ -42,16 +42,20 @@ async def create_sample_certificates(api: Api) -> None:
     seen = ServedCertificateProbe(ok=True, at="2026-11-24T12:00:00Z")
     installed = [
         InstalledCertificate(
-            issuer="test", domain=one.domain, fingerprint=one.fingerprint, served=seen if number < 2 else None
+            issuer="test",
+            domain=certificate.domain,
+            fingerprint=certificate.fingerprint,
+            served=seen if number < 2 else None,
         )
-        for number, one in enumerate(issued_record[:3])
+        for number, certificate in enumerate(issued_record[:3])
     ]
     api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=tuple(installed)))
 
 
-def shown(page: Page, card: str) -> Mapping[str, str]:
-    rows = page.id(card).all("tr")[1:]
-    return {row.one("th").text: row.all("td")[-1].text for row in rows if row.all("th", scope="row")}
+def read_counts(page: Page, card: str) -> Mapping[str, str]:
+    """Return the counts in a card's tables by label."""
+    rows = [row for row in page.id(card).all("tr") if row.all("th", scope="row")]
+    return {row.one("th").text: row.all("td")[0].text for row in rows}
 
 
 async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
@@ -77,12 +81,12 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
 
         lines = {(what, value): number for what, value, number in csv.reader(table.body.lstrip("\ufeff").splitlines())}
         assert {value: int(number) for (what, value), number in lines.items() if what == "key"} == keys
-        assert {name: int(number) for name, number in shown(page, "cryptography").items() if name in keys} == keys
+        assert {"ECDSA P-256": "3", "ECDSA P-384": "2"}.items() <= read_counts(page, "cryptography").items()
         certificates = [
             component for component in document["components"] if component["bom-ref"].startswith("certificate ")
         ]
         facts = [{field["name"]: field["value"] for field in certificate["properties"]} for certificate in certificates]
-        assert Counter(one["acme-manager:key"] for one in facts) == keys
+        assert Counter(fields["acme-manager:key"] for fields in facts) == keys
         refs = Counter(
             record["cryptoProperties"]["certificateProperties"]["signatureAlgorithmRef"] for record in certificates
         )
@@ -106,7 +110,12 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
 
         automatic = {name: number for (what, name), number in lines.items() if what == "automation"}
         assert automatic == {"served": "2", "installed": "1", "renewed": "2", "wrong": "0"}
-        assert list(shown(page, "automation").values()) == list(automatic.values())
+        assert list(read_counts(page, "automation").values()) == list(automatic.values())
+
+        links = [link for table in page.root.all("tbody") for link in table.all("a")]
+        assert len(links) == 7  # three automation levels, the issuer, two key types and the owner
+        for link in links:
+            assert len((await browser.json(link["href"])).json) == int(link.text), link["href"]
 
         clock.at += timedelta(days=8)  # the state of an offline host is unknown
         api.services.reports.mark_offline_hosts()
@@ -126,7 +135,7 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
         assert round(today.per_day, 2) == round(hundred.per_day, 2) == round(5 / 65, 2)  # the lifetime is 90 days
         assert round(shorter.per_day, 2) == round(5 / 22, 2)  # renewed 20 to 30 days before
-        assert "Renewed a certificate: 1" in (await browser.get("readiness")).id("by-hand").text
+        assert "Renewed a certificate 1" in (await browser.get("readiness")).id("manual-actions").text
         assert (await (await owner(api)).get("readiness")).status == 403
 
 
@@ -143,7 +152,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
             )
         browser = await administrator(api)
         page = await browser.get("readiness")
-        assert [link.text for link in page.id("losing").all("a")] == ["0.example", "2.example"]
+        assert [link.text for link in page.id("losing-client-auth").all("a")] == ["0.example", "2.example"]
         moving = (await browser.submit(page.form("operation-new"))).form("operation-preview")
         assert moving.values["kind"] == "move"
         assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
@@ -173,7 +182,7 @@ async def test_report_includes_unreadable_and_discovered_certificates() -> None:
         assert (report.total, report.unread, sum(report.counts["key"].values())) == (5, 1, 4)
         assert report.elsewhere == {"unknown": 1}
         assert "1 certificate could not be read yet" in page.said
-        assert shown(page, "elsewhere") == {"Unmanaged": "1"}
+        assert read_counts(page, "discovered")["Unmanaged"] == "1"
 
 
 async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
@@ -185,12 +194,12 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
     async with open_api(clock=MovableClock()) as api:
         await create_sample_certificates(api)
         browser = await administrator(api)
-        assert "None found" in (await browser.get("inventory")).id("weak").text
+        assert "None found" in (await browser.get("inventory")).id("weaknesses").text
         await api.services.discovery.record_submission(
             "", build_report("nmap", (printer, "10.0.0.9:443"), (LEAF, "10.0.0.4:443"))
         )
 
-        weaknesses = (await browser.get("inventory")).id("weak").text
+        weaknesses = (await browser.get("inventory")).id("weaknesses").text
         assert "RSA keys shorter than 2048 bits 1 discovered certificate" in weaknesses
         assert "Lifetimes longer than 398 days 1 discovered certificate" in weaknesses
         assert "discovered weakness,short_rsa,1" in (await browser.get("inventory-csv")).body
@@ -198,7 +207,7 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
 
         for query in ("weakness=short_rsa", "q=rsa1024"):
             page = await browser.get(f"findings?{query}")
-            assert "RSA-1024 Weak key" in page.text
+            assert "RSA 1024 Weak key" in page.text
             assert "www.example.com" not in page.text
         _, row = csv.reader((await browser.get("findings-csv?weakness=long_life")).body.splitlines())
         assert (row[0], row[2], row[3], row[-1]) == (
@@ -208,7 +217,7 @@ async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> Non
             "10.0.0.9:443",
         )
 
-        assert shown(await browser.get("readiness"), "cryptography")["RSA-1024"] == "1"
+        assert read_counts(await browser.get("readiness"), "discovered")["RSA 1024"] == "1"
         inventory = (await browser.get("readiness-cyclonedx")).body
         assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(inventory) is None
         assert {"RSA-1024", "printer.example.com"} <= {entry["name"] for entry in json.loads(inventory)["components"]}

@@ -11,7 +11,7 @@ from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.web.browser import Browser, Page, administrator, owner
 
-MANY = (
+CERTIFICATES = (
     certificate("a.example", issuer="test", labels="env=prod,team=web"),
     certificate("b.example", issuer="test", labels="env=prod", encryption="RSA-1024", profile="shortlived"),
     certificate("c.example", issuer="test", issued_by="bare", csr="x", age=300, renewal_count=20),
@@ -31,21 +31,13 @@ def installed(domain: str) -> InstalledCertificate:
 
 def figures(page: Page) -> Iterator[tuple[str, int]]:
     """Return each link to the certificate list with its count."""
-    for row in page.root.all(class_="row"):
-        (link,) = row.all("a")
-        words = link if link.text.split()[0].isdigit() else row.one("span", class_="nowrap")
-        yield link["href"], int(words.text.split()[0])
-    for head in page.root.all(class_="card-head"):  # of a label
-        for link in head.all("a"):
-            yield link["href"], int(link.text.split()[0])
-    totals = [(link["href"], int(link.one(class_="figure").text)) for link in page.root.one(class_="figures").all("a")]
-    yield from totals
-    for same in page.root.all(id="same"):
-        for link in same.all("a"):
-            yield link["href"], totals[0][1]
+    for link in page.root.one("main").all("a"):
+        if link["href"].partition("?")[0] == "certificates":
+            (number, *_) = [word for word in link.text.split() if word.isdigit()]
+            yield link["href"], int(number)
 
 
-async def leads_to(browser: Browser, href: str) -> int:
+async def count_linked_certificates(browser: Browser, href: str) -> int:
     found = await browser.json(href)
     assert found.status == 200, (href, found.body)
     return len(found.json)
@@ -53,30 +45,31 @@ async def leads_to(browser: Browser, href: str) -> int:
 
 async def test_every_count_links_to_its_certificates() -> None:
     async with open_api() as api:
-        publish_certificates(api, *MANY)
+        publish_certificates(api, *CERTIFICATES)
         for browser, total in (await administrator(api), 4), (await owner(api, username="bob"), 1):
             page = await browser.get("inventory")
             shown = list(figures(page))
-            assert len(shown) > 10
+            assert len(shown) > (10 if total > 1 else 4)
             for href, number in shown:
-                assert await leads_to(browser, href) == number, href
+                assert await count_linked_certificates(browser, href) == number, href
             assert ("certificates", total) in shown
 
 
 async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None:
     async with open_api() as api:
-        publish_certificates(api, MANY[0])
+        publish_certificates(api, CERTIFICATES[0])
         admin = await administrator(api)
-        assert "None found" in (await admin.get("inventory")).id("weak").text
-        publish_certificates(api, *MANY)
+        assert "None found" in (await admin.get("inventory")).id("weaknesses").text
+        publish_certificates(api, *CERTIFICATES)
         page = await admin.get("inventory")
-        weak = page.id("weak").text
+        weak = page.id("weaknesses").text
         for words in ("RSA keys shorter than 2048 bits", "Host keys", "Certificates without a readable expiry date"):
             assert words in weak
-        assert page.body.index('id="weak"') < page.body.index('id="all"') < page.body.index('id="by-issuer"')
-        assert "1 host reporting" in page.id("all").text
+        assert page.body.index('id="totals"') < page.body.index('id="weaknesses"') < page.body.index('id="by-issuer"')
+        assert "Hosts reporting 1" in page.id("totals").text
+        assert "RSA 1024 1 25 %" in page.id("by-key_type").text
         table = await admin.get("certificates?weakness=short_rsa")
-        assert "Weakness: RSA keys shorter than 2048 bits" in table.text
+        assert "RSA keys shorter than 2048 bits" in table.id("in-weakness").text
         assert "b.example" in table.id("found").text
         assert "a.example" not in table.id("found").text
         assert "or with all" not in table.text  # a bulk operation has no such filter, and would select all certificates
@@ -84,7 +77,7 @@ async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None
 
 async def test_owner_sees_only_own_counts() -> None:
     async with open_api() as api:
-        publish_certificates(api, *MANY)
+        publish_certificates(api, *CERTIFICATES)
         bob = await owner(api, username="bob")
         page, record = await bob.get("inventory"), (await bob.json("inventory")).json
         assert record["total"] == 1
@@ -97,7 +90,7 @@ async def test_owner_sees_only_own_counts() -> None:
 
 async def test_counts_are_exported_as_json_and_csv() -> None:
     async with open_api() as api:
-        publish_certificates(api, *MANY)
+        publish_certificates(api, *CERTIFICATES)
         admin = await administrator(api)
         record = (await admin.json("inventory")).json
         assert record["issuers"] == {"test": 3, "gone": 1}

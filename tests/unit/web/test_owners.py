@@ -103,7 +103,7 @@ async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
         api.token(Scope.READ, username=TWIN)
         id = f"t-{TWIN}-read"
         form = (await admin.get(f"token-replace?{urlencode({'id': id})}")).form("token-replace")
-        assert (await admin.submit(form, duration="1d")).status == 200
+        assert (await admin.submit(form, keep_secret="", duration="1d")).status == 200
         assert api.services.tokens.get_token(id).username == TWIN
         form = (await admin.get(f"token-revoke?{urlencode({'id': id})}")).form("token-revoke")
         assert (await admin.submit(form, typed=TWIN)).goes_to == "tokens?said=token-revoked"

@@ -29,14 +29,14 @@ async def enroll(desk, host):
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
-        other, _ = await site.api.services.tokens.create_token(token_params(username="shop"), by="oidc bob")
+        await site.api.services.tokens.create_token(token_params(username="shop"), by="oidc bob")
         token = await enroll(site, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
         logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(site.api)}
         assert ("token.create", "oidc alice", token.id) in logged
-        for query in ("created_by=oidc+alice", "q=alice"):
-            rows = (await site.browser.get(f"tokens?{query}")).id("token-list").text
-            assert ("oidc alice" in rows, token.id in rows, other.id in rows) == (True, True, False)
+        for query in ("created_by=oidc+alice", "q=alice", "type=host"):
+            row = (await site.browser.get(f"tokens?{query}")).id("token-list").one("tbody").one("tr")
+            assert (row["data-token"], "oidc alice" in row.text) == (token.id, True)
         await submit(site.browser, "token-rotate", token)
         assert site.api.services.tokens.get_token(token.id).purpose == "host laptop"
 
@@ -81,7 +81,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         login = await submit(Browser(api), "login", secret=headers["Authorization"].removeprefix("Bearer "))
         assert "only the scope 'report'" in login.text
         listed = (await (await administrator(api)).get("tokens")).text
-        assert ("No access to certificates" in listed, "can still read" in listed) == (True, False)
+        assert ("No access to certificates" in listed, "still read" in listed) == (True, False)
 
 
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
@@ -116,3 +116,15 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         assert "Allow renewal for 30 days" in page.text
         await site.browser.submit(page.form("token-renewal"))
         assert tokens.get_token(host.id).renewal.until == host.expires
+
+
+async def test_a_member_neither_sets_nor_removes_a_token_name():
+    async with member() as site:
+        form = (await site.browser.get("token-create")).form("token-create")
+        assert "token_name" not in form.values
+        assert (await site.browser.submit(form, token_name="ci")).status == 400
+        token, _ = await site.api.services.tokens.create_token(
+            token_params(username="shop", duration="9d", token_name="ci")
+        )
+        assert (await submit(site.browser, "token-replace", token, token_name="")).status == 200
+        assert site.api.services.tokens.get_token(token.id).token_name == "ci"

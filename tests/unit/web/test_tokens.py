@@ -18,9 +18,9 @@ from tests.unit.services.world import NOW, MovableClock, token_params
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.test_login import configure
 
-WRONG: Mapping[str, Any] = {
+INVALID_VALUES: Mapping[str, Any] = {
     "username": "team/a",
-    "scope": ("create", "read"),
+    "scope": ("read", "create"),
     "duration": "soon",
     "rate_limit_window": "an hour",
     "rate_limit_max_requests": "many",
@@ -30,9 +30,8 @@ WRONG: Mapping[str, Any] = {
 
 
 def secret_of(page: Page) -> str:
-    """Return the only copyable text on a page."""
-    (button,) = [button for button in page.root.all("button") if "data-copy" in button.attributes]
-    return button["data-copy"]
+    """Return the secret on the page of a new token."""
+    return page.id("secret").one("pre", aria_label="Token").text
 
 
 async def status_of(api: Api, bearer: str) -> int:
@@ -40,7 +39,7 @@ async def status_of(api: Api, bearer: str) -> int:
     return int(response.status_code)
 
 
-def put(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
+def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     """Store a token for an owner of the same name."""
     token = Token(id=id, token_hash=hash_secret(id), username=id, scope=(Scope.READ,), expires=expires)
     api.world.state.tokens.put(id, token)
@@ -81,14 +80,14 @@ async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize("page", ["token-create", "token-replace?id=web"])
 async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -> None:
     async with open_api() as api:
-        before = put(api, "web")
+        before = store_token(api, "web")
         admin = await administrator(api)
         form = (await admin.get(page)).form(page.partition("?")[0])
-        response = await admin.submit(form, **WRONG)
+        response = await admin.submit(form, **INVALID_VALUES)
         assert response.status == 400
         assert set(response.wrong()) >= {"duration", "rate_limit_window", "rate_limit_max_requests"}
         again = response.form(form.action).values
-        assert {name: again[name] for name in WRONG} == WRONG
+        assert {name: again[name] for name in INVALID_VALUES} == INVALID_VALUES
         assert [token for _, token in api.world.state.tokens.items()] == [before]
         nobody = await admin.submit(form, username="")
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
@@ -103,8 +102,8 @@ async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
         form = (await admin.get(f"token-replace?id={id}")).form("token-replace")
         assert (form.values["username"], form.values["issuers"]) == ("web", "te*")
         assert (form.values["duration"], form.values["rate_limit_max_requests"]) == ("90d", "7")
-        new = secret_of(await admin.submit(form, duration="1y"))
-        assert [await status_of(api, one) for one in (old, new)] == [401, 200]
+        new = secret_of(await admin.submit(form, keep_secret="", duration="1y"))
+        assert [await status_of(api, bearer) for bearer in (old, new)] == [401, 200]
         assert [token for token, _ in api.world.state.tokens.items()] == [id]
         for address in ("token-replace?id=gone", "token-revoke?id=gone"):
             assert (await admin.get(address)).status == 404
@@ -115,9 +114,11 @@ async def test_editing_permissions_keeps_the_secret() -> None:
         first, second = await administrator(api), await administrator(api)
         bearer = secret_of(await first.submit((await first.get("token-create")).form("token-create"), username="web"))
         (before,) = api.services.tokens.list_tokens()
-        forms = [(await one.get(f"token-replace?id={before.id}")).form("token-replace") for one in (first, second)]
+        forms = [
+            (await browser.get(f"token-replace?id={before.id}")).form("token-replace") for browser in (first, second)
+        ]
         changes = {"purpose": "shop", "domains": "shop.example", "username": "other", "duration": "9y"}
-        assert (await first.submit(forms[0], keep_secret="on", **changes)).goes_to == "tokens?said=token-changed"
+        assert (await first.submit(forms[0], **changes)).goes_to == "tokens?said=token-changed"
         after = api.services.tokens.get_token(before.id)
         assert (after.purpose, after.domains, after.limits_reading) == ("shop", ("shop.example",), True)
         assert (after.username, after.expires, after.renewal) == ("web", before.expires, before.renewal)
@@ -144,10 +145,10 @@ async def test_token_is_revoked_after_typed_confirmation() -> None:
 
 async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
     async with open_api() as api:
-        put(api, "web")
+        store_token(api, "web")
         alice = await owner(api, username="alice")
         form_token = (await alice.get()).form("logout").values["form_token"]
-        for address in ("tokens", "token-create", "token-replace?id=web", "token-revoke?id=web"):
+        for address in ("tokens", "token?id=web", "token-create", "token-replace?id=web", "token-revoke?id=web"):
             assert (await alice.get(address)).status == 403
             assert (await alice.json(address)).status == 403
         for address in ("token-create", "token-replace", "token-revoke"):
@@ -159,20 +160,20 @@ async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
         public = Browser(api)
         page = await public.get("tokens")
         assert "web" in page.id("token-list").text
-        assert not [link for link in page.root.one("main").all("a") if link["href"].startswith("token-")]
+        assert not [link for link in page.root.one("main").all("a") if link["href"].startswith(("token-", "token?"))]
         assert (await public.get("token-create")).goes_to.startswith("login")
 
 
 async def test_token_list_shows_status_with_search_and_pagination() -> None:
     async with open_api() as api:
-        put(api, "never")
-        put(api, "over", format_go_time(NOW - timedelta(days=1)))
-        put(api, "soon", format_go_time(NOW + timedelta(days=3)))
-        put(api, "fine", format_go_time(NOW + timedelta(days=90)))
-        put(api, "odd", "some day")
+        store_token(api, "never")
+        store_token(api, "over", format_go_time(NOW - timedelta(days=1)))
+        store_token(api, "soon", format_go_time(NOW + timedelta(days=3)))
+        store_token(api, "fine", format_go_time(NOW + timedelta(days=90)))
+        store_token(api, "odd", "some day")
         admin = await administrator(api)
         rows = (await admin.get("tokens")).id("token-list").one("tbody").all("tr")
-        assert {row.one("code").text: row.one(class_="status").text for row in rows} == {
+        assert {row["data-token"]: row.one(class_="status").text for row in rows} == {
             "never": "Never expires",
             "over": "Expired",
             "soon": "Expires soon",
@@ -180,13 +181,16 @@ async def test_token_list_shows_status_with_search_and_pagination() -> None:
             "odd": "Unreadable",
         }
         results_page = await admin.submit((await admin.get("tokens")).form("tokens"), q="FINE read")
-        assert [row.one("code").text for row in results_page.id("token-list").one("tbody").all("tr")] == ["fine"]
+        assert [row["data-token"] for row in results_page.id("token-list").one("tbody").all("tr")] == ["fine"]
         assert list((await admin.json("tokens?q=fine")).json) == ["fine"]
+        assert list((await admin.json("tokens?status=expiring")).json) == ["soon"]
+        assert list((await admin.json("tokens?owner=over")).json) == ["over"]
+        assert (await admin.json("tokens?type=host")).json == {}
         assert "No matching token" in (await admin.get("tokens?q=nothing")).text
         for number in range(60):
-            put(api, f"z{number:02}")
+            store_token(api, f"z{number:02}")
         second = (await admin.get("tokens?offset=50")).id("token-list")
-        assert second.one("nav").text == "Previous Page 1 Page 2 51 to 65 of 65"
+        assert second.one("nav", class_="pagination").text == "Previous Page 1 Page 2 51 to 65 of 65"
         for offset in ("9" * 5000, "-1", "x", "%D9%A3"):
             assert (await admin.get(f"tokens?offset={offset}")).status == 200
 
@@ -216,7 +220,8 @@ async def test_legacy_token_gets_read_restriction_with_one_click() -> None:
         await api.world.reconciler.resync()
         admin = await administrator(api)
         page = await admin.get("tokens")
-        assert "The token can still read all certificates of its owner" in page.text
+        assert "Can still read all certificates of its owner" in page.text
+        assert "and download their private keys" in (await admin.get("token?id=old")).said
         assert "b/ never matches" in page.text
         assert "can still read them" in (await admin.get("token-replace?id=old")).text
         done = await admin.submit(page.form("token-limit"))
@@ -240,9 +245,9 @@ async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
         assert (await admin.get("tokens")).has_form("token-renewal"), "for another year"
         form = (await admin.get(f"token-replace?id={made.id}")).form("token-replace")
         assert form.values["renewable_for"] == "", "the 165 days that are left are fewer than a new secret lasts"
-        error_page = await admin.submit(form, duration="", renewable_for="2y")
+        error_page = await admin.submit(form, keep_secret="", duration="", renewable_for="2y")
         assert "never expires" in error_page.text
-        await admin.submit(form, renewable_for="")
+        await admin.submit(form, keep_secret="", renewable_for="")
         assert api.services.tokens.get_token(made.id).renewal is None
         assert (await admin.get("tokens")).has_form("token-renewal")
         clock.at += timedelta(days=300)
@@ -251,26 +256,49 @@ async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
 
 async def test_second_concurrent_rotation_shows_conflict() -> None:
     async with open_api() as api:
-        put(api, "web")
+        store_token(api, "web")
         first, second = await administrator(api), await administrator(api)
-        forms = [(await one.get("token-replace?id=web")).form("token-replace") for one in (first, second)]
-        secret = secret_of(await first.submit(forms[0], duration="1d"))
-        reply = await second.submit(forms[1], duration="2d")
+        forms = [(await browser.get("token-replace?id=web")).form("token-replace") for browser in (first, second)]
+        secret = secret_of(await first.submit(forms[0], keep_secret="", duration="1d"))
+        reply = await second.submit(forms[1], keep_secret="", duration="2d")
         assert reply.status == 409
         assert "token 'web' was changed by another request" in reply.text
         assert await status_of(api, secret) == 200
         again = await second.submit(reply.form("token-replace"))
-        assert [await status_of(api, one) for one in (secret, secret_of(again))] == [401, 200]
+        assert [await status_of(api, bearer) for bearer in (secret, secret_of(again))] == [401, 200]
 
 
 async def test_concurrently_rotated_token_is_not_revoked() -> None:
     async with open_api() as api:
-        put(api, "web")
+        store_token(api, "web")
         first, second = await administrator(api), await administrator(api)
         form = (await second.get("token-revoke?id=web")).form("token-revoke")
-        secret = secret_of(await first.submit((await first.get("token-replace?id=web")).form("token-replace")))
+        secret = secret_of(await first.submit((await first.get("token-rotate?id=web")).form("token-rotate")))
         owner = api.services.tokens.get_token("web").username
         reply = await second.submit(form, typed=owner)
         assert (reply.status, await status_of(api, secret)) == (409, 200)
         await second.submit(reply.form("token-revoke"), typed=owner)
         assert await status_of(api, secret) == 401
+
+
+async def test_named_token_is_found_renamed_and_unique() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        form = (await admin.get("token-create")).form("token-create")
+        bearer = secret_of(await admin.submit(form, username="web", token_name="ci", issuers=("test", "in*, test")))
+        (token,) = api.services.tokens.list_tokens()
+        assert (token.token_name, token.issuers) == ("ci", ("test", "in*"))
+        assert "already has a token named 'ci'" in (await admin.submit(form, username="web", token_name="ci")).said
+        assert list((await admin.submit(form, username="web", token_name="C I")).wrong()) == ["token_name"]
+
+        link = (await admin.get("tokens")).id("token-list").one("th", scope="row").one("a")
+        page = await admin.get(link["href"])
+        assert (link.text, page.root.one("h1").text) == ("ci", "ci Valid")
+        assert token.token_hash not in page.body + (await admin.json(link["href"])).body
+
+        edit_form = (await admin.get(f"token-replace?id={token.id}")).form("token-replace")
+        assert edit_form.values["issuers"] == ("test", "in*")
+        await admin.submit(edit_form, token_name="deploy", issuers="")
+        renamed = api.services.tokens.get_token(token.id)
+        assert (renamed.token_name, renamed.issuers) == ("deploy", ())
+        assert await status_of(api, bearer) == 200
