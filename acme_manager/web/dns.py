@@ -10,11 +10,13 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import get_effective_challenge
 from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
+from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.providers import is_credential_variable
 from acme_manager.domain.names import guess_dns_zone
+from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.page import render_page, render_page_or_json
+from acme_manager.web.page import paginate, render_page, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
@@ -35,26 +37,39 @@ async def show_dns_page() -> Response:
 
 
 async def _render_dns_page(viewer: Viewer) -> Response:
-    app_services = current_services()
     query = current_request().args.get("q", "")
     summary = await summarize_dns_setup(viewer, query)
-    data = summary.data
-    ready = summary.ready_providers
-    testable = [*data["credentials"], *data["plugins"], *ready] if viewer.oversees else []
+    setup = summary.data
+    dns_plugins = [plugin for plugin in setup["plugins"] if plugin["type"] == DNS]
+    testable_names = [entry["name"] for entry in (*setup["credentials"], *dns_plugins, *summary.ready_providers)]
     return await render_page_or_json(
-        "dns.html",
+        "dns/providers.html",
         viewer,
-        data,
-        found=data,
-        troubles=summary.problems,
-        ready=ready,
-        all=summary.provider_count,
-        tried=[entry["name"] for entry in testable],
-        writer=lambda case: split_challenge_type_and_provider(
-            get_effective_challenge(case.about, app_services.issuers)[0]
-        )[1],
-        credentials_for=build_zone_credentials_snippet,
+        setup,
+        setup=setup,
+        tab=_select_tab(viewer, query),
+        problems=summary.problems,
+        ready_providers=summary.ready_providers,
+        provider_count=summary.provider_count,
+        page=paginate(setup["known"]),
+        test_options=[(name, name) for name in dict.fromkeys(testable_names)],
+        get_problem_provider=_get_problem_provider,
+        build_credentials_snippet=build_zone_credentials_snippet,
     )
+
+
+def _select_tab(viewer: Viewer, query: str) -> str:
+    """Return the tab that the URL selects. A search without a tab is a search for supported providers."""
+    tab = current_request().args.get("tab", "")
+    if query or tab == "supported":
+        return "supported"
+    return tab if tab == "propagation" and viewer.oversees else "configuration"
+
+
+def _get_problem_provider(group: CertificateProblemGroup) -> str:
+    """Return the DNS provider of the first certificate that has a problem; empty if it uses none."""
+    challenge = get_effective_challenge(group.first.about, current_services().issuers)[0]
+    return split_challenge_type_and_provider(challenge)[1]
 
 
 def build_zone_credentials_snippet(zone: str, provider: str) -> str:
@@ -84,13 +99,10 @@ async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
     result = await run_dns_provider_test(form["provider"], form["domain"], form.sent.get("owner", ""))
     zone = guess_dns_zone(result.domain)
     return await render_page(
-        "dns_test.html",
+        "dns/test.html",
         viewer,
-        domain=result.domain,
+        result=result,
         zone=zone,
-        provider=result.provider,
         owner=form.sent.get("owner", ""),
-        steps="\n".join(result.steps),
-        wrong=result.error,
-        lines=build_zone_credentials_snippet(zone, result.provider),
+        credentials_snippet=build_zone_credentials_snippet(zone, result.provider),
     )

@@ -1,7 +1,7 @@
 """The pages that list, add and remove hosts.
 
-`/ui/hosts` shows the certificates that each host has and serves according to its last report, until the host is
-dismissed or removed. Removing a host revokes its token. Machines that share a name are distinguished by their
+`/ui/hosts` and `/ui/host` show the certificates that each host has and serves according to its last report, until the
+host is dismissed or removed. Removing a host revokes its token. Machines that share a name are distinguished by their
 certificate downloads.
 
 `/ui/host-add` generates the install command for a certificate, and shows the progress of its hosts live. The command
@@ -19,6 +19,7 @@ from operator import itemgetter
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from acme_manager import __version__
 from acme_manager.api.endpoint import (
     current_server_endpoint,
     make_command_unattended,
@@ -31,32 +32,37 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.enrollment import create_enrollment, list_host_setup_statuses
 from acme_manager.api.views.hosts import (
     build_upgrade_advice,
-    can_change_hosts,
     dismiss_offline_hosts,
     find_enrolled_machines,
     request_redeployment,
 )
-from acme_manager.build import format_install_command, is_older_version
+from acme_manager.build import format_install_command
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import SearchTerms, matches_search_terms, parse_search_terms
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build_agent_config_entry, get_entry_file_stem
-from acme_manager.domain.titles import format_certificate_title
+from acme_manager.domain.titles import format_certificate_title, reveal_hidden_whitespace
 from acme_manager.domain.token import Token
-from acme_manager.errors import InvalidRequest
+from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.services.access.enrollment import get_token_host_name
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.web.forms import Form, form_handler, form_page, read_authenticated_form
-from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page, wants_json
+from acme_manager.web.host_rows import build_host_row, can_submit_host_forms
+from acme_manager.web.page import (
+    PAGE_SIZE,
+    get_query_number,
+    paginate,
+    redirect_to,
+    render_page,
+    render_page_or_json,
+    wants_json,
+)
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
-# Certificates per host: how many are always visible, and how many the expanded list has.
-_MAX_VISIBLE_CERTIFICATES = 3
-_MAX_EXPANDED_CERTIFICATES = 50
 _MACHINE_FIELD = "machine"
 
 
@@ -75,25 +81,36 @@ async def show_hosts_page() -> Response:
     upgrade = build_upgrade_advice(totals.outdated_agents, current_services().agent_packages.get_upgrade_version())
     removable_counts = totals.removable_by_owner.items()
     return await render_page(
-        "hosts.html",
+        "hosts/list.html",
         viewer,
-        shown=page.hosts,
-        total=page.total,
-        offset=page.offset,
-        limit=page.limit,
+        rows=[build_host_row(viewer, host, upgrade.version) for host in page.hosts],
+        page=page,
         query=query,
         totals=totals,
-        most=(_MAX_VISIBLE_CERTIFICATES, _MAX_EXPANDED_CERTIFICATES),
-        silent=sum(count for owner, count in removable_counts if _can_submit_host_forms(viewer, owner)),
-        may_change=lambda host: _can_submit_host_forms(viewer, host.owner),
-        machines_of=lambda host: sum(  # the machines that report as this host with a token of their own
-            len(current_services().host_codes.find_host_tokens(report))
-            for report in current_services().reports.reports_of_host(host.owner, host.name)
-        ),
-        unheard=_find_unreported_machines(viewer, parse_search_terms(query.q)),
-        is_outdated=lambda host: is_older_version(host.version, upgrade.version),
+        owner_options=[(owner, reveal_hidden_whitespace(owner)) for owner in sorted(totals.by_owner)],
+        removable_count=sum(count for owner, count in removable_counts if can_submit_host_forms(viewer, owner)),
+        unreported_machines=_find_unreported_machines(viewer, parse_search_terms(query.q)),
         endpoint=current_server_endpoint(),
         upgrade=upgrade,
+    )
+
+
+@routes.get("/host")
+async def show_host_page() -> Response:
+    """Show a host's status, certificates and CRLs. Raises NotFound, also for a host that the viewer may not see."""
+    viewer = await get_current_viewer()
+    args = current_request().args
+    name = args.get("host", "")
+    host = current_services().hosts.get_host(viewer.read_access, args.get("owner", viewer.owner), name)
+    if host is None:
+        raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
+    newest_agent_version = current_services().agent_packages.get_upgrade_version() or __version__
+    return await render_page_or_json(
+        "hosts/detail.html",
+        viewer,
+        host,
+        row=build_host_row(viewer, host, newest_agent_version),
+        page=paginate(host.certificates),
     )
 
 
@@ -121,10 +138,6 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
         if matches_search_terms(search_words, normalize_for_search(f"{get_token_host_name(token)} {token.username}"))
     )
     return [EnrolledMachine(token) for token in islice(matching, PAGE_SIZE)]
-
-
-def _can_submit_host_forms(viewer: Viewer, owner: str) -> bool:
-    return viewer.session is not None and can_change_hosts(viewer, owner)
 
 
 @form_handler(routes, "hosts-dismiss", "host.dismiss")
@@ -173,11 +186,11 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
     host = form.sent.get("host", "")
     tokens = find_enrolled_machines(viewer, form.sent.get("owner", ""), host, token_id)
     return await render_page(
-        "host_remove.html",
+        "hosts/remove.html",
         viewer,
         host=host or get_token_host_name(tokens[0]),
         owner=tokens[0].username,
-        id=token_id,
+        token_id=token_id,
         machines=[EnrolledMachine(token) for token in tokens],
         failure=error,
     )
@@ -242,32 +255,34 @@ async def _render_add_host_page(
     *,
     enrollment_id: str = "",
 ) -> Response:
-    """Render the page. `id` identifies the last command's enrollment token, whose host may have reported an error."""
-    offered = (
-        ()
-        if certificate
-        else current_services().host_codes.list_installable_certificates(viewer.read_access, _MAX_CERTIFICATE_CHOICES)
+    """Render the page. `enrollment_id` identifies the last command's token, whose host may have reported an error."""
+    services = current_services()
+    installable: Sequence[Certificate] = ()
+    key_on_host_count = 0
+    key_file_pattern = ""  # for Ansible's `creates`
+    if certificate:
+        file_stem = get_entry_file_stem(build_agent_config_entry(certificate))
+        key_file_pattern = escape(f"{AGENT_CERTIFICATE_FOLDER}{file_stem}.key")
+    else:
+        installable = services.host_codes.list_installable_certificates(viewer.read_access, _MAX_CERTIFICATE_CHOICES)
+        key_on_host_count = services.host_codes.count_with_key_on_host(viewer.read_access)
+    options = (
+        (choice.key, f"{format_certificate_title(choice)}, {choice.issuer}, {choice.owner}") for choice in installable
     )
-    choices = (
-        (choice.key, f"{format_certificate_title(choice)}, {choice.issuer}, {choice.owner}") for choice in offered
-    )
+    has_packages = bool(services.agent_packages.find_newest_files())
     return await render_page(
-        "host_add.html",
+        "hosts/add.html",
         viewer,
         certificate=certificate,
-        offered=sorted(choices, key=itemgetter(1)),
-        more=len(offered) == _MAX_CERTIFICATE_CHOICES,
-        line=command,
-        unattended=make_command_unattended(command),
-        key_file=escape(f"{AGENT_CERTIFICATE_FOLDER}{get_entry_file_stem(build_agent_config_entry(certificate))}.key")
-        if certificate
-        else "",  # for `creates`
+        certificate_options=sorted(options, key=itemgetter(1)),
+        has_more_certificates=len(installable) == _MAX_CERTIFICATE_CHOICES,
+        command=command,
+        unattended_command=make_command_unattended(command),
+        key_file_pattern=key_file_pattern,
         expires=expires,
-        without_packages=""
-        if current_services().agent_packages.find_newest_files()
-        else format_install_command("agent"),
+        missing_packages_advice="" if has_packages else format_install_command("agent"),
         endpoint=current_server_endpoint(),
-        with_key_on_host=0 if certificate else current_services().host_codes.count_with_key_on_host(viewer.read_access),
-        id=enrollment_id,
-        arrivals=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
+        key_on_host_count=key_on_host_count,
+        enrollment_id=enrollment_id,
+        setup_statuses=await list_host_setup_statuses(certificate, enrollment_id) if certificate else (),
     )

@@ -1,10 +1,10 @@
-"""The pages `/ui/issuers` (the CAs, their health and remaining rate limits) and `/ui/ratelimits` (our limits)."""
+"""The pages `/ui/issuers` and `/ui/issuer` (the CAs and their limits), and `/ui/ratelimits` (this server's limits)."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable
 
+import attrs
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
@@ -15,12 +15,15 @@ from acme_manager.api.issuers import (
     make_issuer_filter,
 )
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.rate_limits import search_rate_limit_windows
-from acme_manager.config.model import IssuerConfig
+from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.http_challenge import to_display_challenge_name
+from acme_manager.errors import NotFound
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.catalogue.views import CatalogueQuery
-from acme_manager.web.page import render_page_or_json
+from acme_manager.services.issuers.health import IssuerHealth
+from acme_manager.web.page import paginate, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_issuers", __name__, url_prefix="/ui")
@@ -32,38 +35,81 @@ CA_RATE_LIMIT_LABELS = {
     "failed_authorizations": "Failed validations per name",
     "consecutive_failures": "Consecutive failures per name",
 }
-_MAX_RATE_LIMIT_ROWS = 500  # the search finds the remaining rows
+
+
+@attrs.frozen(kw_only=True)
+class IssuerDetails:
+    """An issuer as a viewer sees it. `record` is its JSON, and `metadata` is known only while the CA is healthy."""
+
+    record: IssuerResponse
+    config: IssuerConfig
+    metadata: IssuerMetadata | None
+    health: IssuerHealth | None
+    certificate_count: int
+
+    @property
+    def name(self) -> str:
+        """The issuer's name in the configuration."""
+        return self.config.name
+
+    @property
+    def is_private_ca(self) -> bool:
+        """Whether a PKI engine signs the certificates, instead of an ACME CA."""
+        return self.config.type == VAULT_PKI
+
+    @property
+    def default_challenges(self) -> str:
+        """The default challenge types with their providers, such as `DNS-01 (cloudflare)`."""
+        providers = {
+            "DNS-01": self.config.dns_challenge,
+            "HTTP-01": to_display_challenge_name(self.config.http_challenge),
+        }
+        return ", ".join(f"{challenge} ({provider})" for challenge, provider in providers.items() if provider)
 
 
 @routes.get("/issuers")
 async def show_issuers_page() -> Response:
     """Show the issuers that the viewer may use."""
     viewer = await get_current_viewer()
-    entries = await build_issuer_responses(make_issuer_filter(viewer.token), include_names=viewer.sees_all)
-    if viewer.public:
-        entries = [(replace(record, account=""), config, facts) for record, config, facts in entries]
-    certificate_counts = (
-        await current_services().catalogue.query_page(viewer.read_access, CatalogueQuery(limit=1))
-    ).facets.issuers
-    cards = [_build_issuer_card(*entry, certificate_counts) for entry in entries]
+    issuers = await _list_issuer_details(viewer, make_issuer_filter(viewer.token))
     return await render_page_or_json(
-        "issuers.html", viewer, [record for record, _, _ in entries], shown=cards, limits=CA_RATE_LIMIT_LABELS
+        "issuers/list.html", viewer, [issuer.record for issuer in issuers], issuers=issuers
     )
 
 
-def _build_issuer_card(
-    record: IssuerResponse, config: IssuerConfig, facts: IssuerMetadata | None, certificate_counts: Mapping[str, int]
-) -> dict[str, Any]:
-    health = current_services().issuer_findings.get(config.name)
-    methods = {"dns-01": config.dns_challenge, "http-01": to_display_challenge_name(config.http_challenge)}
-    return {
-        "record": record,
-        "config": config,
-        "facts": facts,
-        "finding": health,
-        "certificates": certificate_counts.get(config.name, 0),
-        "methods": ", ".join(f"{kind} ({provider})" for kind, provider in methods.items() if provider),
-    }
+@routes.get("/issuer")
+async def show_issuer_page() -> Response:
+    """Show an issuer's health, settings and remaining rate limits."""
+    viewer = await get_current_viewer()
+    issuer = await get_issuer_details(viewer, current_request().args.get("name", ""))
+    return await render_page_or_json(
+        "issuers/detail.html", viewer, issuer.record, issuer=issuer, limit_labels=CA_RATE_LIMIT_LABELS
+    )
+
+
+async def get_issuer_details(viewer: Viewer, name: str) -> IssuerDetails:
+    """Return an issuer. Raises NotFound, also for an issuer that the viewer may not use."""
+    is_allowed = make_issuer_filter(viewer.token)
+    matches = await _list_issuer_details(viewer, lambda candidate: candidate == name and is_allowed(candidate))
+    if not matches:
+        raise NotFound(f"there is no issuer '{name}' that you may use: check its name on the Issuers page")
+    return matches[0]
+
+
+async def _list_issuer_details(viewer: Viewer, is_selected: Callable[[str], bool]) -> list[IssuerDetails]:
+    services = current_services()
+    entries = await build_issuer_responses(is_selected, include_names=viewer.sees_all)
+    catalogue_page = await services.catalogue.query_page(viewer.read_access, CatalogueQuery(limit=1))
+    return [
+        IssuerDetails(
+            record=replace(record, account="") if viewer.public else record,
+            config=config,
+            metadata=metadata,
+            health=services.issuer_findings.get(config.name),
+            certificate_count=catalogue_page.facets.issuers.get(config.name, 0),
+        )
+        for record, config, metadata in entries
+    ]
 
 
 @routes.get("/ratelimits")
@@ -73,10 +119,9 @@ async def show_rate_limits_page() -> Response:
     now = current_services().clock.now()
     matching_windows = search_rate_limit_windows(viewer, current_request().args.get("q", ""), now)
     return await render_page_or_json(
-        "ratelimits.html",
+        "issuers/rate_limits.html",
         viewer,
         [build_rate_limit_usage_response(usage, now) for usage in matching_windows],
         common=current_services().settings.common,
-        shown=matching_windows[:_MAX_RATE_LIMIT_ROWS],
-        total=len(matching_windows),
+        page=paginate(matching_windows),
     )

@@ -1,4 +1,4 @@
-"""The pages "Replace key" and "Lock this host out"."""
+"""The pages "Replace key" and "Lock out host"."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
     """Show the tokens and certificates that a lock-out revokes, and the other hosts that it affects."""
     plan = _plan_host_lock_out(viewer, form)
     return await render_page(
-        "host_lock_out.html", viewer, plan=plan, known=_hash_lock_out_plan(plan), typed=form, failure=error
+        "hosts/lock_out.html", viewer, plan=plan, plan_digest=_hash_lock_out_plan(plan), form=form, failure=error
     )
 
 

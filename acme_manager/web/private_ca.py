@@ -15,6 +15,7 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.errors import NotFound
 from acme_manager.web.forms import Form, form_page
+from acme_manager.web.issuers import get_issuer_details
 from acme_manager.web.page import redirect_to, render_page
 
 routes = Blueprint("ui_private_ca", __name__, url_prefix="/ui")
@@ -24,23 +25,29 @@ _RETIRE_CONFIRMATION = "retire"
 
 @form_page(routes, "private-ca", admin=True)
 async def show_private_ca_page(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show the CRLs and roots of an issuer's CA, and the form that revokes a certificate."""
-    issuer = form["issuer"]
-    ca = current_services().private_cas.get(issuer)
+    """Show the roots and CRLs of an issuer's CA."""
+    issuer_name = form["issuer"]
+    ca = current_services().private_cas.get(issuer_name)
     published = await ca.read_published()
     return await render_page(
-        "private_ca.html",
+        "issuers/roots.html",
         viewer,
-        issuer=issuer,
-        built_in=ca.built_in,
+        issuer=await get_issuer_details(viewer, issuer_name),
+        is_built_in=ca.built_in,
         crl_signers=published.crl_signers,
-        roots=await build_root_certificate_responses(issuer),
-        typed=form,
+        roots=await build_root_certificate_responses(issuer_name),
         failure=error,
     )
 
 
-@show_private_ca_page.on_submit("issuer.revoke")
+@form_page(routes, "private-ca-revoke", admin=True)
+async def show_revoke_private_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Show the form that revokes any certificate of a private CA."""
+    current_services().private_cas.get(form["issuer"])  # raises for any other issuer
+    return await render_page("issuers/revoke.html", viewer, issuer_name=form["issuer"], form=form, failure=error)
+
+
+@show_revoke_private_certificate_form.on_submit("issuer.revoke", address="private-ca")
 async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Response:
     """Revoke a certificate by its serial number or PEM."""
     params = PrivateCaRevokeParams(
@@ -69,12 +76,12 @@ async def show_retire_root_form(viewer: Viewer, form: Form, error: BaseException
     ]
     if not roots:
         raise NotFound(
-            f"issuer '{form['issuer']}' has no root with that fingerprint: select a root on its Private CA page"
+            f"issuer '{form['issuer']}' has no root with that fingerprint: select a root on its tab Roots and CRLs"
         )
     return await render_page(
-        "root_retire.html",
+        "issuers/retire_root.html",
         viewer,
-        issuer=form["issuer"],
+        issuer_name=form["issuer"],
         root=roots[0],
         confirmation=_RETIRE_CONFIRMATION,
         force=form.is_checked("force"),

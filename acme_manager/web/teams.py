@@ -1,4 +1,4 @@
-"""`/ui/teams`: the pages that list, create, edit and delete teams."""
+"""`/ui/teams`: the pages that list, show, create, edit and delete teams."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, current_services
-from acme_manager.api.teams import build_team_response
+from acme_manager.api.teams import TeamResponse, build_team_response
 from acme_manager.api.teams import change_team_with_audit as change_team
 from acme_manager.api.teams import delete_team_with_audit as delete_team
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import list_visible_approval_requests
 from acme_manager.domain.approval import ApprovalStatus
+from acme_manager.domain.names import normalize_for_search
+from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.team import Team
-from acme_manager.errors import AccessDenied, InvalidRequest
+from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
-from acme_manager.web.page import redirect_to, render_page, render_page_or_json
+from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
@@ -26,24 +28,55 @@ routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
 @routes.get("/teams")
 async def show_teams_page() -> Response:
     """Show all teams to administrators, and their own team to members."""
-    viewer = await get_current_viewer()
-    if not viewer.oversees:
-        viewer.require_token_manager(viewer.owner)
-    visible = [
+    viewer = await _require_team_viewer()
+    teams = [
         build_team_response(owner, team)
         for owner, team in current_services().teams.list_teams().items()
         if viewer.can_see_owner(owner)
     ]
+    terms = parse_search_terms(current_request().args.get("q", ""))
+    matches = [team for team in teams if matches_search_terms(terms, _build_search_text(team))]
+    matches.sort(key=lambda team: team.owner.casefold())
+    return await render_page_or_json("teams/list.html", viewer, teams, page=paginate(matches), team_count=len(teams))
+
+
+@routes.get("/team-details")
+async def show_team_page() -> Response:
+    """Show a team's members, limits and approvals. Raises NotFound, also for a team that the viewer may not see."""
+    viewer = await _require_team_viewer()
+    services = current_services()
+    owner = current_request().args.get("owner", viewer.owner)
+    if not viewer.can_see_owner(owner) or owner not in services.teams.list_teams():
+        raise NotFound(f"there is no team '{owner}' that you may see: check the name on the Teams page")
+    team = build_team_response(owner, services.teams.get_team(owner))
+    given_approvals = [
+        f"{request.name} for {request.owner}"
+        for request in list_visible_approval_requests(viewer)
+        if request.status is ApprovalStatus.APPROVED and owner in request.teams
+    ]
+    host_totals = await services.hosts.count_hosts(viewer.read_access)
     return await render_page_or_json(
-        "teams.html",
+        "teams/detail.html",
         viewer,
-        visible,
-        teams=visible,
-        approved=[
-            request for request in list_visible_approval_requests(viewer) if request.status is ApprovalStatus.APPROVED
-        ],
-        notifies_teams=any(receiver.teams for receiver in current_services().settings.common.notifications),
+        team,
+        team=team,
+        host_count=host_totals.by_owner.get(owner, 0),
+        token_count=len(services.team_deletion.list_team_tokens(owner)),
+        given_approvals=list(dict.fromkeys(reversed(given_approvals))),
+        notifies_teams=any(receiver.teams for receiver in services.settings.common.notifications),
     )
+
+
+async def _require_team_viewer() -> Viewer:
+    """Return the viewer: an administrator, an auditor or a team member. Raises NotAuthenticated, AdministratorsOnly."""
+    viewer = await get_current_viewer()
+    if not viewer.oversees:
+        viewer.require_token_manager(viewer.owner)
+    return viewer
+
+
+def _build_search_text(team: TeamResponse) -> str:
+    return normalize_for_search(" ".join([team.owner, team.contact, *team.groups, *team.names, *team.protected_names]))
 
 
 @form_page(routes, "team", admin=True, restorable=True)
@@ -58,14 +91,17 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
     stored_form = _team_to_form(team)
     form = rebase_form(stored_form if is_first_visit else form, stored_form, error)
     return await render_page(
-        "team_form.html",
+        "teams/form.html",
         viewer,
         owner=edited or owner,
-        edited=edited,
-        owners=sorted(current_services().owners.list_owners() - current_services().teams.list_teams().keys()),
-        issuers=_list_issuer_choices(team.issuers),
-        configured_issuers=current_services().settings.issuers,
-        typed=form,
+        edited_team=edited,
+        owners_without_team=sorted(
+            current_services().owners.list_owners() - current_services().teams.list_teams().keys()
+        ),
+        issuer_options=[
+            (issuer, issuer, _describe_issuer_choice(issuer)) for issuer in _list_issuer_choices(team.issuers)
+        ],
+        form=form,
         failure=error,
     )
 
@@ -100,7 +136,7 @@ async def submit_team_contact(viewer: Viewer, form: Form) -> Response:
             "on the Teams page"
         )
     await change_team(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
-    return redirect_to("teams", said="contact-changed")
+    return redirect_to("team-details", owner=viewer.owner, said="contact-changed")
 
 
 @form_page(routes, "team-remove", admin=True)
@@ -109,11 +145,11 @@ async def show_delete_team_form(viewer: Viewer, form: Form, error: BaseException
     owner = form.sent.get("owner", "")
     oidc = current_services().settings.config.ui.oidc
     return await render_page(
-        "team_remove.html",
+        "teams/delete.html",
         viewer,
         team=build_team_response(owner, current_services().teams.get_team(owner)),
         tokens=current_services().team_deletion.list_team_tokens(owner),
-        approvals=len(current_services().approvals.list_requests(owner)),
+        approval_count=len(current_services().approvals.list_requests(owner)),
         configured_groups=[entry.group for entry in (oidc.owners if oidc else ()) if entry.owner == owner],
         revoke_tokens=error is None or form.is_checked("revoke_tokens"),
         failure=error,
@@ -138,6 +174,13 @@ def _resolve_form_owner(form: Form) -> str:
 def _list_issuer_choices(patterns: Sequence[str]) -> Sequence[str]:
     """Return the configured issuers, followed by the team's other patterns, which saving the form must not drop."""
     return list(dict.fromkeys([*current_services().settings.issuers, *patterns]))
+
+
+def _describe_issuer_choice(name: str) -> str:
+    config = current_services().settings.issuers.get(name)
+    if config is None:
+        return "A pattern, or no longer configured"
+    return "Restricted" if config.restricted else ""
 
 
 def _team_to_form(team: Team) -> Form:

@@ -15,7 +15,7 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
     admin.go("team")
     admin.page.get_by_label("Team name").fill("checkout")
     admin.page.get_by_label("Protected names").fill(NAME)
-    admin.page.get_by_role("button", name="Save").click()
+    admin.page.get_by_role("button", name="Create team").click()
 
     alice.go("certificate-request?issuer=pebble")
     expect(alice.page.get_by_label("Note for the approvers")).to_be_hidden()

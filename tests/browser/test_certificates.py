@@ -123,7 +123,7 @@ def test_failing_zone_can_be_tested_from_its_alert(admin: Person, furniture: Sam
     expect(page.get_by_label("Lines for config.yml")).to_contain_text("zones:\n    - nowhere.example")
     assert admin.clicks() == 1
     assert violations(page) == []
-    page.get_by_role("link", name="Back").click()
+    page.get_by_label("Breadcrumb").get_by_role("link", name="DNS providers").click()
     page.get_by_label("Domain").fill("www.example.test")
     page.get_by_role("button", name="Test", exact=True).click()
     expect(page.get_by_text("The DNS test passed")).to_be_visible()

@@ -23,18 +23,20 @@ def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tm
         page = person.page
         person.log_in(API_KEY)
         person.go("issuers")
-        page.get_by_role("link", name="Revoke a certificate, or rotate the root").first.click()
+        page.get_by_role("rowheader").get_by_role("link").first.click()
+        page.locator("#more-menu summary").click()
+        page.get_by_role("link", name="Revoke a certificate").click()
         page.get_by_role("textbox", name="Certificate").last.fill(certificate_to_pem(client.leaf))
         page.get_by_role("button", name="Revoke certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["serial-revoked"])).to_be_visible()
-        expect(page.get_by_text("1 revoked certificate;")).to_be_visible()
+        expect(page.locator("#crls").get_by_role("cell", name="1", exact=True)).to_be_visible()
 
         page.get_by_role("button", name="Create a new root").click()
         expect(page.get_by_text(FLASH_MESSAGES["root-added"])).to_be_visible()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
         page.get_by_role("link", name="Retire").first.click()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
-        page.get_by_label("Type “retire” to confirm").fill("retire")
+        page.get_by_label("Type retire to confirm").fill("retire")
         page.get_by_label("Retire the root even if").check()
         page.get_by_role("button", name="Retire root").click()
         expect(page.get_by_text(FLASH_MESSAGES["root-retired"])).to_be_visible()

@@ -215,7 +215,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     leaf = await issue_directly(
         bao, "pasted", uri="spiffe://example.com" + "/ns:a" * 30
     )  # its PEM has lines like tokens
-    page = await admin.get(f"private-ca?issuer={CLIENT_ISSUER}")
+    page = await admin.get(f"private-ca-revoke?issuer={CLIENT_ISSUER}")
     assert "set 'force'" in (await admin.submit(page.form("private-ca"), serial="abcdef")).text
     assert (
         "said=serial-revoked"

@@ -470,6 +470,7 @@ CERTIFICATE_PAGES = (
     Route("GET /ui/fleet", LOGGED_IN),
     Route("GET /ui/fleet-part", VIEWERS, query={"first": "0", "last": "0"}, shows=DOMAIN),
     Route("GET /ui/issuers", LOGGED_IN),
+    Route("GET /ui/issuer", LOGGED_IN, query={"name": "test"}),
     Route("GET /ui/ratelimits", VIEWERS, shows=DOMAIN),
     Route("GET /ui/dns", LOGGED_IN),
     Route("GET /ui/certificate", VIEWERS, query=OF_SHOP, shows=LABEL),
@@ -517,6 +518,7 @@ CERTIFICATE_PAGES = (
 DISCOVERY_VIEWERS = VIEWERS & ~Principal.HOST_TOKEN  # a host token reaches only its own certificate
 HOST_PAGES = (
     Route("GET /ui/hosts", VIEWERS, shows=HOST),
+    Route("GET /ui/host", VIEWERS, query=HOST_OF_SHOP),
     Route("POST /ui/hosts-dismiss", EDITORS, form=HOST_OF_SHOP, given=scene.given_departed_host),
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
@@ -560,6 +562,7 @@ ACCESS_PAGES = (
     Route("POST /ui/token-revoke", MANAGERS, form=TOKEN | {"typed": "shop"}),
     Route("POST /ui/acme-key", MANAGERS, form=TOKEN, given=scene.given_acme_accounts, changes=False),
     Route("GET /ui/teams", OVERSEERS | Principal.MEMBER, shows="shop-staff"),
+    Route("GET /ui/team-details", OVERSEERS | Principal.MEMBER, query={"owner": "shop"}),
     Route("GET /ui/team", ADMINISTRATOR, query={"owner": "shop"}),
     Route("POST /ui/team", ADMINISTRATOR, form={"owner": "shop", "edited": "shop", "contact": "a@shop.example"}),
     Route("POST /ui/team-contact", MEMBERS, form={"contact": "a@shop.example"}),  # each for their own team
@@ -675,6 +678,7 @@ PRIVATE_CA = tuple(
         Route("POST /api/v1/issuers/<name>/roots", ADMINISTRATOR),
         Route("POST /api/v1/issuers/<name>/roots/retire", ADMINISTRATOR, json={"fingerprint": ROOT.fingerprint}),
         Route("GET /ui/private-ca", ADMINISTRATOR, query={"issuer": "test"}),
+        Route("GET /ui/private-ca-revoke", ADMINISTRATOR, query={"issuer": "test"}),
         Route("POST /ui/private-ca", ADMINISTRATOR, form={"issuer": "test", "serial": "01"}),
         Route("POST /ui/root-add", ADMINISTRATOR, form={"issuer": "test"}),
         Route("GET /ui/root-retire", ADMINISTRATOR, query=ROOT_OF_TEST),

@@ -95,9 +95,9 @@ def test_versions_are_ordered_by_release_and_then_by_commits():
     assert not any(is_older_version(unknown, "1.0.0") for unknown in ("", "dev", "9" * 5000))
 
 
-async def test_hosts_page_marks_outdated_agents_and_shows_the_command(tmp_path):
-    (tmp_path / PACKAGE).touch()
-    async with open_api(replaced={"agent_packages": AgentPackageRepository(str(tmp_path))}) as api:
+async def test_hosts_page_marks_outdated_agents_and_shows_the_command(monkeypatch):
+    monkeypatch.setattr(AgentPackageRepository, "get_upgrade_version", lambda _self: OFFERED)
+    async with open_api() as api:
         for host, version in {"behind": "1.9.0", "current": OFFERED, "ahead": "2.0.0", "unknown": ""}.items():
             api.services.reports.accept_report("alice", AgentHostReport(host=host, version=version))
         admin = await administrator(api)

@@ -100,7 +100,8 @@ async def test_admin_sees_variable_names_and_sources_but_no_values(tmp_path: Pat
             "variables": {"PDNS_API_KEY": "config.yml"},
             "vault": "",
         }
-        zones = [[cell.text for cell in row.all("td")] for row in page.id("zones").one("tbody").all("tr")]
+        propagation = await admin.get("dns?tab=propagation")
+        zones = [[cell.text for cell in row.all("td")] for row in propagation.id("zones").one("tbody").all("tr")]
         assert zones[0][:2] == ["authoritative", "192.0.2.1:53"]
         assert zones[1][0] == "not checked: fixed delay of 5 minutes"
         ready = page.id("ready").one("tbody").text
@@ -134,25 +135,25 @@ async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_pat
 
 async def test_plugins_show_checksum_missing_variables_and_last_run(tmp_path: Path) -> None:
     async with open_api(common=plugins(tmp_path)) as api:
-        plugin_service, said = (
+        plugin_service, description = (
             api.services.plugins,
             DnsPluginDescription(summary="our IPAM", required=("IPAM_TOKEN", "IPAM_URL")),
         )
         plugin_service.context.descriptions._descriptions["quiet"] = (
             plugin_service.context.settings.common.plugins[0],
-            said,
+            description,
         )
         admin = await administrator(api)
         assert "Has not run since this node started" in (await admin.get("dns")).id("plugins").text
         order = {"domain": "a.example", "issuer": "test"}
         assert (await api.client.post("/api/v1/certificate", headers=api.token(), json=order)).status_code == 500
         page = await admin.get("dns")
-        quiet, refusing = page.id("plugins").one("ul", class_="list").all("li")
+        quiet, refusing = page.id("plugins").one("ul", class_="rows").all("li")
         assert plugin_service.context.settings.common.plugins[0].checksum in quiet.text
         for words in (
             "our IPAM",
             "Missing variables IPAM_URL",
-            "Checksum verified before each run",
+            "Verified before each run",
             str(tmp_path),
             "nofile 64",
         ):
@@ -177,8 +178,9 @@ async def test_owners_see_usable_providers_without_variables_paths_or_other_owne
             assert [item["name"] for item in response.json["credentials"]] == sets
             assert [item["name"] for item in response.json["plugins"]] == ["quiet"]
             assert "rfc2136" in page.id("ready").text
+            other_tabs = [(await browser.get(f"dns?{query}")).body for query in ("tab=propagation", "q=rfc2136")]
             for hidden in ("CLOUDFLARE", "PDNS_", "RFC2136_", "IPAM_", "team-*", "vault:", "192.0.2", str(tmp_path)):
-                assert hidden not in page.body + response.body, hidden
+                assert hidden not in "".join([page.body, response.body, *other_tabs]), hidden
             assert "zones" not in response.json
 
 
@@ -192,8 +194,8 @@ async def test_generic_environment_variable_does_not_configure_a_provider() -> N
         settings.apply_config(attrs.evolve(settings.config, environ=environ))
         admin = await administrator(api)
         page = await admin.get("dns")
-        assert "No DNS provider credentials are set" in page.id("ready").text
-        assert {page.id(name).text for name in ("credentials", "plugins", "changes")} == {""}
+        assert "No DNS provider is configured" in page.text
+        assert not [name for name in ("ready", "credentials", "plugins") if page.root.all(id=name)]
         settings.apply_config(attrs.evolve(settings.config, environ={**environ, "RFC2136_NAMESERVER": "x"}))
         assert "rfc2136" in (await admin.get("dns")).id("ready").text
         offered = (await api.services.request_choices.list_choices(ALICE, any_owner=False)).providers
@@ -211,7 +213,7 @@ async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_pa
         page = await admin.submit(form, domain="https://www.shop.example/", provider="rfc2136")
         assert "The DNS test failed" in page.said
         assert SECRET not in page.body
-        lines = page.id("lines").one("button")["data-copy"]
+        lines = page.id("credentials-snippet").one("button")["data-copy"]
         (path := tmp_path / "config.yml").write_text(lines)
         with pytest.raises(ConfigInvalid) as objected:  # applies to all missing values, but not to these snippets
             load_config(path, {})
@@ -224,21 +226,19 @@ async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_pa
         configure(api)
         named = await admin.submit(form, domain="corp.example", provider="corp")  # other credentials would not be used
         assert "The DNS test failed" in named.said
-        assert not named.root.all(id="lines")
+        assert not named.root.all(id="credentials-snippet")
 
 
 async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
     async with open_api() as api:
         admin = await administrator(api)
-        page = await admin.get("dns")
-        assert "open" not in page.id("all-providers").attributes
+        page = await admin.get("dns?tab=supported")
         results_page = await admin.submit(page.form("dns"), q="rfc2136_tsig verified")
-        assert "open" in results_page.id("all-providers").attributes
-        rows = {row.one("th").text: row.text for row in results_page.id("known-list").one("tbody").all("tr")}
+        rows = {row.one("th").text: row.text for row in results_page.id("provider-list").one("tbody").all("tr")}
         assert list(rows) == ["dnsupdate", "rfc2136"]
         assert "as rfc2136" in rows["dnsupdate"]
         assert "RFC2136_TSIG_KEY" in rows["rfc2136"]
-        assert "No matching provider" in (await admin.get("dns?q=nothing-like-it")).id("known-list").text
+        assert "No matching provider" in (await admin.get("dns?q=nothing-like-it")).id("provider-list").text
         bob = await owner(api, username="bob")
         assert (await bob.json("dns?q=tsig_key")).json["known"] == []  # variables can't be searched
 
@@ -250,7 +250,7 @@ async def test_dns_alerts_are_shown_first_to_affected_owners() -> None:
         fail(api, "alice/test/c.example", "the zone is not ours", "unknown_zone")
         fail(api, "bob/test/d.example", "too many", "rate_limit")
         admin = await administrator(api)
-        assert "the zone is not ours" in (await admin.get("dns")).id("troubles").text
+        assert "the zone is not ours" in (await admin.get("dns")).id("dns-alerts").text
         assert "too many" not in (await admin.get("dns")).body
         assert [item["certificates"][0]["owner"] for item in (await admin.json("dns")).json["troubles"]] == ["alice"]
         bob = await owner(api, username="bob")
@@ -273,7 +273,7 @@ async def test_records_are_counted_by_provider() -> None:
                 raise OSError
         except OSError:
             metrics.left_behind.labels("pdns").inc()
-        page = await (await administrator(api)).get("dns")
+        page = await (await administrator(api)).get("dns?tab=propagation")
         (row,) = page.id("changes").one("tbody").all("tr")
         assert row.text == "pdns 1 0 0 1 1"
 

@@ -32,7 +32,7 @@ PAGE = f"host-add?certificate={KEY}"
 async def page_with_install_command(api: Api) -> tuple[Page, str]:
     admin = await administrator(api)
     page = await admin.submit((await admin.get(PAGE)).form("host-add"))
-    return page, page.id("line").all("pre")[0].text
+    return page, page.id("install-command").all("pre")[0].text
 
 
 def run_aborting_script(script: str, **environ: str) -> str:
@@ -51,7 +51,7 @@ def install_script(packages: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("stubs", "said"),
+    ("stubs", "message"),
     [
         ({"dpkg": "echo riscv64"}, "https://acme.test has no package of the agent for this host (deb, riscv64)."),
         (
@@ -66,7 +66,7 @@ def install_script(packages: str) -> str:
     ],
 )
 def test_install_script_explains_in_one_sentence_why_agent_is_unavailable(
-    tmp_path: Path, stubs: dict[str, str], said: str
+    tmp_path: Path, stubs: dict[str, str], message: str
 ) -> None:
     usual = {"id": "echo 0", "dpkg": "echo amd64", "apt-get": "", "curl": "", "acme-manager-client": "exit 1"}
     usual["sha256sum"] = ""
@@ -74,7 +74,7 @@ def test_install_script_explains_in_one_sentence_why_agent_is_unavailable(
         (tmp_path / name).write_text(f"#!/bin/sh\n{lines}\n")
         (tmp_path / name).chmod(0o755)
     script = install_script("deb amd64 agent.deb 1.0 0123")
-    assert run_aborting_script(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == said
+    assert run_aborting_script(script, PATH=f"{tmp_path}:{os.environ['PATH']}").splitlines()[-1] == message
 
 
 def test_unsupported_system_is_pointed_to_acme_clients(tmp_path: Path) -> None:
@@ -163,25 +163,25 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
             api.services.reports.accept_report("alice", AgentHostReport(host=host, certificates=(installed,)))
 
         page, _ = await page_with_install_command(api)
-        assert "No hosts yet" in page.id("arrivals").text
+        assert "No hosts yet" in page.id("setup-progress").text
         code, _ = await api.services.host_codes.create_enrollment_code(installable)
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
         reports("good", ServedCertificateProbe(ok=True))
         reports("bad", ServedCertificateProbe(why="a:443: connection refused"))
         reports("old", None, "other")
         admin = await administrator(api)
-        arrivals = (await admin.get(PAGE)).id("arrivals").text
+        arrivals = (await admin.get(PAGE)).id("setup-progress").text
         assert "good installed · serving on :443 ✓" in arrivals
         assert "bad installed, but not served: a:443: connection refused Check that the web server" in arrivals
         assert "new agent installed, fetching the certificate" in arrivals
         assert "old outdated, fetching" in arrivals
         clock.at += timedelta(days=3)
-        arrivals = (await (await administrator(api)).get(PAGE)).id("arrivals").text
+        arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
         assert "good last seen 3 days ago: installed · serving on :443 If this persists" in arrivals
         assert "old last seen 3 days ago: outdated, fetching" in arrivals
         clock.at += timedelta(days=5)
         api.services.reports.mark_offline_hosts()
-        arrivals = (await (await administrator(api)).get(PAGE)).id("arrivals").text
+        arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 
 
@@ -197,7 +197,7 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
         reply = await api.client.post("/api/v1/invitation/host", json=body)
         assert (await reply.get_json())["token"] == ""
         admin, live = await administrator(api), page.root.one("body")["data-reload-url"]
-        assert "web-1 no nginx <b> Fix the problem, then run" in (await admin.get(live)).id("arrivals").text
+        assert "web-1 no nginx <b> Fix the problem, then run" in (await admin.get(live)).id("setup-progress").text
         await api.client.post("/api/v1/invitation/host", json=body | {"trouble": ""})
         assert "no nginx" not in (await admin.get(live)).text
 
@@ -233,7 +233,7 @@ async def test_install_command_passes_a_client_certificate_if_the_server_require
             Flags(), TlsConfig(secret=b"s" * 32, client_ca_file=tmp_path / "clients.pem")
         )
         page, line = await page_with_install_command(api)
-        assert "This server requires a client certificate" in page.id("line").text
+        assert "This server requires a client certificate" in page.id("install-command").text
         assert " --cert /etc/acme-manager/client.crt --key /etc/acme-manager/client.key " in line
         script = await (await api.client.get(re.findall(r"/install/\S+", line)[0])).get_data(as_text=True)
     for name, lines in {"id": "echo 0", "acme-manager-client": 'echo "  setup "; echo "$@" >&2; exit 1'}.items():

@@ -27,8 +27,8 @@ async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = Tr
     await api.services.fetches.flush()
     if reports:
         installed: dict[str, Any] = {"issuer": "test", "domain": domain, "fingerprint": found.fingerprint}
-        told = {"host": host, "version": "1", "certificates": [installed]}
-        assert (await api.client.post("/api/v1/certificate/report", json=told, headers=headers)).status_code == 204
+        report = {"host": host, "version": "1", "certificates": [installed]}
+        assert (await api.client.post("/api/v1/certificate/report", json=report, headers=headers)).status_code == 204
     return headers
 
 
@@ -47,9 +47,9 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         first, second = [await enroll_machine(api, domain, "localhost") for domain in ("a.example", "b.example")]
         admin = await administrator(api)
         row = (await admin.get("hosts")).id("host-list").one("tbody").one("tr")
-        assert "2 machines are enrolled under this name" in row.text
-        page = await admin.get(next(link["href"] for link in row.all("a") if link.text == "Remove… localhost"))
-        assert "private keys stay on the host" in page.said
+        assert "Machines 2 are enrolled under this name" in (await admin.get(row.one("th").one("a")["href"])).text
+        page = await admin.get(next(link["href"] for link in row.all("a") if link.text == "Remove…"))
+        assert "private keys stay on the host" in page.text
         values = {
             checkbox.one("label").text: checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine")
         }
@@ -65,16 +65,16 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert (await admin.submit(form, typed="alice", machine=f"{chosen}0")).status == 409
         done = await admin.follow(await admin.submit(form, typed="alice", machine=chosen))
         assert "token has been revoked. Its certificates stay valid" in done.said
-        assert [await works(api, one) for one in (first, second)] == [True, False]
+        assert [await works(api, headers) for headers in (first, second)] == [True, False]
 
         both = await enroll_machine(api, "b.example", "localhost"), await enroll_machine(api, "a.example", "localhost")
         page = await admin.get("host-remove?owner=alice&host=localhost")
         everything = tuple(checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine"))
         await admin.submit(page.form("host-remove"), typed="alice", machine=everything)
-        assert [await works(api, one) for one in both] == [False, False]
+        assert [await works(api, headers) for headers in both] == [False, False]
         ended = [entry for entry in await entries(api, "?action=token.revoke") if entry["status"] == 200]
         assert len(ended) == 3
-        assert {one["detail"] for one in ended} == {"owner: alice; purpose: host localhost"}
+        assert {entry["detail"] for entry in ended} == {"owner: alice; purpose: host localhost"}
 
 
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
@@ -82,15 +82,15 @@ async def test_enrolled_host_without_report_is_listed_and_removed_individually()
         await api.world.certificates.request(ALICE, certificate_params())
         stranger = await enroll_machine(api, "example.com", "web-1", reports=False)
         admin = await administrator(api)
-        assert "web-1 of alice fetched from" in (await admin.get("hosts")).id("unheard").text
+        assert "web-1 Owner alice, last download from" in (await admin.get("hosts")).id("unreported-machines").text
         host = await enroll_machine(api, "example.com", "web-1")
         page = await admin.get("hosts")
-        link = page.id("unheard").all("a")[-1]
+        link = page.id("unreported-machines").all("a")[-1]
         form = (await admin.get(link["href"])).form("host-remove")
         page = await admin.follow(await admin.submit(form, typed="alice"))
-        assert not page.root.all(id="unheard")
+        assert not page.root.all(id="unreported-machines")
         assert [element.one("th").text for element in page.id("host-list").one("tbody").all("tr")] == ["web-1"]
-        assert [await works(api, one) for one in (stranger, host)] == [False, True]
+        assert [await works(api, headers) for headers in (stranger, host)] == [False, True]
 
 
 async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
@@ -100,8 +100,8 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
         api.services.reports.accept_report("alice", AgentHostReport(host="web-1"))
         admin = await administrator(api)
         page = await admin.get("hosts")
-        assert not page.root.all(id="unheard")
-        _lock_out, remove = page.id("host-list").one("tbody").all("a", class_="button")
+        assert not page.root.all(id="unreported-machines")
+        remove, _lock_out = page.id("host-list").one("tbody").all("a", class_="button")
         form = (await admin.get(remove["href"])).form("host-remove")
         assert "No hosts yet" in (await admin.follow(await admin.submit(form, typed="alice"))).text
         assert not await works(api, host)
@@ -120,15 +120,17 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
         host = await enroll_machine(api, "example.com", "web-1")
 
         admin = await administrator(api)
-        link = next(link for link in (await admin.get("hosts")).id("unheard").all("a") if "replace" in link.text)
+        link = next(
+            link for link in (await admin.get("hosts")).id("unreported-machines").all("a") if "replace" in link.text
+        )
         preview = await admin.submit((await admin.get(link["href"])).form("operation-preview"))
         readers = {
             checkbox.one("label").text: "checked" in checkbox.one("input").attributes
-            for checkbox in boxes(preview, "readers")
+            for checkbox in boxes(preview, "field-end_tokens")
         }
         assert readers == {"host stranger, alice": True, "host web-1, alice": False}
         await admin.submit(preview.form("operation-start"), typed="1")
-        assert [await works(api, one) for one in (stranger, host)] == [False, True]
+        assert [await works(api, headers) for headers in (stranger, host)] == [False, True]
         assert [entry["detail"] for entry in await entries(api, "?action=token.revoke")] == [
             "owner: alice; purpose: host stranger"
         ]
@@ -147,7 +149,7 @@ async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
             return response.status_code, await response.get_json()
 
         _, previewed = await ask(preview=True)
-        ((id, owner, purpose),) = [one.values() for one in previewed["readers"]]
+        ((id, owner, purpose),) = [reader.values() for reader in previewed["readers"]]
         assert (owner, purpose) == ("alice", "host web-1")
         assert (await ask(preview=True, reason="superseded"))[1]["readers"] == []
         for preview in (True, False):

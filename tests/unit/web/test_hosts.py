@@ -16,11 +16,11 @@ from acme_manager.domain.token import Scope
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import NOW, MovableClock
-from tests.unit.web.browser import Form, Page, administrator, owner
+from tests.unit.web.browser import Browser, Form, Page, administrator, owner
 
 
-def report(api: Api, who: str, host: str, *installed: InstalledCertificate) -> None:
-    api.services.reports.accept_report(who, AgentHostReport(host=host, version="1.2.3", certificates=installed))
+def report(api: Api, owner_name: str, host: str, *installed: InstalledCertificate) -> None:
+    api.services.reports.accept_report(owner_name, AgentHostReport(host=host, version="1.2.3", certificates=installed))
 
 
 def installed_certificate(domain: str, **facts: Any) -> InstalledCertificate:
@@ -31,10 +31,15 @@ def rows(page: Page) -> dict[str, str]:
     return {row.one("th").text: row.text for row in page.id("host-list").one("tbody").all("tr")}
 
 
+async def open_host_page(browser: Browser, name: str) -> Page:
+    (link,) = (link for link in (await browser.get("hosts")).id("host-list").all("a") if link.text == name)
+    return await browser.get(link["href"])
+
+
 async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
-        for one in ("a.example", "b.example"):
-            api.world.state.publish_certificate(certificate(one))
+        for domain in ("a.example", "b.example"):
+            api.world.state.publish_certificate(certificate(domain))
         report(api, "alice", "calm", installed_certificate("a.example"), installed_certificate("b.example"))
         report(
             api,
@@ -47,11 +52,17 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
         admin = await administrator(api)
         table_rows = rows(await admin.get("hosts"))
         assert list(table_rows) == ["lb-1", "calm", "mail"]
-        assert (
-            "b.example Outdated on host 1 more a.example Not verified Reload the service that uses the certificate"
-            in table_rows["lb-1"]
-        )
-        assert "2 certificates" in table_rows["calm"]
+        assert table_rows["lb-1"].startswith("lb-1 Outdated on host b.example, a.example alice 1.2.3")
+        assert table_rows["calm"].startswith("calm Healthy a.example, b.example")
+        host_page = await open_host_page(admin, "lb-1")
+        assert "Reload the service that uses the certificate" in host_page.text
+        deployments = [row.text for row in host_page.id("deployments").one("tbody").all("tr")]
+        assert deployments == ["b.example Outdated on host", "a.example Not verified"]
+        tabs = {tab.text: tab["href"] for tab in (await admin.get("hosts")).id("host-list").one("nav").all("a")}
+        assert list(rows(await admin.get(tabs["Needs attention 1"]))) == ["lb-1"]
+        assert list(rows(await admin.submit((await admin.get(tabs["Healthy 2"])).form("hosts"), owner="bob"))) == [
+            "mail"
+        ]
         for q, names in (
             ("bob", ["mail"]),
             ("outdated lb", ["lb-1"]),
@@ -61,7 +72,7 @@ async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -
             assert list(rows(await admin.get(f"hosts?q={q}"))) == names
         assert "No matching host" in (await admin.get("hosts?q=nothing")).text
         document = (await admin.json("hosts")).json
-        assert [(one["name"], [has["use"] for has in one["certificates"]]) for one in document] == [
+        assert [(host["name"], [entry["use"] for entry in host["certificates"]]) for host in document] == [
             ("lb-1", ["old_served", "installed"]),
             ("calm", ["installed", "installed"]),
             ("mail", []),
@@ -74,10 +85,11 @@ async def test_outdated_host_shows_expiry_and_fix_command() -> None:
             api.world.state.publish_certificate(certificate(name, age=30))
             old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=days)))
             report(api, "alice", f"host-of-{name}", installed_certificate(name, fingerprint="before", served=old))
-        page = await (await administrator(api)).get("hosts")
-        table_rows = rows(page)
-        assert "Expired on host expired on" in table_rows["host-of-a.example"]
-        assert "Outdated on host valid until 3 Dec 2026" in table_rows["host-of-b.example"]
+        admin = await administrator(api)
+        assert "Expired on host" in rows(await admin.get("hosts"))["host-of-a.example"]
+        assert "Expired on host expired on" in (await open_host_page(admin, "host-of-a.example")).text
+        page = await open_host_page(admin, "host-of-b.example")
+        assert "Outdated on host valid until 3 Dec 2026" in page.text
         assert {button["data-copy"] for button in page.root.all("button", class_="copy")} == {
             "systemctl status acme-manager-client"
         }
@@ -89,8 +101,8 @@ async def test_page_shows_unmanaged_certificates_of_services() -> None:
             names="<old>.example", serial="1f", not_after="2026-12-27T00:00:00Z", service="nginx, port 4430"
         )
         api.services.reports.accept_report("alice", AgentHostReport(host="web1", foreign=(other,)))
-        table_rows = rows(await (await administrator(api)).get("hosts"))
-        assert "1 unmanaged certificate <old>.example nginx, port 4430, expires" in table_rows["web1"]
+        page = await open_host_page(await administrator(api), "web1")
+        assert page.id("unmanaged").one("tbody").text == "<old>.example nginx, port 4430 in 32 days"
 
 
 async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:

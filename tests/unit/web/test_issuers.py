@@ -22,49 +22,59 @@ def settings_of(api: Api) -> Settings:
     return api.world.base.context.settings
 
 
-def card(page: Page, name: str) -> Element:
-    """Return the card of one issuer."""
-    (found,) = [element for element in page.root.all("section", class_="card") if element.one("h2").text == name]
-    return found
+def issuer_rows(page: Page) -> dict[str, Element]:
+    rows = (row for body in page.id("issuer-list").all("tbody") for row in body.all("tr"))
+    return {row.one("th").one("a").text: row for row in rows}
+
+
+async def open_issuer_page(browser: Browser, name: str) -> Element:
+    row = issuer_rows(await browser.get("issuers"))[name]
+    return (await browser.get(row.one("th").one("a")["href"])).root.one("main")
 
 
 async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
         api.world.state.publish_certificate(certificate("a.example", issuer="test"))
         api.world.findings.record_check("test", None)
-        page = await (await administrator(api)).get("issuers")
-        bare, test = card(page, "bare"), card(page, "test")
-        assert "Not checked yet" in bare.text
-        for words in ("Healthy", "https://ca.test/dir", "https://ca.test/account/1", "http-01 (builtin)"):
+        admin = await administrator(api)
+        rows = issuer_rows(await admin.get("issuers"))
+        assert [row.text for row in rows.values()] == [
+            "bare Not checked yet ACME 0 No limit",
+            "test Healthy ACME 1 No limit",
+        ]
+        test = await open_issuer_page(admin, "test")
+        for words in ("Healthy", "https://ca.test/dir", "https://ca.test/account/1", "HTTP-01 (builtin)"):
             assert words in test.text
-        link = test.one(class_="card-head").one("a")
-        assert (link["href"], link.text) == ("certificates?issuer=test", "1 certificate")
+        link = test.one(id="issuer-summary").one("a")
+        assert (link["href"], link.text) == ("certificates?issuer=test", "1")
 
 
-async def test_private_ca_root_can_be_downloaded() -> None:
+async def test_private_ca_has_a_root_download_and_no_acme_settings() -> None:
     async with open_api() as api:
         config, admin = settings_of(api).config, await administrator(api)
-        assert "Root certificate" not in card(await admin.get("issuers"), "test").text
-        house = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
-        settings_of(api).apply_config(attrs.evolve(config, issuers={"test": house}))
+        assert "root certificate" not in (await open_issuer_page(admin, "test")).text
+        private_ca = attrs.evolve(config.issuers["test"], type=VAULT_PKI)
+        settings_of(api).apply_config(attrs.evolve(config, issuers={"test": private_ca}))
         vars(api.services)["private_cas"] = RecordingPrivateCas(api.world.cluster)
-        (link,) = [
-            link
-            for link in card(await admin.get("issuers"), "test").all("a")
-            if link.text == "Download root certificate"
-        ]
-        assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
+        page = await open_issuer_page(admin, "test")
+        for element in (page, issuer_rows(await admin.get("issuers"))["test"]):
+            assert "Private CA" in element.text
+            (link,) = [link for link in element.all("a") if link.text == "Download root certificate"]
+            assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
+        assert [label for label in ("Directory", "Account", "ARI", "challenge") if label in page.text] == []
+        assert "Revoke a certificate" in page.text
+        assert "Revoke a certificate" not in (await open_issuer_page(await owner(api), "test")).text
 
 
 async def test_issuer_error_is_shown_with_fallback_ca() -> None:
     async with open_api(fallback={"spare": MemoryCa()}) as api:
         api.world.findings.record_check("test", None)
         api.world.findings.record_check("test", AcmeDirectoryUnavailable("no such host"))
-        test = card(await (await administrator(api)).get("issuers"), "test")
+        test = await open_issuer_page(await administrator(api), "test")
         for words in ("Unavailable", "no such host", "The CA was last healthy", "can fail over to: spare"):
             assert words in test.text
         api.world.findings.record_check("test", None, withdrawn={"tlsclient": 2})
-        test = card(await (await administrator(api)).get("issuers"), "test")
+        test = await open_issuer_page(await administrator(api), "test")
         assert "no longer offers the profile 'tlsclient': 2 certificates can't be renewed" in test.text
 
 
@@ -79,17 +89,17 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         )
         api.world.budgets.record_failure("test", [parse_identifier("b.example.com")], refusal)
         admin = await administrator(api)
-        test = card(await admin.get("issuers"), "test")
+        test = await open_issuer_page(admin, "test")
         for words in (
             "New orders of this account 287 of 300 left",
-            "www.example.com · Certificates for the same names 0 of 5 left, one more available in 5 minutes",
+            "Certificates for the same names www.example.com 0 of 5 left, one more available in 5 minutes",
             "Paused by the CA",
             "in 10 minutes",
-            "preset “letsencrypt”",
+            "Preset letsencrypt",
             "Renewals exempt from the limits on new orders",
         ):
             assert words in test.text
-        assert "Renewals count as orders" in card(await admin.get("issuers"), "bare").text
+        assert "Renewals count as orders" in (await open_issuer_page(admin, "bare")).text
         assert test.all("svg", aria_label="287 of 300 left")
         records = (await admin.json("issuers")).json
         assert [record["name"] for record in records] == ["bare", "test"]
@@ -104,12 +114,13 @@ async def test_token_sees_allowed_issuers_and_own_counts() -> None:
             bob = await owner(api, username=f"bob{len(seen)}", issuers=issuers)
             page = await bob.get("issuers")
             assert [issuer["name"] for issuer in (await bob.json("issuers")).json] == seen
-            assert [element.one("h2").text for element in page.root.all("section", class_="card")] == seen
-            assert "1 certificate" not in page.text
+            assert list(issuer_rows(page)) == seen
+            assert {row.one("td", data_label="Certificates").text for row in issuer_rows(page).values()} <= {"0"}
+            assert (await bob.get("issuer?name=bare")).status == (200 if "bare" in seen else 404)
         assert "You may not request certificates from any issuer" in page.text
         settings = api.services.settings
         settings.apply_config(attrs.evolve(settings.config, ui=UiConfig(public_read=True)))
-        assert "1 certificate" in card(await Browser(api).get("issuers"), "test").text
+        assert "Certificates 1" in (await open_issuer_page(Browser(api), "test")).text
 
 
 async def test_page_without_issuers_shows_first_steps() -> None:

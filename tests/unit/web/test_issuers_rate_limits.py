@@ -54,7 +54,7 @@ async def test_page_explains_unused_or_disabled_limits() -> None:
     async with open_api() as api:
         page = await (await administrator(api)).get("ratelimits")
         assert "rate limit for orders is disabled" in page.text
-        assert "Current usage" not in page.text
+        assert not page.root.all("table")
     async with open_api(common=LIMITED) as api:
         page = await (await administrator(api)).get("ratelimits")
         assert "No recent orders" in page.text

@@ -121,14 +121,26 @@ async def test_members_set_their_teams_notification_contact() -> None:
         common = attrs.evolve(settings.common, notifications=(everybody,))
         settings.apply_config(attrs.evolve(settings.config, common=common))
         assert not site.api.services.notifier.receivers
-        form = (await site.browser.get("teams")).form("team-contact")
-        assert (
-            await site.browser.submit(form, contact="shop&to=eve@example.com")
-        ).goes_to == "teams?said=contact-changed"
-        (one,) = site.api.services.notifier.receivers
-        assert (one.name, one.owners) == ("teams shop", ("shop",))
-        address, _ = await site.api.services.notifier._resolve_url_and_signing_secret(one)
+        form = (await site.browser.get("team-details?owner=shop")).form("team-contact")
+        saved = await site.browser.submit(form, contact="shop&to=eve@example.com")
+        assert saved.goes_to == "team-details?owner=shop&said=contact-changed"
+        (receiver,) = site.api.services.notifier.receivers
+        assert (receiver.name, receiver.owners) == ("teams shop", ("shop",))
+        address, _ = await site.api.services.notifier._resolve_url_and_signing_secret(receiver)
         assert address == "mailtos://mail.example?to=shop%26to%3Deve%40example.com"
+
+
+async def test_list_links_to_the_teams_that_the_viewer_may_see() -> None:
+    async with member(Team(groups=(GROUP,), most_certificates=5)) as site:
+        await site.api.services.teams.save_team("blog", Team(guards=("pay.example",)))
+        (row,) = (await site.browser.get("teams")).id("team-list").one("tbody").all("tr")
+        page = await site.browser.get(row.one("a")["href"])
+        assert "Certificate quota 0 of 5" in page.id("limits").text
+        assert "Delete team" not in page.text
+        assert (await site.browser.get("team-details?owner=blog")).status == 404
+        admin = await administrator(site.api)
+        assert (await admin.get("teams?q=pay.ex")).id("team-list").one("tbody").one("th").text == "blog"
+        assert not (await admin.get("team-details?owner=shop")).has_form("team-contact")
 
 
 async def test_admin_creates_updates_and_deletes_a_team() -> None:
