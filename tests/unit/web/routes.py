@@ -33,6 +33,7 @@ class Get:
     query: Mapping[str, str] = {}
     about_one: bool = False  # belongs to an owner, and is not found for other owners
     html: bool = True
+    tabs: Sequence[str] = ()  # values of `tab` that show other data than the default tab
 
 
 @attrs.frozen(kw_only=True)
@@ -94,7 +95,9 @@ GETS: Mapping[str, Get] = {
     "ui_teams.show_team_form": Get(who=Role.ADMIN, query={"owner": "{owner}"}),
     "ui_teams.show_delete_team_form": Get(who=Role.ADMIN, query={"owner": "{owner}"}),
     "ui_approvals.show_approvals_page": Get(who=Role.OWNER),
-    "ui_certificate.show_certificate_page": Get(who=Role.PUBLIC, query=_NAMED, about_one=True),
+    "ui_certificate.show_certificate_page": Get(
+        who=Role.PUBLIC, query=_NAMED, about_one=True, tabs=("deployments", "history", "installation")
+    ),
     "ui_certificate_changes.show_certificate_request_form": Get(who=Role.SCOPED, query=_PLAIN, about_one=True),
     "ui_certificate_changes.show_update_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_certificate_changes.show_revoke_certificate_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
@@ -225,10 +228,14 @@ def fill_placeholders(texts: Mapping[str, str], places: Mapping[str, str]) -> di
 
 
 def get_routes(api: Api) -> Sequence[tuple[str, Get]]:
-    """Return all GET routes by path."""
-    return [
-        (path, GETS[endpoint]) for method, path, endpoint in page_routes(api) if method == "GET" and endpoint in GETS
-    ]
+    """Return all GET routes by path. A page with tabs has an entry for each tab."""
+    routes = []
+    for method, path, endpoint in page_routes(api):
+        if method == "GET" and endpoint in GETS:
+            route = GETS[endpoint]
+            routes += [(path, attrs.evolve(route, query={**route.query, "tab": tab})) for tab in route.tabs]
+            routes.append((path, route))
+    return routes
 
 
 def post_routes(api: Api) -> Sequence[tuple[str, Post]]:
