@@ -169,6 +169,8 @@ async def _collect_host_candidates(viewer: Viewer, reports: Iterable[HostReport]
             or any(sees(access, entry.build_certificate_key(report.owner)) for entry in installed)
         ):
             detail = report.owner if viewer.sees_all else ""
-            hits[name, report.owner] = SearchHit(title=name, link=build_page_url("hosts", q=name), detail=detail)
+            hits[name, report.owner] = SearchHit(
+                title=name, link=build_page_url("host", owner=report.owner, host=name), detail=detail
+            )
         await checkpoints.yield_if_due()
     return [(name.casefold(), hit) for (name, _), hit in sorted(hits.items())]

@@ -8,7 +8,8 @@ import attrs
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, current_services
-from acme_manager.api.teams import TeamResponse, build_team_response
+from acme_manager.api.responses import json_response
+from acme_manager.api.teams import build_team_response
 from acme_manager.api.teams import change_team_with_audit as change_team
 from acme_manager.api.teams import delete_team_with_audit as delete_team
 from acme_manager.api.viewer import Viewer
@@ -19,7 +20,7 @@ from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.team import Team
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
-from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json
+from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json, wants_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
@@ -29,15 +30,15 @@ routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
 async def show_teams_page() -> Response:
     """Show all teams to administrators, and their own team to members."""
     viewer = await _require_team_viewer()
-    teams = [
-        build_team_response(owner, team)
-        for owner, team in current_services().teams.list_teams().items()
-        if viewer.can_see_owner(owner)
-    ]
+    teams = {
+        owner: team for owner, team in current_services().teams.list_teams().items() if viewer.can_see_owner(owner)
+    }
+    if wants_json():
+        return json_response([build_team_response(owner, team) for owner, team in teams.items()])
     terms = parse_search_terms(current_request().args.get("q", ""))
-    matches = [team for team in teams if matches_search_terms(terms, _build_search_text(team))]
-    matches.sort(key=lambda team: team.owner.casefold())
-    return await render_page_or_json("teams/list.html", viewer, teams, page=paginate(matches), team_count=len(teams))
+    matches = [owner for owner, team in teams.items() if matches_search_terms(terms, _build_search_text(owner, team))]
+    page = paginate(sorted(matches, key=str.casefold), lambda owner: build_team_response(owner, teams[owner]))
+    return await render_page("teams/list.html", viewer, page=page, team_count=len(teams))
 
 
 @routes.get("/team-details")
@@ -75,8 +76,8 @@ async def _require_team_viewer() -> Viewer:
     return viewer
 
 
-def _build_search_text(team: TeamResponse) -> str:
-    return normalize_for_search(" ".join([team.owner, team.contact, *team.groups, *team.names, *team.protected_names]))
+def _build_search_text(owner: str, team: Team) -> str:
+    return normalize_for_search(" ".join([owner, team.contact, *team.groups, *team.names, *team.guards]))
 
 
 @form_page(routes, "team", admin=True, restorable=True)
