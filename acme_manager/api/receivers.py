@@ -246,7 +246,8 @@ def _apply_params(name: str, current: StoredReceiver | None, params: ReceiverPar
 
 def _describe_change(previous: StoredReceiver | None, receiver: StoredReceiver) -> str:
     """Return the audit detail. It says whether a secret has changed, but contains no part of one."""
-    changes = [describe_field_changes(previous and _get_audit_fields(previous), _get_audit_fields(receiver))]
+    before = None if previous is None else _get_audit_fields(previous)
+    changes = [describe_field_changes(before, _get_audit_fields(receiver))]
     if previous is not None and previous.to != receiver.to:
         changes.append("URL replaced")
     if previous is not None and previous.signing_secret != receiver.signing_secret:
