@@ -213,7 +213,6 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "challenge": lambda challenge: CHALLENGE_LABELS.get(challenge, challenge),
     "identity": build_certificate_query_params,
     "key_label": format_key_type,
-    "key_type": lambda key: key.replace("ECDSA-", "ec").replace("RSA-", "rsa"),
 }
 GLOBALS: Mapping[str, Any] = {
     "kinds": OPERATION_KIND_TEXTS,
