@@ -19,7 +19,7 @@ _numbers = {
 def _values(flag: Flag) -> st.SearchStrategy[FlagValue]:
     match flag.kind:
         case FlagType.STRING:
-            return st.text()
+            return st.text(min_size=int(flag.low or 0))
         case FlagType.STRINGS:
             return st.text().map(lambda text: (text,))
         case FlagType.BOOL:

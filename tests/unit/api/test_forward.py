@@ -662,7 +662,8 @@ async def test_held_writes_are_limited_in_time_and_number(monkeypatch: pytest.Mo
     cluster.leaderless_seconds = 1
     async with follower(cluster, waits=ForwardingTimeouts(max_hold=0.05, retry_delay=0.01)) as client:
         assert (await client.post("/api/v1/certificate", json=BODY)).json()["type"] == "/problems/no-quorum"
-        monkeypatch.setattr(held_requests, "MAX_HELD_REQUESTS", 0)
+    monkeypatch.setattr(held_requests, "MAX_HELD_REQUESTS", 0)
+    async with follower(cluster) as client:
         assert "Nothing was changed" in (await client.post("/api/v1/certificate", json=BODY)).json()["detail"]
 
 
