@@ -144,12 +144,15 @@ def _list_event_options(selected_action: str) -> Sequence[tuple[str, str]]:
 
 
 def _describe_object(viewer: Viewer, entry: AuditRecord) -> AuditObject:
-    """Return an entry's object, with a link if it is a certificate or token that still exists."""
+    """Return an entry's object, with a link if it is a bulk operation, or a certificate or token that exists."""
     with suppress(StillStarting, TokenNotFound):
         if entry.object and entry.action.startswith("token."):
             return _describe_token(viewer, entry.object)
         if entry.object and entry.action.startswith(("certificate.", "key.")):
             return _describe_certificate(viewer, entry)
+    if entry.action.startswith("operation.") and entry.object.isdecimal():
+        link = build_page_url("operation", id=entry.object) if viewer.oversees else ""
+        return AuditObject(f"Bulk operation {entry.object}", link=link)
     return AuditObject(entry.object)
 
 

@@ -82,6 +82,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /root-retire": ["POST /issuers/{name}/roots/retire"],
     # Tokens, teams and ACME clients
     "GET /tokens": ["GET /token"],
+    "GET /token": ["GET /token/{token_id}"],
     "POST /token-create": ["POST /token"],
     "POST /token-replace": ["PUT /token"],
     "POST /token-rotate": ["POST /token/{token_id}/rotate"],

@@ -70,8 +70,8 @@ async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None
         assert "RSA 1024 1 25 %" in page.id("by-key_type").text
         table = await admin.get("certificates?weakness=short_rsa")
         assert "RSA keys shorter than 2048 bits" in table.id("in-weakness").text
-        assert "b.example" in table.id("found").text
-        assert "a.example" not in table.id("found").text
+        assert "b.example" in table.root.one("tbody").text
+        assert "a.example" not in table.root.one("tbody").text
         assert "or with all" not in table.text  # a bulk operation has no such filter, and would select all certificates
 
 

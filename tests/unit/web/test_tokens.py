@@ -273,7 +273,8 @@ async def test_concurrently_rotated_token_is_not_revoked() -> None:
         store_token(api, "web")
         first, second = await administrator(api), await administrator(api)
         form = (await second.get("token-revoke?id=web")).form("token-revoke")
-        secret = secret_of(await first.submit((await first.get("token-rotate?id=web")).form("token-rotate")))
+        edit_form = (await first.get("token-replace?id=web")).form("token-replace")
+        secret = secret_of(await first.submit(edit_form, keep_secret=""))
         owner = api.services.tokens.get_token("web").username
         reply = await second.submit(form, typed=owner)
         assert (reply.status, await status_of(api, secret)) == (409, 200)
