@@ -18,7 +18,7 @@ routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
 
 _STATIC_FOLDER = resources.files("acme_manager.web") / "static"
 # In cascade order. The files in css/pages follow.
-_STYLE_SHEETS = ("tokens", "base", "layout", "buttons", "forms", "tables", "feedback", "figures", "shell", "legacy")
+_STYLE_SHEETS = ("tokens", "base", "layout", "buttons", "forms", "tables", "feedback", "figures", "shell")
 # The scripts share one scope, and `start` runs last.
 _SCRIPTS = (
     "interaction",

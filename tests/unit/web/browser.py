@@ -105,7 +105,7 @@ class Page:
         for field in self.root.all():
             field_id = field.attributes.get("id", "")
             if field_id.startswith("field-"):
-                for error in (*field.all(class_="field-error"), *field.all(class_="wrong-text")):
+                for error in field.all(class_="field-error"):
                     errors[field_id.removeprefix("field-")] = error.text
         return errors
 

@@ -31,7 +31,7 @@ async function copyToClipboard(button) {
 document.addEventListener("click", async (event) => {
   const button = event.target.closest("[data-copy]");
   if (!button) return;
-  const label = button.querySelector("span") ?? button;
+  const label = button.querySelector("span");
   button.dataset.label ||= label.textContent;
   const copied = await copyToClipboard(button);
   button.dataset.result = copied ? "copied" : "failed";

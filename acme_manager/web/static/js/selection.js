@@ -39,7 +39,7 @@ function showSelectionCount() {
     const selected = [...form.elements].filter((field) => field.name === form.dataset.counts && field.checked);
     const hiddenCount = selected.filter((field) => field.hidden).length;
     const hiddenText = hiddenCount ? `, ${hiddenCount} not shown` : "";
-    form.querySelector("[data-selected-count], [data-ticked]").textContent = `${selected.length} selected${hiddenText}`;
+    form.querySelector("[data-selected-count]").textContent = `${selected.length} selected${hiddenText}`;
     for (const button of form.querySelectorAll("button")) button.disabled = !selected.length;
   }
 }
