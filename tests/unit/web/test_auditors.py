@@ -8,6 +8,7 @@ import attrs
 
 from acme_manager.api.viewer import Viewer
 from acme_manager.config.model import ApiKey
+from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope, hash_secret
 from tests.unit.api.world import Api
 from tests.unit.web.browser import Browser, administrator
@@ -19,7 +20,7 @@ KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
     *("token-rotate", "host-lock-out"),
-    *("private-ca", "root-retire"),
+    *("private-ca", "private-ca-revoke", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete"),
 }
@@ -35,6 +36,7 @@ def add_auditor_key(api: Api, *, read_only: bool = True) -> None:
 async def test_auditor_sees_every_admin_page_without_buttons() -> None:
     async with open_planted() as api:
         add_auditor_key(api)
+        await api.services.teams.save_team(BOB.place["owner"], Team())
         admin, auditor = await administrator(api), await Browser(api).log_in("looks")
         for path, route in get_routes(api):
             if path == "events" or path.startswith("login"):
