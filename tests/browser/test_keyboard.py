@@ -11,7 +11,8 @@ from tests.browser.pages import SHOP, SampleData
 from tests.browser.person import Person
 
 
-def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person) -> None:
+def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person, furniture: SampleData) -> None:
+    assert furniture
     page = alice.page
     alice.go("certificates")
     page.keyboard.press("Tab")
