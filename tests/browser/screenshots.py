@@ -91,9 +91,9 @@ def _take_all(browser: Browser, stage: Stage, folder: Path) -> list[str]:
     for name, address in _PAGES.items():
         for person, look in ((view, ""), (dark, "-dark"), (phone, "-phone")):
             _take(person, folder, f"{name}{look}", address)
-    for name, text in {"token-replace": "Replace the token of web", "token-revoke": "Revoke the token of web"}.items():
-        view.go("tokens")
-        view.page.get_by_text("Actions for the token of web").click()
+    for name, text in {"token-replace": "Edit", "token-revoke": "Revoke…"}.items():
+        view.go("tokens?owner=web")
+        view.page.locator("#token-list .menu > summary").first.click()
         view.page.get_by_role("link", name=text).click()
         _take(view, folder, name)
     for name, (address, text) in _BEHIND_LINKS.items():
