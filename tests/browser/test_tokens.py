@@ -28,7 +28,7 @@ def test_token_is_shown_once_works_and_is_revoked(admin: Person, behind: Backsta
     page.get_by_label("Allowed names").fill("*.shop.example.test")
     page.get_by_role("button", name="Create token").click()
     expect(page.get_by_text("Copy the token now")).to_be_visible()
-    assert admin.clicks() == 4
+    assert admin.clicks() == 5
     expect(page.locator(".summary", has_text="Restricted to")).to_contain_text("*.shop.example.test")
     page.get_by_role("button", name="Copy").click()
     expect(page.get_by_role("button", name="Copied")).to_be_visible()

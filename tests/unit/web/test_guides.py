@@ -93,10 +93,10 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
         )
         refused = await admin.submit(form, duration="soon")
         created = await admin.submit(refused.form("token-create"), duration="1y")
-        bearer = created.root.one(class_="copyable").one("code").text
+        bearer = created.id("secret").one("pre", aria_label="Token").text
         assert f"<<'END'\n{bearer}\nEND" in copied(created)
-        assert "TOKEN" not in copied(created).replace("TOKEN_", "")
-        assert "http://localhost/api/v1/certificate/metadata" in created.id("how").text
+        assert "TOKEN" not in created.id("install").text.replace("TOKEN_", "")
+        assert "http://localhost/api/v1/certificate/metadata" in created.id("example-request").text
         response = await api.client.get(
             "/api/v1/certificate/test/example.com", headers={"Authorization": f"Bearer {bearer}"}
         )
