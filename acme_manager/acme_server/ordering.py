@@ -391,7 +391,7 @@ class AcmeOrderProcessor:
     async def __call__(self) -> None:
         """Process every finalized order. Never returns."""
         initialize_counter_labels(
-            self._finished_orders, self._client_orders.issuing.base.issuers.names(), ("issued", "failed")
+            self._finished_orders, self._client_orders.issuing.deps.issuers.names(), ("issued", "failed")
         )
         running_ids: set[str] = set()
 

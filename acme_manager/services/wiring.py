@@ -350,7 +350,7 @@ def make_services(
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=PrivateCaService(
-            base=deps,
+            deps=deps,
             store=issuing.store,
             revocations=revocations,
             check_managed_certificates=renewal.check_crls.notify,

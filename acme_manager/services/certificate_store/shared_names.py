@@ -41,7 +41,7 @@ class SharedNameMonitor:
     deleted since, because their owner still has the private key.
     """
 
-    base: NodeDeps
+    deps: NodeDeps
     audit: AuditLog
     with_new_names: dict[str, Certificate]
 
@@ -49,7 +49,7 @@ class SharedNameMonitor:
         """As the leader, audit the newly shared names: one name for each certificate and affected owner."""
         certificates = [*self.with_new_names.values()]
         self.with_new_names.clear()
-        shared = await find_shared_names(self.base.state, certificates)
+        shared = await find_shared_names(self.deps.state, certificates)
         for shared_name in shared:
             self.audit.record_system_action(
                 "certificate.share", shared_name.existing_key, detail=f"{shared_name.name} {shared_name.new_key}"
@@ -58,8 +58,8 @@ class SharedNameMonitor:
 
     def iter_recent_alerts(self) -> Iterator[tuple[SharedName, Alert]]:
         """Yield the shared names of the last week that were not revoked, each with the alert for the first owner."""
-        now = self.base.clock.now()
-        get_certificate = self.base.state.certificates.get
+        now = self.deps.clock.now()
+        get_certificate = self.deps.state.certificates.get
         revoked_at = {
             revocation.object: revocation.at
             for revocation in self.audit.recent_entries_for_action("certificate.revoke")

@@ -264,33 +264,33 @@ def serials_in_use_by_acme_clients(versions: Sequence[LoadedVersion]) -> set[str
 class CertificateVersionStore:
     """Reads and destroys the stored versions of certificates. Methods raise StorageUnavailable and StorageDenied."""
 
-    base: NodeDeps
+    deps: NodeDeps
     revoked: RevokedSerials
 
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return all versions, newest first; none if there has never been such a certificate."""
-        history = await self.base.storage.list_versions(self._storage_key(id))
+        history = await self.deps.storage.list_versions(self._storage_key(id))
         if not history:  # another node may have just written the first version
-            await self.base.storage.get_consistent(self._storage_key(id))
-            history = await self.base.storage.list_versions(self._storage_key(id))
+            await self.deps.storage.get_consistent(self._storage_key(id))
+            history = await self.deps.storage.list_versions(self._storage_key(id))
         return await map_concurrently(
             partial(self._load_version, id), history[::-1], max_concurrency=_MAX_CONCURRENT_READS
         )
 
     async def read_newest(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return only the newest version, if there is any, without reading the history."""
-        newest = (await self.base.storage.get(self._storage_key(id))).version
+        newest = (await self.deps.storage.get(self._storage_key(id))).version
         return [await self.read_version(id, newest)] if newest else []
 
     async def read_version(self, id: CertificateId, version: int) -> LoadedVersion:
         """Return one version, without reading the history."""
         return await self._load_version(
-            id, SecretVersionInfo(version, self.base.clock.now(), deleted=False, destroyed=False)
+            id, SecretVersionInfo(version, self.deps.clock.now(), deleted=False, destroyed=False)
         )
 
     def wrap_stored_version(self, version: int, stored: StoredCertificate) -> LoadedVersion:
         """Return the LoadedVersion for a record that the caller has already read."""
-        return self._build_loaded_version(CertificateVersion(version=version, created=self.base.clock.now()), stored)
+        return self._build_loaded_version(CertificateVersion(version=version, created=self.deps.clock.now()), stored)
 
     def list_other_valid_certificates(self, current: LoadedVersion, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the other valid certificates listed in a record's current version. Their versions may be gone."""
@@ -319,7 +319,7 @@ class CertificateVersionStore:
         """Return the numbers of the destroyed (e.g. revoked) versions; none if Vault denies reading the history."""
         with suppress(StorageDenied):
             return {
-                info.version for info in await self.base.storage.list_versions(self._storage_key(id)) if info.destroyed
+                info.version for info in await self.deps.storage.list_versions(self._storage_key(id)) if info.destroyed
             }
         return frozenset()
 
@@ -332,7 +332,7 @@ class CertificateVersionStore:
         ]
         try:
             if version_numbers:
-                await self.base.storage.destroy_versions(self._storage_key(id), version_numbers)
+                await self.deps.storage.destroy_versions(self._storage_key(id), version_numbers)
         except StorageDenied as error:
             _log.error(
                 "storage denied destroying revoked certificate versions, so their private keys remain in storage; "
@@ -347,7 +347,7 @@ class CertificateVersionStore:
         )
         if info.deleted or info.destroyed:
             return LoadedVersion(info=version)
-        value = (await self.base.storage.get(self._storage_key(id), info.version)).value
+        value = (await self.deps.storage.get(self._storage_key(id), info.version)).value
         if value is None:  # deleted meanwhile
             return LoadedVersion(info=replace(version, deleted=True))
         try:
@@ -361,11 +361,11 @@ class CertificateVersionStore:
         self, version: CertificateVersion, stored: StoredCertificate, *, has_foreign_fields: bool = False
     ) -> LoadedVersion:
         try:
-            info = with_certificate_details(version, stored, self.base.clock.now())
+            info = with_certificate_details(version, stored, self.deps.clock.now())
         except ValueError as error:
             return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
         valid = info.valid and not self.revoked.is_revoked(info.serial, (info.issuer,))
         return LoadedVersion(info=replace(info, valid=valid), stored=stored, has_foreign_fields=has_foreign_fields)
 
     def _storage_key(self, id: CertificateId) -> str:
-        return keys.build_certificate_path(self.base.certificate_prefix, id)
+        return keys.build_certificate_path(self.deps.certificate_prefix, id)

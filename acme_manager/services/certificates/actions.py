@@ -82,8 +82,8 @@ class CertificateService(CertificateReader):
     def __init__(
         self, issuing: IssuanceService, limits: OrderRateLimiter, authorization: CertificateAuthorizer
     ) -> None:
-        super().__init__(issuing.base.state, issuing.store, issuing.attempts, issuing.open_orders)
-        self._base = issuing.base
+        super().__init__(issuing.deps.state, issuing.store, issuing.attempts, issuing.open_orders)
+        self._deps = issuing.deps
         self._issuing = issuing
         self._limits = limits
         self.authorization = authorization
@@ -100,7 +100,7 @@ class CertificateService(CertificateReader):
         if work.quick:
             await self._start_job(work).wait_for_result()
             return work.id
-        is_new_job = not self._base.jobs.is_running(work.id.key)
+        is_new_job = not self._deps.jobs.is_running(work.id.key)
         if is_new_job:
             work.check_limits()  # the counts for this certificate can't change before its job checks them again
         self._start_job(work)
@@ -112,11 +112,11 @@ class CertificateService(CertificateReader):
         self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]
     ) -> CertificateJobSpec[T]:
         self._state.require_loaded(id.owner)
-        await self._base.jobs.wait_until_admitted(self.resolve_id(id).key)
+        await self._deps.jobs.wait_until_admitted(self.resolve_id(id).key)
         return build_work()
 
     def _start_job(self, work: CertificateJobSpec[T]) -> Job[T]:
-        return self._base.jobs.start_or_join(
+        return self._deps.jobs.start_or_join(
             work.id.key,
             work.signature,
             work.run,
@@ -161,7 +161,7 @@ class CertificateService(CertificateReader):
     def validate_request_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate the request for a new certificate, and return the certificate. Team limits are not checked."""
         self._state.require_loaded()
-        requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._base.issuers)
+        requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._deps.issuers)
         self._check_cluster_supports_settings(requested)
         existing = self._state.certificates.get(requested.id.key)
         if existing is not None:
@@ -174,13 +174,13 @@ class CertificateService(CertificateReader):
 
     def _check_cluster_supports_settings(self, requested: Certificate) -> None:
         """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
-        if requested.reuse_key and self._base.ring.get_data_format() < formats.KEY_REUSE:
+        if requested.reuse_key and self._deps.ring.get_data_format() < formats.KEY_REUSE:
             raise InvalidRequest(
                 "'reuse_key' can't be set while some nodes run an older release: upgrade all nodes first", "reuse_key"
             )
 
     def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
-        common = self._base.context.settings.common
+        common = self._deps.context.settings.common
         return attrs.evolve(common, server_managed_keys=True) if caller is SERVER_CALLER else common
 
     def _reject_confusable_name(self, caller: Token, requested: Certificate) -> None:
@@ -290,7 +290,7 @@ class CertificateService(CertificateReader):
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that errors don't reveal that a hidden certificate exists
         requested = check_certificate_params(
-            caller, params, self._get_settings_for_caller(caller), self._base.issuers, stored
+            caller, params, self._get_settings_for_caller(caller), self._deps.issuers, stored
         )
         self._check_cluster_supports_settings(requested)
         return (
@@ -328,11 +328,11 @@ class CertificateService(CertificateReader):
 
     def max_concurrent_orders(self, issuer: str) -> int:
         """Return how many orders an issuer processes concurrently. Raises InvalidRequest."""
-        return self._base.issuers.get(issuer).max_concurrent_orders
+        return self._deps.issuers.get(issuer).max_concurrent_orders
 
     async def wait_for_order(self, id: CertificateId) -> None:
         """Wait, without a timeout, for an order that `renew` has left in progress. Raises the order's error."""
-        await self._base.jobs.wait_until_finished(self.resolve_id(id).key)
+        await self._deps.jobs.wait_until_finished(self.resolve_id(id).key)
 
     async def begin_renewal(self, caller: Token | None, id: CertificateId) -> CertificateId:
         """Start renewing a certificate, for its owner or (None) for an administrator.
@@ -343,9 +343,9 @@ class CertificateService(CertificateReader):
         `renew_for_caller` and `renew`.
         """
         build_work = partial(self._build_caller_renewal_work, caller, id)
-        if self._base.jobs.is_stalled(self.resolve_id(id).key):
+        if self._deps.jobs.is_stalled(self.resolve_id(id).key):
             stale_id = build_work().id
-            await self._base.jobs.run_or_join(
+            await self._deps.jobs.run_or_join(
                 stale_id.key, "withdraw", lambda _: self._issuing.open_orders.withdraw(stale_id), supersedes=True
             )
         return await self.validate_and_start(id, build_work)
@@ -391,7 +391,7 @@ class CertificateService(CertificateReader):
         if renewal.cause == REFUSED_KEY or (renewal.ari is not None and renewal.ari.revoked):
             self.validate_csr_key(requested.csr)  # a leaked key may be the cause
             self.reject_revoked_key(requested.csr)  # or an administrator's revocation by serial number
-        self._base.issuers.get(requested.next_issuer)
+        self._deps.issuers.get(requested.next_issuer)
         revoke_reason = self._state.bulk_revocation_reason_for(current)
         work = self.build_order_work(caller, requested, revoke=revoke_reason, reason=reason, quiet=quiet)
         return (
@@ -408,7 +408,7 @@ class CertificateService(CertificateReader):
             cause = classify_issuance_error(error)
             if cause.name == REFUSED_KEY:
                 state = record_renewal_failure(
-                    self._state.get_renewal_state(current), current, cause, self._base.clock.now()
+                    self._state.get_renewal_state(current), current, cause, self._deps.clock.now()
                 )
                 with suppress(AcmeManagerError):  # this node no longer leads
                     self._state.publish_renewal_state(current.key, state)
@@ -476,7 +476,7 @@ class CertificateService(CertificateReader):
         revoke = record.revoke
         reason = "resumed after a restart or a change of leader"
         work = partial(self._issuing.issue, requested, revoke=revoke, reason=reason)
-        self._base.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
+        self._deps.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
 
     async def _update_metadata(
         self, requested: Certificate, revoke: RevocationReason | None, _job: Job[StoredCertificate]
@@ -497,7 +497,7 @@ class CertificateService(CertificateReader):
             validate_field_sizes(CertificateParams(issuer=certificate.issuer, domain=certificate.domain, labels=labels))
             return replace(certificate, labels=labels)
 
-        return await self._base.jobs.run_or_join(
+        return await self._deps.jobs.run_or_join(
             id.key, "labels", lambda _: self._write_metadata(id, apply_labels), beside=True
         )
 
@@ -508,11 +508,11 @@ class CertificateService(CertificateReader):
             updated = change(stored.certificate)
             updated = replace(
                 updated,
-                renewal_date=compute_renewal_date(updated, self._base.context.settings.common.cert_days_renewal),
+                renewal_date=compute_renewal_date(updated, self._deps.context.settings.common.cert_days_renewal),
             )
             if updated == stored.certificate:
                 return None
-            updated = replace(updated, updated_at=to_unix_milliseconds(self._base.clock.now()))
+            updated = replace(updated, updated_at=to_unix_milliseconds(self._deps.clock.now()))
             return attrs.evolve(stored, certificate=updated)
 
         return await self.modify_record(id, apply_change)
@@ -524,7 +524,7 @@ class CertificateService(CertificateReader):
 
         Nothing is written if `change` returns None. Return the resulting record. Raises CertificateNotFound.
         """
-        async with self._base.jobs.record_locks.hold(id.key):
+        async with self._deps.jobs.record_locks.hold(id.key):
             while True:
                 stored, version = await self._store.read_version(id)
                 if stored is None:
@@ -594,9 +594,9 @@ class AcmeClientOrders:
         """
         await preparse_large_san_and_csr(params)
         acme_fields: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
-        if self.issuing.base.ring.get_data_format() >= formats.REVOCATIONS:
+        if self.issuing.deps.ring.get_data_format() >= formats.REVOCATIONS:
             acme_fields["acme_replaces"] = replaces
-        if self.issuing.base.ring.get_data_format() >= formats.EXACT_EXPIRY:
+        if self.issuing.deps.ring.get_data_format() >= formats.EXACT_EXPIRY:
             acme_fields["acme_not_after"] = not_after
         return await self.certificates.validate_and_run(
             _certificate_id_from_params(caller, params),
@@ -611,7 +611,7 @@ class AcmeClientOrders:
         """
         if (
             fetched
-            and not self.issuing.base.jobs.is_running(requested.id.key)
+            and not self.issuing.deps.jobs.is_running(requested.id.key)
             and self.issuing.open_orders.get_record(requested.id) is None
         ):
             self.limits.check(caller, requested)
@@ -626,11 +626,11 @@ class AcmeClientOrders:
         self, caller: Token, params: CertificateParams, acme_fields: Mapping[str, Any]
     ) -> CertificateJobSpec[StoredCertificate]:
         issuing = self.issuing
-        base = self.issuing.base
-        state = self.issuing.base.state
+        deps = self.issuing.deps
+        state = self.issuing.deps.state
         state.require_loaded()
         current = state.certificates.get(_certificate_id_from_params(caller, params).key)
-        requested = check_certificate_params(caller, params, base.context.settings.common, base.issuers, current)
+        requested = check_certificate_params(caller, params, deps.context.settings.common, deps.issuers, current)
         requested = replace(requested, **acme_fields)
         self.certificates.authorization.authorize_certificate(caller, requested, request_approval=True)
         revoke_reason = None
@@ -669,9 +669,9 @@ class AcmeClientOrders:
             return True
         if requested.acme_replaces and requested.acme_replaces == current.serial:
             return False
-        now = self.issuing.base.clock.now()
+        now = self.issuing.deps.clock.now()
         validity = get_validity_period(current)
         is_recent = abs(to_unix_milliseconds(now) - current.issued_at) < _DUPLICATE_ORDER_WINDOW_MS
         is_fresh = is_recent and validity is not None and now < validity.ari_deadline
         is_repeated = is_fresh and changes.is_same_client_request(current, requested)
-        return is_repeated and self.issuing.base.state.bulk_requirements_for(current) == NO_REQUIREMENTS
+        return is_repeated and self.issuing.deps.state.bulk_requirements_for(current) == NO_REQUIREMENTS

@@ -50,7 +50,7 @@ class RequestFormChoices(msgspec.Struct, frozen=True, kw_only=True):
 class RequestChoiceService:
     """Computes the options of the request form for a caller, on any node."""
 
-    base: NodeDeps
+    deps: NodeDeps
     authorization: CertificateAuthorizer
     owners: OwnerDirectory
     budgets: CaRateLimitBudgets
@@ -63,15 +63,15 @@ class RequestChoiceService:
         """
         configs = [
             config
-            for name, config in sorted(self.base.context.settings.issuers.items())
+            for name, config in sorted(self.deps.context.settings.issuers.items())
             if any_owner or name == current_issuer or self.authorization.may_use_issuer(caller, name)
         ]
         credential_sets = [
             credentials
-            for credentials in self.base.context.settings.config.dns_credentials.values()
+            for credentials in self.deps.context.settings.config.dns_credentials.values()
             if any_owner or self.dns.can_owner_use_credentials(credentials, caller.username)
         ]
-        environ = self.base.context.settings.config.environ
+        environ = self.deps.context.settings.config.environ
         usable_providers = (
             provider
             for provider in self.dns.list_providers()
@@ -89,15 +89,15 @@ class RequestChoiceService:
             providers=sorted(provider.name for provider in usable_providers),
             http=[*BUILTIN_RESPONDERS, *sorted(stores.difference(BUILTIN_RESPONDERS))],
             owners=sorted(self.owners.list_owners()) if any_owner else [],
-            server_keys=self.base.context.settings.common.server_managed_keys,
+            server_keys=self.deps.context.settings.common.server_managed_keys,
         )
 
     async def _build_issuer_choice(self, config: IssuerConfig, budget: IssuerBudget) -> IssuerChoice:
-        health = self.base.context.findings.get(config.name)
+        health = self.deps.context.findings.get(config.name)
         return IssuerChoice(
             name=config.name,
             description=config.description,
-            is_private_ca=self.base.issuers.is_private_ca(config.name),
+            is_private_ca=self.deps.issuers.is_private_ca(config.name),
             challenge=config.dns_challenge or to_display_challenge_name(config.http_challenge),
             error=health.error if health else "",
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),
@@ -106,5 +106,5 @@ class RequestChoiceService:
 
     async def _fetch_profiles(self, issuer: str) -> dict[str, str]:
         """Return an issuer's profiles. Call only for healthy issuers: others could be slow, or create an account."""
-        issuer_info = await self.base.issuers.try_fetch_info(issuer, _PROFILE_LOOKUP_TIMEOUT_SECONDS)
+        issuer_info = await self.deps.issuers.try_fetch_info(issuer, _PROFILE_LOOKUP_TIMEOUT_SECONDS)
         return dict(issuer_info.profiles) if issuer_info else {}

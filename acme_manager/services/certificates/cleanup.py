@@ -71,7 +71,7 @@ _LAST_RUN_KEY = "cleanup"  # when the latest run started, on whichever node, in 
 class StorageCleanup:
     """Revokes and removes old certificate versions and deleted tokens. See docs/operations/data-retention.md."""
 
-    base: NodeDeps
+    deps: NodeDeps
     scanner: CleanupScanner
     revoker: Revoker
     action_counter: Counter
@@ -89,20 +89,20 @@ class StorageCleanup:
     @property
     def enabled(self) -> bool:
         """Whether periodic cleanup is enabled. The preview is always available."""
-        return self.base.context.flags.cleanup
+        return self.deps.context.flags.cleanup
 
     async def __call__(self, _term: int) -> None:
         """As the leader, clean up at intervals, which a change of leader does not shorten. Never returns."""
         await trio.sleep(self.initial_delay_seconds())
-        await self.base.tasks.on_leader.make_periodic_loop(
-            self.base.context.flags.cleanup_interval, _LAST_RUN_KEY, self.run_once
+        await self.deps.tasks.on_leader.make_periodic_loop(
+            self.deps.context.flags.cleanup_interval, _LAST_RUN_KEY, self.run_once
         )()
 
     def initial_delay_seconds(self) -> float:
         """Return how many seconds a new leader waits before its first run."""
-        interval = self.base.context.flags.cleanup_interval
+        interval = self.deps.context.flags.cleanup_interval
         now = to_unix_milliseconds(self.scanner.clock.now())
-        last_run_ms = int(self.base.ring.get(_LAST_RUN_KEY) or 0)
+        last_run_ms = int(self.deps.ring.get(_LAST_RUN_KEY) or 0)
         remaining_seconds = last_run_ms / 1000 + interval - now / 1000 if last_run_ms else 0.0
         return min(max(remaining_seconds, _MIN_INITIAL_DELAY_SECONDS), interval)  # even if clocks are wrong
 
@@ -115,7 +115,7 @@ class StorageCleanup:
         started_at = trio.current_time()
         clock = self.scanner.clock
         run = _CleanupRun(self)
-        self.base.ring.put(_LAST_RUN_KEY, str(to_unix_milliseconds(clock.now())).encode())
+        self.deps.ring.put(_LAST_RUN_KEY, str(to_unix_milliseconds(clock.now())).encode())
         secret_keys = await self.scanner.scan_secrets(run.apply_decisions, at=clock.certainly_passed_time())
         counts = {name: run.action_counts[name] for name in (*CleanupAction, _FAILED)}
         _log.info(
@@ -147,7 +147,7 @@ class _CleanupRun:
         removals = [
             decision for decision in decisions if decision.action in {CleanupAction.DESTROY, CleanupAction.PURGE}
         ]
-        if secret.id is not None and self.cleanup.base.jobs.is_running(secret.id.key):
+        if secret.id is not None and self.cleanup.deps.jobs.is_running(secret.id.key):
             self._count_action(CleanupAction.SKIP, len(revocations) + len(removals))
             return
         for decision in revocations:
@@ -206,18 +206,18 @@ class _CleanupRun:
             await self._purge_token(secret, decisions[0])
         else:  # as a job of that certificate, so that no order for it writes a version at the same time
             work = partial(self._remove_versions, secret, decisions)
-            await self.cleanup.base.jobs.run_or_join(secret.id.key, "cleanup", work)
+            await self.cleanup.deps.jobs.run_or_join(secret.id.key, "cleanup", work)
 
     async def _remove_versions(
         self, secret: ScannedSecret, decisions: Sequence[CleanupDecision], _job: Job[None]
     ) -> None:
-        storage = self.cleanup.base.storage
-        state = self.cleanup.base.state
+        storage = self.cleanup.deps.storage
+        state = self.cleanup.deps.state
         history = await storage.list_versions(secret.key)
         newest = history[-1].version if history else 0
         if newest != secret.newest:
             return  # there is a newer version: the next run decides again
-        await self.cleanup.base.ring.confirm_leadership()
+        await self.cleanup.deps.ring.confirm_leadership()
         if decisions[0].action is CleanupAction.PURGE:
             await storage.purge(secret.key)
         else:
@@ -234,10 +234,10 @@ class _CleanupRun:
     async def _purge_token(self, secret: ScannedSecret, decision: CleanupDecision) -> None:
         if not await self.cleanup.scanner.is_deleted(secret):
             return
-        await self.cleanup.base.ring.confirm_leadership()
-        await self.cleanup.base.storage.purge(secret.key)
-        if self.cleanup.base.state.tokens.get(secret.token_id) is not None:
-            self.cleanup.base.state.tokens.unpublish(secret.token_id)
+        await self.cleanup.deps.ring.confirm_leadership()
+        await self.cleanup.deps.storage.purge(secret.key)
+        if self.cleanup.deps.state.tokens.get(secret.token_id) is not None:
+            self.cleanup.deps.state.tokens.unpublish(secret.token_id)
         self._record_completed(secret, decision)
 
     def _record_completed(self, secret: ScannedSecret, decision: CleanupDecision) -> None:

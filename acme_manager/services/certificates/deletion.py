@@ -86,18 +86,18 @@ class DeletionService:
     """Deletes, restores and revokes certificates and their earlier versions."""
 
     certificates: CertificateService
-    base: NodeDeps
+    deps: NodeDeps
     issuing: IssuanceService
 
     @property
     def pending_deletions(self) -> RecordStore[PendingDeletion]:
         """The unfinished deletions with revocation."""
-        return self.base.make_record_store(keys.DELETION, PendingDeletion)
+        return self.deps.make_record_store(keys.DELETION, PendingDeletion)
 
     @property
     def pending_serial_revocations(self) -> RecordStore[PendingSerialRevocation]:
         """The unfinished revocations of single serial numbers."""
-        return self.base.make_record_store(keys.REVOCATION, PendingSerialRevocation)
+        return self.deps.make_record_store(keys.REVOCATION, PendingSerialRevocation)
 
     @property
     def revocations(self) -> RevocationService:
@@ -111,7 +111,7 @@ class DeletionService:
         """
         id = self.certificates.get_for_change(id, caller).id
         revoke = self.revocations.revoke_replaced
-        await self.base.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
+        await self.deps.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
 
     async def revoke_other_serials(
         self, id: CertificateId, serials: AbstractSet[str], reason: RevocationReason | None
@@ -130,7 +130,7 @@ class DeletionService:
                 await self.certificates.modify_record(id, lambda stored: stored)
             return True
 
-        return await self.base.jobs.run_or_join(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
+        return await self.deps.jobs.run_or_join(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
 
     async def delete(
         self,
@@ -168,15 +168,15 @@ class DeletionService:
         assert version.stored is not None, "what has a serial number can be read"
         id = version.stored.certificate.id
         serial = version.info.serial
-        at = to_unix_milliseconds(self.base.clock.now())
+        at = to_unix_milliseconds(self.deps.clock.now())
         pending = PendingSerialRevocation(
             certificate=id.key, serial=serial, reason=reason, at=at, key_known=key_compromised
         )
         job_key = keys.REVOCATION.build_path(
-            self.base.certificate_prefix, id, serial
+            self.deps.certificate_prefix, id, serial
         )  # a separate key, so it can run during an order
-        await self.base.jobs.wait_until_admitted(id.key)
-        return await self.base.jobs.start_or_join(
+        await self.deps.jobs.wait_until_admitted(id.key)
+        return await self.deps.jobs.start_or_join(
             job_key, (reason, key_compromised), lambda _: self._run_serial_revocation(version, pending)
         ).wait_for_result()
 
@@ -186,7 +186,7 @@ class DeletionService:
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
         """
         for job_key, pending in (await self.pending_serial_revocations.read_all()).items():
-            if self.base.jobs.is_running(job_key):
+            if self.deps.jobs.is_running(job_key):
                 continue
             matches = (
                 await self.revocations.find_by_serial(pending.serial, [pending.id]) if self._is_recent(pending) else ()
@@ -221,7 +221,7 @@ class DeletionService:
         if it was revoked, NameNotAllowed, OperationInProgress, StorageUnavailable, StorageDenied.
         """
         id = self.certificates.resolve_id(id)
-        return await self.base.jobs.run_or_join(
+        return await self.deps.jobs.run_or_join(
             id.key, ("restore", caller.id), partial(self._authorize_and_restore, id, caller)
         )
 
@@ -241,7 +241,7 @@ class DeletionService:
         except CertificateNotFound:
             id = self.certificates.resolve_id(id)
             may_revoke_deleted = revoke and wait and versions is None
-            if not may_revoke_deleted or self.issuing.store.exists(id) or self.base.jobs.is_running(id.key):
+            if not may_revoke_deleted or self.issuing.store.exists(id) or self.deps.jobs.is_running(id.key):
                 raise
             work = partial(self._revoke_deleted_certificate, id, caller, reason=reason)
             return CertificateJobSpec(
@@ -267,9 +267,9 @@ class DeletionService:
         Raises StorageUnavailable, StorageDenied.
         """
         for pending in (await self.pending_deletions.read_all()).values():
-            if not self.base.jobs.is_running(pending.id.key):
+            if not self.deps.jobs.is_running(pending.id.key):
                 work = partial(self._finish_deletion, pending)
-                self.base.jobs.start_or_join(pending.id.key, ("delete", True, pending.reason), work)
+                self.deps.jobs.start_or_join(pending.id.key, ("delete", True, pending.reason), work)
 
     async def resume_deletions(self) -> None:
         """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
@@ -278,8 +278,8 @@ class DeletionService:
             _REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
         ):  # recorded before format 11
             newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
-            if not self.base.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
-                self.base.jobs.start_or_join(
+            if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
+                self.deps.jobs.start_or_join(
                     id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None)
                 )
 
@@ -294,19 +294,19 @@ class DeletionService:
         id = self.certificates.resolve_id(id)
         if not self.certificates.get_visible_attempts(id, access):
             self.certificates.get_metadata(id, access)
-        if self.base.state.certificates.get(id.key) is not None:
+        if self.deps.state.certificates.get(id.key) is not None:
             raise CertificateExists(id.key)
-        if self.base.jobs.is_running(id.key) and not self.base.jobs.is_waiting_for_ca(id.key):
+        if self.deps.jobs.is_running(id.key) and not self.deps.jobs.is_waiting_for_ca(id.key):
             raise OperationInProgress
-        await self.base.jobs.wait_until_open()
+        await self.deps.jobs.wait_until_open()
         # Not `run`: a new leader would resume the order before it accepts requests.
-        await self.base.jobs.start_or_join(
+        await self.deps.jobs.start_or_join(
             id.key, "dismiss", partial(self._withdraw_order_and_attempts, id), supersedes=True
         ).wait_for_result()
 
     async def _delete_without_revoking(self, id: CertificateId, _job: Job[None]) -> None:
         await self.issuing.open_orders.withdraw(id)
-        async with self.base.jobs.record_locks.hold(id.key):
+        async with self.deps.jobs.record_locks.hold(id.key):
             await self.revocations.save_copies_for_revocation(id, include_current=True)
             await self.issuing.store.delete(id)
 
@@ -314,9 +314,9 @@ class DeletionService:
         self, current: Certificate, job: Job[None], *, reason: RevocationReason | None
     ) -> None:
         """Revoke and delete a certificate. If this leader dies meanwhile, the next one finishes that."""
-        at = to_unix_milliseconds(self.base.clock.now())
+        at = to_unix_milliseconds(self.deps.clock.now())
         pending = PendingDeletion(certificate=current.id.key, serial=current.serial, reason=reason, at=at)
-        if self.base.ring.get_data_format() >= formats.REVOCATIONS:
+        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
             await self.pending_deletions.put(pending, pending.id)
         async with self._removing_record_afterwards(self.pending_deletions, pending.id):
             await self._revoke_and_delete(pending.id, job, reason=reason)
@@ -333,7 +333,7 @@ class DeletionService:
             await trio.sleep(_CA_RETRY_SECONDS)
 
     def _is_recent(self, pending: PendingDeletion) -> bool:
-        return to_unix_milliseconds(self.base.clock.now()) < pending.at + _MAX_PENDING_AGE_MS
+        return to_unix_milliseconds(self.deps.clock.now()) < pending.at + _MAX_PENDING_AGE_MS
 
     @asynccontextmanager
     async def _removing_record_afterwards(
@@ -359,7 +359,7 @@ class DeletionService:
         with self.issuing.attempts.record_attempt(id, _REVOKE_AND_DELETE_REASON, DELETED):
             versions = await self.revocations.revoke_all_versions(id, reason)
             await self.issuing.open_orders.withdraw(id)
-            async with self.base.jobs.record_locks.hold(id.key):
+            async with self.deps.jobs.record_locks.hold(id.key):
                 await self.revocations.versions.destroy_versions(id, versions)
                 await self.issuing.store.delete(id, revoked=any(version.stored is not None for version in versions[:1]))
 
@@ -388,7 +388,7 @@ class DeletionService:
         with trio.move_on_after(_RUNNING_JOB_TIMEOUT_SECONDS), suppress(AcmeManagerError):
             await self.certificates.wait_for_order(id)  # it may be storing this version, or its successor
         successor = None if key_compromised else await self._find_successor_in_use(id, version.info)
-        current = self.base.state.certificates.get(id.key)
+        current = self.deps.state.certificates.get(id.key)
         if current is None or current.serial != serial:  # perhaps since a moment ago
             return
         if key_compromised or successor is not None:
@@ -415,13 +415,13 @@ class DeletionService:
         self, id: CertificateId, serial: str, successor: StoredCertificate | None
     ) -> None:
         """Replace a revoked current certificate with `successor`, or mark it as revoked if there is no successor."""
-        if successor is None and self.base.ring.get_data_format() < formats.REVOCATIONS:
+        if successor is None and self.deps.ring.get_data_format() < formats.REVOCATIONS:
             return  # older nodes would lose the mark
 
         def apply_replacement(current: StoredCertificate) -> StoredCertificate | None:
             if current.certificate.serial != serial or current.certificate.revoked_at:
                 return None
-            now = to_unix_milliseconds(self.base.clock.now())
+            now = to_unix_milliseconds(self.deps.clock.now())
             if successor is None:
                 changed = replace(current.certificate, revoked_at=now)
             else:
@@ -452,7 +452,7 @@ class DeletionService:
     async def _authorize_and_restore(
         self, id: CertificateId, caller: Token, _job: Job[StoredCertificate]
     ) -> StoredCertificate:
-        existing = self.base.state.certificates.get(id.key)
+        existing = self.deps.state.certificates.get(id.key)
         if existing is not None:
             raise CertificateExists(id.key) if caller.read_access.covers(existing) else CertificateNotFound(id.key)
         version = await self.find_restorable_version(id, caller.read_access)
@@ -488,7 +488,7 @@ class DeletionService:
         return stored
 
     async def _withdraw_order_and_attempts(self, id: CertificateId, _job: Job[None]) -> None:
-        await self.base.jobs.wait_until_admitted()  # the order's record is known then
+        await self.deps.jobs.wait_until_admitted()  # the order's record is known then
         await self.issuing.open_orders.withdraw(id)
         self.issuing.attempts.delete_attempts(id)
 

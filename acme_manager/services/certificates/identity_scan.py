@@ -95,7 +95,7 @@ class _ScanProgress:
 class IdentityScan:
     """Scans the certificates, and drops each finding once its certificate is revoked or expired. Runs on the leader."""
 
-    base: NodeDeps
+    deps: NodeDeps
     revocations: RevocationService
     _progress: _ScanProgress | None = attrs.field(default=None, init=False)
 
@@ -109,8 +109,8 @@ class IdentityScan:
 
     async def run_once(self) -> WorkerStats:
         """Finish the scan and update the report. Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum."""
-        reports = IdentityReports(self.base.ring)
-        issuers = frozenset(filter(self.base.issuers.is_private_ca, self.base.issuers.names()))
+        reports = IdentityReports(self.deps.ring)
+        issuers = frozenset(filter(self.deps.issuers.is_private_ca, self.deps.issuers.names()))
         clean_issuers = reports.latest().clean_issuers
         if issuers <= clean_issuers:
             reports.publish(IdentityReport(clean_issuers=clean_issuers))
@@ -120,7 +120,7 @@ class IdentityScan:
         progress = self._progress
         await self._scan_remaining(progress)
         await self._drop_resolved_findings(progress)
-        if not progress.findings and self.base.ring.get_data_format() >= formats.VALIDATED_IDENTITIES:
+        if not progress.findings and self.deps.ring.get_data_format() >= formats.VALIDATED_IDENTITIES:
             clean_issuers |= issuers
         listed_findings = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
         reports.publish(
@@ -130,17 +130,17 @@ class IdentityScan:
 
     async def _plan_scan(self, issuers: frozenset[str]) -> _ScanProgress:
         """List the records to read. Only storage knows which CA issued the earlier versions (`others`) of a record."""
-        self.base.state.require_loaded()
-        certificates = self.base.state.certificates.iter_records_cooperatively()
+        self.deps.state.require_loaded()
+        certificates = self.deps.state.certificates.iter_records_cooperatively()
         records = [record.id async for record in certificates if record.actual_issuer in issuers or record.others]
-        copies = await self.base.storage.list(keys.UNREVOKED.build_path(self.base.certificate_prefix))
+        copies = await self.deps.storage.list(keys.UNREVOKED.build_path(self.deps.certificate_prefix))
         return _ScanProgress(issuers=issuers, records=records, copies=list(copies))
 
     async def _scan_remaining(self, progress: _ScanProgress) -> None:
         while progress.records:
             self._record_findings(progress, await self._scan_record(progress.records[-1], progress.issuers))
             progress.records.pop()
-        copies = self.base.make_record_store(keys.UNREVOKED, stored_certificate_from_json, stored_certificate_to_json)
+        copies = self.deps.make_record_store(keys.UNREVOKED, stored_certificate_from_json, stored_certificate_to_json)
         while progress.copies:
             copy, _ = await copies.get_by_path(progress.copies[-1])
             if copy is not None:
@@ -184,7 +184,7 @@ class IdentityScan:
     async def _drop_resolved_findings(self, progress: _ScanProgress) -> None:
         """Drop the findings whose certificates have expired or were revoked, here or directly at the CA."""
         in_crl = {name: await self._fetch_crl_serials(name) for name in {issuer for issuer, _ in progress.findings}}
-        passed = self.base.clock.certainly_passed_time()
+        passed = self.deps.clock.certainly_passed_time()
         revoked = self.revocations.versions.revoked
         async for (issuer, serial), finding in CooperativeIterator(list(progress.findings.items())):
             if finding.expires <= passed or serial in in_crl[issuer] or revoked.is_revoked(serial, [issuer]):
@@ -193,7 +193,7 @@ class IdentityScan:
     async def _fetch_crl_serials(self, issuer: str) -> Collection[str]:
         """Return the serial numbers in an issuer's CRLs; none if it does not answer."""
         with trio.move_on_after(CRL_TIMEOUT_SECONDS), suppress(AcmeManagerError, ValueError):
-            trust = await self.base.issuers.get(issuer).fetch_trust_bundle()
+            trust = await self.deps.issuers.get(issuer).fetch_trust_bundle()
             if trust is not None:
                 return await trio.to_thread.run_sync(_parse_crl_serials, trust.revoked)
         return ()
@@ -231,11 +231,11 @@ def _find_unrequested_identities(
         )
 
 
-def schedule_identity_scan(base: NodeDeps, revocations: RevocationService) -> None:
+def schedule_identity_scan(deps: NodeDeps, revocations: RevocationService) -> None:
     """Schedule the scan on the leader, and persist its report across a restart of the whole cluster."""
-    scan = IdentityScan(base=base, revocations=revocations)
-    leader_tasks = base.tasks.on_leader
-    base.tasks.kept.append(_PREFIX)
+    scan = IdentityScan(deps=deps, revocations=revocations)
+    leader_tasks = deps.tasks.on_leader
+    deps.tasks.kept.append(_PREFIX)
     leader_tasks.add_loops(
         wrap_loop_in_context(
             scan.leadership_term, leader_tasks.make_periodic_loop(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)

@@ -40,7 +40,7 @@ _MAX_CONCURRENT_READS = 4
 class PastedKeyRemover:
     """Removes pasted private keys from storage, on the leader. `wakeup` is signalled when a key is found."""
 
-    base: NodeDeps
+    deps: NodeDeps
     audit: AuditLog
     revocations: RevocationService
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
@@ -52,7 +52,7 @@ class PastedKeyRemover:
 
     @property
     def _disclosures(self) -> RecordStore[KeyDisclosure]:
-        return self.base.make_record_store(keys.DISCLOSURE, KeyDisclosure)
+        return self.deps.make_record_store(keys.DISCLOSURE, KeyDisclosure)
 
     def schedule_removal(self, key: str, id: CertificateId) -> None:
         """Schedule the removal of a pasted key from a certificate's secret."""
@@ -65,36 +65,36 @@ class PastedKeyRemover:
             await self._publish_stored_disclosures()
         await self._clear_disclosures_of_replaced_keys()
         removed = await self._process_pending_removals()
-        if not self._denied and self.base.ring.get_data_format() >= formats.WITHOUT_PASTED_KEYS:
+        if not self._denied and self.deps.ring.get_data_format() >= formats.WITHOUT_PASTED_KEYS:
             removed += await self._scan_all_versions()
         return {"removed": removed, "waiting": len(self._pending_removals)}
 
     async def _publish_stored_disclosures(self) -> None:
         """Publish the stored key disclosures to all nodes."""
         for disclosure in (await self._disclosures.read_all()).values():
-            self.base.state.disclosures.publish(disclosure.certificate, disclosure)
+            self.deps.state.disclosures.publish(disclosure.certificate, disclosure)
         self._loaded = True
 
     async def _clear_disclosures_of_replaced_keys(self) -> None:
         """Remove the disclosures of certificates that now have a different key."""
-        for key, disclosure in list(self.base.state.disclosures.items()):
-            certificate = self.base.state.certificates.get(key)
+        for key, disclosure in list(self.deps.state.disclosures.items()):
+            certificate = self.deps.state.certificates.get(key)
             if certificate is not None and not disclosure.applies_to(certificate):
                 await self._disclosures.delete_record(certificate.id)
-                self.base.state.disclosures.unpublish(key)
+                self.deps.state.disclosures.unpublish(key)
                 _log.info("the certificate's exposed private key has been replaced. No action is needed", key=key)
 
     async def _scan_all_versions(self) -> int:
         """Scan all versions of all certificates, resuming an earlier scan. Do nothing if a scan has finished."""
-        progress_path = keys.KEY_SEARCH.build_path(self.base.certificate_prefix)
+        progress_path = keys.KEY_SEARCH.build_path(self.deps.certificate_prefix)
         removed = 0
-        progress_entry = await self.base.storage.get(progress_path)
+        progress_entry = await self.deps.storage.get(progress_path)
         progress = progress_entry.value or {}
         version = progress_entry.version
         if progress.get("done"):
             return 0
-        all_keys = await self.base.storage.list(
-            self.base.certificate_prefix, skip=keys.build_internal_records_prefix(self.base.certificate_prefix)
+        all_keys = await self.deps.storage.list(
+            self.deps.certificate_prefix, skip=keys.build_internal_records_prefix(self.deps.certificate_prefix)
         )
         remaining_keys = [key for key in all_keys if key > progress.get("upto", "")]
         _log.info(
@@ -107,15 +107,15 @@ class PastedKeyRemover:
             removed += await self._process_pending_removals()
             if self._pending_removals:
                 return removed  # other jobs are using these certificates: the next run retries
-            version = await self.base.storage.put(progress_path, {"upto": batch[-1]}, expected=version)
+            version = await self.deps.storage.put(progress_path, {"upto": batch[-1]}, expected=version)
         # If Vault denied something, the next process tries everything again, perhaps with a corrected policy.
-        await self.base.storage.put(progress_path, {"upto": ""} if self._denied else {"done": True}, expected=version)
+        await self.deps.storage.put(progress_path, {"upto": ""} if self._denied else {"done": True}, expected=version)
         _log.info("finished searching old certificate versions for pasted private keys", removed=removed)
         return removed
 
     async def _scan_secret(self, key: str) -> None:
-        id = keys.parse_certificate_path(self.base.certificate_prefix, key) or keys.parse_legacy_named_certificate_path(
-            self.base.certificate_prefix, key
+        id = keys.parse_certificate_path(self.deps.certificate_prefix, key) or keys.parse_legacy_named_certificate_path(
+            self.deps.certificate_prefix, key
         )
         if id is not None and await self._find_versions_with_pasted_keys(key, id):
             self._pending_removals[key] = id
@@ -126,7 +126,7 @@ class PastedKeyRemover:
         for key, id in tuple(self._pending_removals.items()):
             try:
                 # Run as a job of that certificate, so that no order for it writes a version at the same time.
-                removed += await self.base.jobs.run_or_join(
+                removed += await self.deps.jobs.run_or_join(
                     id.key, "pasted key", partial(self._remove_keys_from_secret, key, id), quiet=True
                 )
             except (OperationInProgress, StaleVersion):
@@ -144,21 +144,21 @@ class PastedKeyRemover:
 
     async def _remove_keys_from_secret(self, key: str, id: CertificateId, _job: Job[int]) -> int:
         """Remove pasted keys from a secret: replace its newest version, and destroy those that have one."""
-        await self.base.ring.confirm_leadership()
+        await self.deps.ring.confirm_leadership()
         versions = await self._find_versions_with_pasted_keys(key, id)
         if not versions:
             return 0
         await self._record_disclosure(id, [value for value in versions.values() if value is not None])
-        newest = await self.base.storage.get(key)
+        newest = await self.deps.storage.get(key)
         progress_version = 0
         if newest.value is not None and newest.version in versions:
             progress_version = await self._reset_finished_scan()  # in case this process dies here
-            await self.base.storage.put(key, strip_pasted_private_keys(newest.value), expected=newest.version)
+            await self.deps.storage.put(key, strip_pasted_private_keys(newest.value), expected=newest.version)
         await self.revocations.save_copies_for_revocation(id, include_current=False)
-        await self.base.storage.destroy_versions(key, sorted(versions))
+        await self.deps.storage.destroy_versions(key, sorted(versions))
         if progress_version:
-            await self.base.storage.put(
-                keys.KEY_SEARCH.build_path(self.base.certificate_prefix), {"done": True}, expected=progress_version
+            await self.deps.storage.put(
+                keys.KEY_SEARCH.build_path(self.deps.certificate_prefix), {"done": True}, expected=progress_version
             )
         _log.warning(
             "a private key had been pasted into a certificate's metadata, and has been removed from storage",
@@ -181,10 +181,10 @@ class PastedKeyRemover:
         """
         affected: dict[int, Mapping[str, Any] | None] = {}
         has_key = False
-        for info in await self.base.storage.list_versions(key):
+        for info in await self.deps.storage.list_versions(key):
             if info.destroyed:
                 continue
-            value = (await self.base.storage.get(key, info.version)).value
+            value = (await self.deps.storage.get(key, info.version)).value
             if value is not None:
                 has_key = value.get("owner") == id.owner and strip_pasted_private_keys(value) is not value
             if has_key:
@@ -193,7 +193,7 @@ class PastedKeyRemover:
 
     async def _record_disclosure(self, id: CertificateId, records: list[Mapping[str, Any]]) -> None:
         """Record that a certificate's key was disclosed, unless the key has been replaced since."""
-        certificate = self.base.state.certificates.get(id.key)
+        certificate = self.deps.state.certificates.get(id.key)
         if certificate is None or derive_key_identifier(certificate) not in {
             derive_key_identifier(certificate_from_json(record)) for record in records
         }:
@@ -201,15 +201,15 @@ class PastedKeyRemover:
         disclosure = KeyDisclosure(
             certificate=id.key,
             key=derive_key_identifier(certificate),
-            found_at=to_unix_milliseconds(self.base.clock.now()),
+            found_at=to_unix_milliseconds(self.deps.clock.now()),
         )
         await self._disclosures.put(disclosure, id)
-        self.base.state.disclosures.publish(id.key, disclosure)
+        self.deps.state.disclosures.publish(id.key, disclosure)
 
     async def _reset_finished_scan(self) -> int:
         """If the scan has finished, reset it and return the new version of its progress record. Otherwise return 0."""
-        progress_path = keys.KEY_SEARCH.build_path(self.base.certificate_prefix)
-        progress_entry = await self.base.storage.get(progress_path)
+        progress_path = keys.KEY_SEARCH.build_path(self.deps.certificate_prefix)
+        progress_entry = await self.deps.storage.get(progress_path)
         if progress_entry.value and progress_entry.value.get("done"):
-            return await self.base.storage.put(progress_path, {"upto": ""}, expected=progress_entry.version)
+            return await self.deps.storage.put(progress_path, {"upto": ""}, expected=progress_entry.version)
         return 0

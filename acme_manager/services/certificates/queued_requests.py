@@ -93,18 +93,18 @@ class ApprovalRequestQueue:
 
     def __init__(
         self,
-        base: NodeDeps,
+        deps: NodeDeps,
         approvals: Approvals,
         certificates: CertificateService,
         sessions: WebSessions,
         audit: AuditLog,
     ) -> None:
-        self._base = base
+        self._deps = deps
         self._approvals = approvals
         self._certificates = certificates
         self._sessions = sessions
         self._audit = audit
-        self._entries = ReplicatedRecordStore(base, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _entry_key_for_request)
+        self._entries = ReplicatedRecordStore(deps, keys.QUEUED_REQUEST, PREFIX, QueuedRequest, _entry_key_for_request)
         self._lock = trio.Lock()
 
     def list_all(self) -> Sequence[QueuedRequest]:
@@ -134,7 +134,7 @@ class ApprovalRequestQueue:
             owner=caller.username,
             params=attrs.evolve(params, domain=stored_id.domain),
             approval_ids=tuple(approval_ids),
-            queued_at=to_unix_milliseconds(self._base.clock.now()),
+            queued_at=to_unix_milliseconds(self._deps.clock.now()),
             caller_id=caller.id,
             edited=certificate_to_json(edited) if edited is not None else {},
         )
@@ -146,7 +146,7 @@ class ApprovalRequestQueue:
                 for other in self._entries.iter_records(queued.owner)
                 if _entry_key_for_request(other) != _entry_key_for_request(queued)
             ]
-            if self._base.ring.get_data_format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
+            if self._deps.ring.get_data_format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
                 return None
             await self._entries.put(queued)
         self._approvals.changed.notify()  # the approval may have arrived meanwhile
@@ -174,8 +174,8 @@ class ApprovalRequestQueue:
     async def _submit_or_expire(self, queued: QueuedRequest) -> None:
         by_id = {request.id: request.status for request in self._approvals.list_requests(queued.owner)}
         statuses = {by_id.get(approval_id) for approval_id in queued.approval_ids}
-        expired = self._base.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
-        exists = self._base.state.certificates.get(queued.certificate_id.key) is not None
+        expired = self._deps.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
+        exists = self._deps.state.certificates.get(queued.certificate_id.key) is not None
         obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted
         can_be_approved = statuses <= {
             ApprovalStatus.PENDING,
@@ -219,8 +219,8 @@ class ApprovalRequestQueue:
     def _reauthorize_requester(self, queued: QueuedRequest) -> Token:
         """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""
         if not queued.login:
-            token = self._base.state.tokens.get(queued.caller_id)
-            if token is None or token.username != queued.owner or has_token_expired(token, self._base.clock.now()):
+            token = self._deps.state.tokens.get(queued.caller_id)
+            if token is None or token.username != queued.owner or has_token_expired(token, self._deps.clock.now()):
                 raise AccessDenied(
                     f"the requester's token {queued.caller_id} has expired or was revoked: request the certificate "
                     "again with a valid token"

@@ -96,18 +96,18 @@ class CertificateReader:
 
     def was_revoked(self, serial: str) -> bool:
         """Return whether a certificate that would still be valid was revoked here, whatever became of its record."""
-        return self._revocations.versions.revoked.is_revoked(serial, self._revocations.revoker.base.issuers.names())
+        return self._revocations.versions.revoked.is_revoked(serial, self._revocations.revoker.deps.issuers.names())
 
     def was_revoked_by_authority(self, authority: str, serial: str) -> bool:
         """Like `was_revoked`, but only for the CA with an authority key identifier, in base64url."""
         revoked = self._revocations.versions.revoked
-        names = self._revocations.revoker.base.issuers.names()
+        names = self._revocations.revoker.deps.issuers.names()
         return revoked.is_revoked(serial, [name for name in names if revoked.may_be_signed_by(serial, name, authority)])
 
     def validate_csr_key(self, csr: str) -> None:
         """Raise InvalidRequest for a CSR that older nodes can't read, or whose key was revoked as compromised."""
         revoker = self._revocations.revoker
-        if csr and has_wrong_version(parse_csr(csr).der) and revoker.base.ring.get_data_format() < formats.ANY_CSR:
+        if csr and has_wrong_version(parse_csr(csr).der) and revoker.deps.ring.get_data_format() < formats.ANY_CSR:
             message = (
                 "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
                 "standard (version 1) CSR, or upgrade all nodes"

@@ -40,29 +40,29 @@ class CertificateServices:
 
 
 def build_certificate_services(
-    base: NodeDeps, issuing: IssuanceService, limits: LimitServices, access: AccessServices, audit: AuditLog
+    deps: NodeDeps, issuing: IssuanceService, limits: LimitServices, access: AccessServices, audit: AuditLog
 ) -> CertificateServices:
     """Create the certificate services on top of the issuance service."""
-    leader_tasks = base.tasks.on_leader
+    leader_tasks = deps.tasks.on_leader
     orders = issuing.open_orders
-    authorization = CertificateAuthorizer(deps=base, approvals=access.approvals, open_order_keys=orders.records.keys)
+    authorization = CertificateAuthorizer(deps=deps, approvals=access.approvals, open_order_keys=orders.records.keys)
     certificates = CertificateService(issuing, limits.rate_limits, authorization)
-    pasted_keys = PastedKeyRemover(base=base, audit=audit, revocations=orders.revocations)
-    shared_names = SharedNameMonitor(base=base, audit=audit, with_new_names=issuing.store.with_new_names)
+    pasted_keys = PastedKeyRemover(deps=deps, audit=audit, revocations=orders.revocations)
+    shared_names = SharedNameMonitor(deps=deps, audit=audit, with_new_names=issuing.store.with_new_names)
     leader_tasks.add_periodic_worker(_SHARED_NAMES_INTERVAL_SECONDS, "shared names", shared_names.run_once)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "pasted keys", pasted_keys.run_once, pasted_keys.wakeup)
     leader_tasks.add_periodic_worker(
         _TASK_INTERVAL_SECONDS,
         "left TXT records",
         orders.orphaned_txt_records.run_once,
-        base.solvers.record_state.leftover_wakeup,
+        deps.solvers.record_state.leftover_wakeup,
     )
-    schedule_identity_scan(base, orders.revocations)
-    removal = DeletionService(base=base, certificates=certificates, issuing=issuing)
+    schedule_identity_scan(deps, orders.revocations)
+    removal = DeletionService(deps=deps, certificates=certificates, issuing=issuing)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "deletions", removal.finish_pending_deletions)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "cut-off revocations", removal.finish_pending_revocations)
-    queued_requests = ApprovalRequestQueue(base, access.approvals, certificates, access.sessions, audit)
-    base.tasks.loaders.append(queued_requests.load)
+    queued_requests = ApprovalRequestQueue(deps, access.approvals, certificates, access.sessions, audit)
+    deps.tasks.loaders.append(queued_requests.load)
     leader_tasks.add_periodic_worker(
         _TASK_INTERVAL_SECONDS, "approvals", queued_requests.run_once, access.approvals.changed
     )
@@ -72,7 +72,7 @@ def build_certificate_services(
         removal=removal,
         client_orders=AcmeClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
         request_choices=RequestChoiceService(
-            base=base, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=base.solvers
+            deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers
         ),
         pasted_keys=pasted_keys,
         queued_requests=queued_requests,
@@ -80,24 +80,24 @@ def build_certificate_services(
     )
 
 
-def build_storage_cleanup(base: NodeDeps, revoker: Revoker, reports: HostReportRegistry) -> StorageCleanup:
+def build_storage_cleanup(deps: NodeDeps, revoker: Revoker, reports: HostReportRegistry) -> StorageCleanup:
     """Create the storage cleanup. It is scheduled only with `-cleanup`; otherwise it is available on demand."""
-    context = base.context
-    flags = base.context.flags
+    context = deps.context
+    flags = deps.context.flags
     cleanup = StorageCleanup(
-        base=base,
+        deps=deps,
         scanner=CleanupScanner(
-            storage=base.storage,
+            storage=deps.storage,
             clock=context.clock,
-            get_rules=lambda: cleanup_rules_from_flags(flags, base.issuers.names()),
+            get_rules=lambda: cleanup_rules_from_flags(flags, deps.issuers.names()),
             is_revoked=revoker.revoked.is_revoked,
             get_deployed_versions=reports.identifiers_in_use,
-            certificate_prefix=base.certificate_prefix,
-            token_prefix=base.token_prefix,
+            certificate_prefix=deps.certificate_prefix,
+            token_prefix=deps.token_prefix,
         ),
         revoker=revoker,
         action_counter=StorageCleanup.create_action_counter(context.registry),
     )
     if flags.cleanup:
-        base.tasks.term_tasks.append(cleanup)
+        deps.tasks.term_tasks.append(cleanup)
     return cleanup

@@ -131,10 +131,10 @@ def reset_order_count(shared: SharedMap, id: CertificateId) -> None:
 class OrderRateLimiter:
     """Limits orders per certificate and per team. The leader writes the counts; every node can read them."""
 
-    def __init__(self, base: NodeDeps, progress: IssuanceStepPublisher) -> None:
-        context = base.context
-        self._counts = SharedMapRecords(base.ring, PREFIX, Usage)
-        self._state = base.state
+    def __init__(self, deps: NodeDeps, progress: IssuanceStepPublisher) -> None:
+        context = deps.context
+        self._counts = SharedMapRecords(deps.ring, PREFIX, Usage)
+        self._state = deps.state
         self._progress = progress
         self._clock = context.clock
         self._settings = context.settings

@@ -18,14 +18,14 @@ class LimitServices:
     rate_limits: OrderRateLimiter  # the rate limits of this server's API
 
 
-def build_limit_services(base: NodeDeps, progress: IssuanceStepPublisher) -> LimitServices:
+def build_limit_services(deps: NodeDeps, progress: IssuanceStepPublisher) -> LimitServices:
     """Create the CA budgets and the API rate limits, and register their background tasks."""
-    context = base.context
-    ring = base.ring
-    tasks = base.tasks
+    context = deps.context
+    ring = deps.ring
+    tasks = deps.tasks
     budgets = CaRateLimitBudgets(context.settings, ring, context.clock)
     context.registry.register(BudgetCollector(budgets))
-    rate_limits = OrderRateLimiter(base, progress)
+    rate_limits = OrderRateLimiter(deps, progress)
 
     tasks.add_subscriptions(budgets.subscribed)
     tasks.map_cleanups.append(rate_limits.remove_expired_counts)

@@ -44,11 +44,11 @@ class IssuerFailover:
     Only the fallback list of the certificate's own issuer applies, not the lists of its fallbacks.
     """
 
-    base: NodeDeps
+    deps: NodeDeps
 
     @property
     def _lookup(self) -> DnsLookup:
-        return self.base.solvers.lookup
+        return self.deps.solvers.lookup
 
     async def next_fallback_request(
         self, error: AcmeManagerError, requested: Certificate, tried: set[str]
@@ -64,7 +64,7 @@ class IssuerFailover:
             return None
         own_issuer = requested.next_issuer
         former_issuer = requested.issuer if requested.moved_to else None
-        config = self.base.context.settings.issuers.get(own_issuer)
+        config = self.deps.context.settings.issuers.get(own_issuer)
         for name in (own_issuer, *(config.fallback if config else ())):
             if name in tried or name == former_issuer:
                 continue
@@ -117,7 +117,7 @@ class IssuerFailover:
         message = ""
         with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS) as scope, suppress(AcmeManagerError):
             cause = classify_issuance_error(error).name
-            uses_dns, _ = self.base.issuers.resolve_challenges(ordered)
+            uses_dns, _ = self.deps.issuers.resolve_challenges(ordered)
             hint = ""
             if cause == CAA:
                 message = await self._diagnose_caa(ordered, scope.deadline)
@@ -133,8 +133,8 @@ class IssuerFailover:
 
     async def _diagnose_caa(self, ordered: Certificate, deadline: float) -> str:
         """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""
-        issuer_info = await self.base.issuers.get(ordered.issuer).fetch_metadata(deadline)
-        method = self.base.issuers.solver_for(ordered).type
+        issuer_info = await self.deps.issuers.get(ordered.issuer).fetch_metadata(deadline)
+        method = self.deps.issuers.solver_for(ordered).type
         for name, verdict in (
             await evaluate_caa_for_names(self._lookup, issuer_info, ordered.identifiers, method)
         ).items():
@@ -164,10 +164,10 @@ class IssuerFailover:
 
         If the CAA check is inconclusive, a fallback issuer is skipped, but an issuer that a user chose is used.
         """
-        issuer_info = await self.base.issuers.get(issuer_name).fetch_metadata(deadline)
+        issuer_info = await self.deps.issuers.get(issuer_name).fetch_metadata(deadline)
         adapted = _drop_unsupported_options(issuer_info, replace(requested, issuer=issuer_name))
         is_chosen_by_user = issuer_name == requested.moved_to
-        method = self.base.issuers.solver_for(adapted).type
+        method = self.deps.issuers.solver_for(adapted).type
         for domain, verdict in (
             await evaluate_caa_for_names(self._lookup, issuer_info, adapted.identifiers, method)
         ).items():

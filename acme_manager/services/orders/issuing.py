@@ -76,7 +76,7 @@ _MAX_BACKGROUND_SECONDS = 14 * 86400.0  # how long an order may continue
 class IssuanceService:
     """Runs certificate orders. Its methods are called inside jobs (jobs.py)."""
 
-    base: NodeDeps
+    deps: NodeDeps
     store: CertificateStore
     spool: CertificateSpool
     budgets: CaRateLimitBudgets
@@ -118,7 +118,7 @@ class IssuanceService:
             order = ActiveOrder(
                 record=attrs.evolve(record, revoke=revoke),
                 job=job,
-                settings=self.base.context.settings,
+                settings=self.deps.context.settings,
                 open_orders=self.open_orders,
                 progress=self.progress,
                 max_background_seconds=self._max_background_seconds(current),
@@ -163,7 +163,7 @@ class IssuanceService:
         """Return how many seconds the order that replaces `current` may continue without its callers."""
         validity = get_validity_period(current.certificate) if current else None
         return (
-            min(_MAX_BACKGROUND_SECONDS, validity.compute_order_timeout(self.base.clock.now()).total_seconds())
+            min(_MAX_BACKGROUND_SECONDS, validity.compute_order_timeout(self.deps.clock.now()).total_seconds())
             if validity
             else _MAX_BACKGROUND_SECONDS
         )
@@ -272,7 +272,7 @@ class IssuanceService:
             try:
                 return await self._run_order_at_ca(order)
             except AcmeManagerError as error:
-                if isinstance(error, CertificateRejected) and self.base.issuers.is_private_ca(order.issuer):
+                if isinstance(error, CertificateRejected) and self.deps.issuers.is_private_ca(order.issuer):
                     await revoke_rejected(self.open_orders.revocations, order.record, error.chain)
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             first_failure = first_failure or failure
@@ -294,7 +294,7 @@ class IssuanceService:
         requested = record.certificate
         ordered = record.ordered
         placed = record.order
-        solver = self.base.issuers.solver_for(ordered)
+        solver = self.deps.issuers.solver_for(ordered)
         if placed.url:
             spooled_chain = self.spool.load(requested.id, placed.url)
             if spooled_chain and leaf_matches_csr_key(spooled_chain, record.csr):
@@ -304,16 +304,16 @@ class IssuanceService:
         else:  # first, because hooks can be slow, and can refuse
             if isinstance(solver, Dns01Solver):
                 solver.raise_if_provider_rate_limited()
-            dns_provider, _ = self.base.issuers.resolve_challenges(ordered)
+            dns_provider, _ = self.deps.issuers.resolve_challenges(ordered)
             await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
             # Wait before the timeout starts and the budget is charged, since other orders cause the wait.
             issuer = await self._acquire_issuer_slot(ordered.issuer, slot)
-            await self.base.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
-            state = self.base.state
+            await self.deps.ring.confirm_leadership(max_age=MAX_CONFIRMATION_AGE_SECONDS)
+            state = self.deps.state
             current = state.certificates.get(requested.id.key) if record.replaces else None
             counted_order = state.describe_order_for_rate_limits(
-                ordered.issuer, ordered.identifiers, current, self.base.clock.now()
+                ordered.issuer, ordered.identifiers, current, self.deps.clock.now()
             )
             budget = self.budgets.charging_order(ordered.issuer, counted_order, resumed=bool(placed.url))
             self.attempts.observe_solver(requested.id, ordered.issuer, solver)
@@ -332,7 +332,7 @@ class IssuanceService:
         """Validate a certificate from the spool, which an earlier release may have left. Raises CertificateRejected."""
         request = record.request
         issuer = record.ordered.issuer
-        private_ca = self.base.issuers.is_private_ca(issuer)
+        private_ca = self.deps.issuers.is_private_ca(issuer)
         try:
             validate_issued_certificate(
                 chain, request.csr, request.identifiers, replaces=request.replaces, private_ca=private_ca
@@ -349,11 +349,11 @@ class IssuanceService:
         Each hook gets the names, the issuer and the challenge type. Its output is only written to the server's log.
         """
         arguments = [",".join(map(str, identifiers)), issuer, "dns" if dns else "http"]
-        for plugin in self.base.context.settings.common.plugins:
+        for plugin in self.deps.context.settings.common.plugins:
             if plugin.type != HOOK:
                 continue
             try:
-                result = await self.base.context.plugins.run(plugin, HOOK, arguments)
+                result = await self.deps.context.plugins.run(plugin, HOOK, arguments)
             except PluginFailed as error:
                 raise OrderRejectedByHook(
                     f"the certificate was not ordered because a pre-issuance hook failed: {error}. Ask an "
@@ -369,9 +369,9 @@ class IssuanceService:
     async def _acquire_issuer_slot(self, issuer_name: str, slot: AsyncExitStack) -> Issuer:
         """Return the issuer once it has a slot. Raises InvalidRequest if it has left the configuration meanwhile."""
         while True:
-            issuer = self.base.issuers.get(issuer_name)
+            issuer = self.deps.issuers.get(issuer_name)
             await slot.enter_async_context(issuer.acquire_order_slot())
-            if self.base.issuers.is_current(issuer_name, issuer):
+            if self.deps.issuers.is_current(issuer_name, issuer):
                 return issuer
             await slot.aclose()  # a configuration reload replaced the issuer
 
@@ -380,7 +380,7 @@ class IssuanceService:
         leaf, issuer_chain = split_chain(issued.chain)
         cert = issued.chain if requested.bundle else leaf
         cert_info = parse_leaf_certificate(leaf)
-        issued_at = cert_info.estimate_issue_time(self.base.clock.now())
+        issued_at = cert_info.estimate_issue_time(self.deps.clock.now())
         certificate = replace(
             requested,
             encryption=cert_info.encryption,
@@ -391,11 +391,11 @@ class IssuanceService:
             updated_at=to_unix_milliseconds(issued_at),
             issued_by=record.fallback_request.issuer if record.fallback_request else "",
         )
-        effective_issued_at = self.base.state.effective_issue_time(
+        effective_issued_at = self.deps.state.effective_issue_time(
             certificate, to_unix_milliseconds(issued_at), record.applied_operation_ids
         )
         certificate = replace(certificate, issued_at=effective_issued_at)
-        due = compute_renewal_date(certificate, self.base.context.settings.common.cert_days_renewal)
+        due = compute_renewal_date(certificate, self.deps.context.settings.common.cert_days_renewal)
         return StoredCertificate(
             certificate=replace(certificate, renewal_date=due),
             cert=cert,

@@ -36,7 +36,7 @@ _log = structlog.get_logger(__name__)
 class OpenOrders:
     """The leader's view of unfinished orders. The records are also in storage, so the next leader can resume them."""
 
-    base: NodeDeps
+    deps: NodeDeps
     store: CertificateStore
     order_records: OrderRecordStore
     revocations: RevocationService
@@ -71,7 +71,7 @@ class OpenOrders:
         try:
             await self.order_records.write(record)
         except StaleVersion:
-            await self.base.ring.confirm_leadership()
+            await self.deps.ring.confirm_leadership()
             former = await self.order_records.read_for_overwrite(record.certificate.id)
             if former is not None and former.order.url != record.order.url:
                 await self.try_remove_challenge_responses(former)
@@ -106,7 +106,7 @@ class OpenOrders:
     async def _remove_challenge_responses(self, record: OrderRecord) -> None:
         """Remove an order's challenge responses. Raises ChallengeFailed."""
         try:
-            solver = self.base.issuers.solver_for(record.ordered)
+            solver = self.deps.issuers.solver_for(record.ordered)
         except InputRejected as error:  # its issuer or its provider is no longer configured
             _log.warning(
                 "the challenge responses of an abandoned order were not removed because its issuer or DNS provider is "
@@ -161,12 +161,12 @@ class OpenOrders:
             and version.info.version <= record.expected
             and (
                 record.revoke is not None
-                or self.base.state.bulk_revocation_reason_for(version.stored.certificate) is not None
+                or self.deps.state.bulk_revocation_reason_for(version.stored.certificate) is not None
             )
         ]
 
     def _may_need_revocation(self, record: OrderRecord) -> bool:
-        operations = self.base.state.open_operations
+        operations = self.deps.state.open_operations
         return bool(record.expected) and (
             record.revoke is not None or any(operation.revokes for operation in operations)
         )
@@ -181,7 +181,7 @@ class OpenOrders:
             return
         id = record.certificate.id
         reason = record.revoke
-        state = self.base.state
+        state = self.deps.state
         stored, _ = await self.store.read_version(id, record.expected)
         old = None if stored is None else stored.certificate
         if reason is None and old is not None:

@@ -17,7 +17,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 
 
 def build_issuance_service(
-    base: NodeDeps,
+    deps: NodeDeps,
     revocations: RevocationService,
     limits: LimitServices,
     progress: IssuanceStepPublisher,
@@ -28,27 +28,27 @@ def build_issuance_service(
     acme_clients: AcmeClientQueries,
 ) -> IssuanceService:
     """Create the service that runs orders, with its stores."""
-    context = base.context
-    storage = base.storage
-    prefix = base.certificate_prefix
-    store = CertificateStore(storage, base.state, prefix, revocations.attach_other_certificates, before_create)
+    context = deps.context
+    storage = deps.storage
+    prefix = deps.certificate_prefix
+    store = CertificateStore(storage, deps.state, prefix, revocations.attach_other_certificates, before_create)
     return IssuanceService(
-        base=base,
+        deps=deps,
         store=store,
         open_orders=OpenOrders(
-            base=base,
+            deps=deps,
             store=store,
-            order_records=OrderRecordStore(storage, prefix, base.ring.get_data_format),
+            order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
             revocations=revocations,
             acme_clients=acme_clients,
             orphaned_txt_records=OrphanedTxtRecords(
-                solvers=base.solvers, storage=storage, clock=base.clock, prefix=prefix
+                solvers=deps.solvers, storage=storage, clock=deps.clock, prefix=prefix
             ),
         ),
         spool=CertificateSpool(context.settings.common.rootpath_certificate),
         budgets=limits.budgets,
         progress=progress,
         attempts=attempts,
-        fallback=IssuerFailover(base),
-        key_reuse=KeyReusePolicy(base.state, reports, revocations.versions.revoked),
+        fallback=IssuerFailover(deps),
+        key_reuse=KeyReusePolicy(deps.state, reports, revocations.versions.revoked),
     )

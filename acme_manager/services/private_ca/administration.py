@@ -74,7 +74,7 @@ class PrivateCaService:
     Methods that change something run on the leader.
     """
 
-    _base: NodeDeps
+    _deps: NodeDeps
     _store: CertificateStore
     _revocations: RevocationService
     _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
@@ -82,11 +82,11 @@ class PrivateCaService:
 
     def register_background_tasks(self, engines: Callable[[str], PkiEngine]) -> None:
         """Have the leader maintain the built-in CA and all CRLs, and have every node watch the CRLs."""
-        tasks = self._base.tasks
+        tasks = self._deps.tasks
         set_up_now = WakeupEvent()
         reconcile_now = WakeupEvent()
         tasks.recheck_triggers += [set_up_now, reconcile_now]
-        self._set_up_built_in_ca = BuiltinCaMaintainer(self._base, engines, after_set_up=reconcile_now.notify).run_once
+        self._set_up_built_in_ca = BuiltinCaMaintainer(self._deps, engines, after_set_up=reconcile_now.notify).run_once
         tasks.on_leader.add_periodic_worker(_SET_UP_INTERVAL_SECONDS, "house CA", self._set_up_built_in_ca, set_up_now)
         tasks.on_leader.add_periodic_worker(
             _RECONCILE_INTERVAL_SECONDS, "private CA revocations", self.reconcile, reconcile_now
@@ -94,7 +94,7 @@ class PrivateCaService:
         tasks.add_dependency_monitor(
             _SET_UP_INTERVAL_SECONDS,
             "CRLs",
-            partial(check_offline_root_crl_expiry, self._base),
+            partial(check_offline_root_crl_expiry, self._deps),
             after_state_loaded=True,
         )
         tasks.add_dependency_monitor(
@@ -112,8 +112,8 @@ class PrivateCaService:
 
     def _cas_by_issuer(self) -> dict[str, EnginePrivateCa]:
         cas = dict[str, EnginePrivateCa]()
-        for name in self._base.issuers.names():
-            issuer = self._base.issuers.get(name)
+        for name in self._deps.issuers.names():
+            issuer = self._deps.issuers.get(name)
             if isinstance(issuer, PkiIssuer) and isinstance(issuer.ca, EnginePrivateCa):
                 cas[name] = issuer.ca
         return cas
@@ -178,7 +178,7 @@ class PrivateCaService:
         certificate = await self._find_certificate_by_serial(ca, published, serial)
         if certificate is not None:
             return await self._revoke_certificate(ca, certificate, "serial")
-        now = self._base.clock.now()
+        now = self._deps.clock.now()
         signers = [signer for signer in published.crl_signers if signer.certificate.not_valid_after_utc > now]
         if not signers:
             raise Conflict(
@@ -192,7 +192,7 @@ class PrivateCaService:
                 "errors. If it is right, for example after a restore, set 'force' to revoke it anyway",
                 "force",
             )
-        await self._base.ring.confirm_leadership()
+        await self._deps.ring.confirm_leadership()
         for signer in unlisted:  # nothing tells which of them has issued the certificate
             await ca.revoker.revoke_serials(signer, {serial: now})
         await ca.records.announce_change()
@@ -206,7 +206,7 @@ class PrivateCaService:
         if stored is not None:
             return stored.certificate
         digits = f"{serial:x}"
-        managed = self._base.state.certificates.iter_records_cooperatively()
+        managed = self._deps.state.certificates.iter_records_cooperatively()
         ids = [record.id async for record in managed if digits in f"{record.serial} {record.others}".lower()]
         for version in await self._revocations.find_by_serial(digits, ids):
             certificate = next(iter_certificates_in_text(version.stored.cert), None) if version.stored else None
@@ -217,17 +217,17 @@ class PrivateCaService:
     async def _revoke_certificate(self, ca: EnginePrivateCa, certificate: x509.Certificate, field: str) -> Revoked:
         serial = f"{certificate.serial_number:x}"
         expiry = certificate.not_valid_after_utc
-        if expiry <= self._base.clock.now():
+        if expiry <= self._deps.clock.now():
             message = f"certificate {serial} expired on {expiry:%Y-%m-%d %H:%M} UTC, so there is nothing to revoke"
             raise InvalidRequest(message, field)
-        await self._base.ring.confirm_leadership()
+        await self._deps.ring.confirm_leadership()
         managed = await self._find_managed_record(certificate)
         if managed is None:
             was_valid = await ca.revoke_certificate(certificate)
         else:  # so that its agent generates a new key, and the certificate is renewed
             was_valid = await self._revocations.revoker.revoke(managed)
             if managed.certificate.csr and not managed.certificate.acme_account:
-                require_new_key(self._base, managed.certificate, "an administrator has revoked the certificate")
+                require_new_key(self._deps, managed.certificate, "an administrator has revoked the certificate")
             self._check_managed_certificates()
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 
@@ -235,7 +235,7 @@ class PrivateCaService:
         """Return the record whose current version is this certificate, if its issuer is still configured."""
         serial = f"{certificate.serial_number:x}"
         issuers = self._cas_by_issuer()
-        async for record in self._base.state.certificates.iter_records_cooperatively():
+        async for record in self._deps.state.certificates.iter_records_cooperatively():
             if record.actual_issuer in issuers and normalize_serial(record.serial) == serial:
                 stored, _ = await self._store.read_version(record.id)
                 if stored is not None and next(iter_certificates_in_text(stored.cert), None) == certificate:
@@ -249,7 +249,7 @@ class PrivateCaService:
     async def restore_revocations(self, issuer: str, crl: str) -> RestoredRevocations:
         """Revoke the serials that an earlier CRL (PEM) lists and the current lacks. Raises InvalidRequest, Conflict."""
         ca = self.get(issuer)
-        await self._base.ring.confirm_leadership()
+        await self._deps.ring.confirm_leadership()
         result = await ca.restore_from(crl)
         if result.restored:
             self._check_managed_certificates()
@@ -264,8 +264,8 @@ class PrivateCaService:
                 f"issuer '{issuer}' uses your own PKI engine in Vault, whose roots ACME Manager does not manage. "
                 f"Create the root there: {command}"
             )
-        await self._base.ring.confirm_leadership()
-        await add_builtin_root(self._base)
+        await self._deps.ring.confirm_leadership()
+        await add_builtin_root(self._deps)
         await self._publish_roots(ca)
 
     async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> PrivateCaAuthority:
@@ -281,7 +281,7 @@ class PrivateCaService:
         if root is None:
             raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {normalized[:64]}")
         if not root.retired:
-            if self._base.ring.get_data_format() < formats.RETIRED_ROOTS:
+            if self._deps.ring.get_data_format() < formats.RETIRED_ROOTS:
                 raise Conflict(
                     "retiring a root needs this release on all nodes, because older nodes would still serve the "
                     "root: upgrade all nodes first"
@@ -292,7 +292,7 @@ class PrivateCaService:
                 _require_default_issuer_under_other_root(ca, published, root)
             if not force:
                 await self._require_root_unused(ca, published, root)
-            await self._base.ring.confirm_leadership()
+            await self._deps.ring.confirm_leadership()
             await ca.records.add_retired_root(root.certificate)
         await self._publish_roots(ca)
         return root
@@ -304,7 +304,7 @@ class PrivateCaService:
 
     async def _require_newer_root(self, published: PublishedCaState, root: PrivateCaAuthority) -> None:
         """Raise Conflict unless the built-in CA can go on signing under its newest root."""
-        bundle, _ = await builtin_ca_record(self._base.storage, self._base.certificate_prefix).get()
+        bundle, _ = await builtin_ca_record(self._deps.storage, self._deps.certificate_prefix).get()
         newest = get_newest_root(bundle or "")
         intermediates = [authority.certificate for authority in published.crl_signers if not authority.is_root]
         if newest == root.certificate or not any(is_issued_by(signer, newest) for signer in intermediates):
@@ -318,9 +318,9 @@ class PrivateCaService:
     ) -> None:
         """Raise Conflict if a current certificate depends on the root. Checking the oldest certificates is enough."""
         issuers = {name for name, other in self._cas_by_issuer().items() if other is ca}
-        now = self._base.clock.now()
+        now = self._deps.clock.now()
         managed = list[Certificate]()
-        async for record in self._base.state.certificates.iter_records_cooperatively():
+        async for record in self._deps.state.certificates.iter_records_cooperatively():
             validity = get_validity_period(record) if record.actual_issuer in issuers else None
             if validity is not None and validity.end > now:
                 managed.append(record)

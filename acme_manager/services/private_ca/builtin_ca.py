@@ -47,7 +47,7 @@ _AUTO_TIDY_CONFIG = {"enabled": True, "tidy_cert_store": True, "tidy_revoked_cer
 class BuiltinCaMaintainer:
     """Creates the built-in private CA, rotates its intermediate and configures its PKI engine. Runs on the leader."""
 
-    _base: NodeDeps
+    _deps: NodeDeps
     _get_engine: Callable[[str], PkiEngine]
     _after_set_up: Callable[[], None] = lambda: None
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
@@ -61,15 +61,15 @@ class BuiltinCaMaintainer:
 
     @property
     def _ca_records(self) -> PrivateCaRecords:
-        return PrivateCaRecords(self._base.storage, self._base.certificate_prefix)
+        return PrivateCaRecords(self._deps.storage, self._deps.certificate_prefix)
 
     async def _update_ca_and_engines(self) -> WorkerStats:
-        config = self._base.context.settings.config
+        config = self._deps.context.settings.config
         engine_paths = {issuer.engine for issuer in config.issuers.values() if issuer.type == VAULT_PKI}
         if config.embedded is None or not engine_paths:
             return {}
-        records = builtin_ca_record(self._base.storage, self._base.certificate_prefix)
-        now = self._base.clock.now()
+        records = builtin_ca_record(self._deps.storage, self._deps.certificate_prefix)
+        now = self._deps.clock.now()
         stored_bundle, version = await records.get()
         bundle = rotate_ca_bundle_if_due(stored_bundle or "", now, config.crl_base_url)
         if bundle != stored_bundle:
@@ -95,7 +95,7 @@ class BuiltinCaMaintainer:
         return {"certificates": len(split_ca_bundle(bundle))}
 
     async def _write_roles(self, engine: PkiEngine) -> None:
-        issuers = self._base.context.settings.issuers.values()
+        issuers = self._deps.context.settings.issuers.values()
         await write_roles(engine, [issuer for issuer in issuers if issuer.engine == engine.path])
 
     async def _configure_engine(self, engine: PkiEngine, bundle: str, signing_pem: str, crl_base_url: str) -> str:
@@ -118,7 +118,7 @@ class BuiltinCaMaintainer:
         await self._write_roles(engine)
         await self._ca_records.announce_change()
         self._after_set_up()
-        self._base.context.issuers_changed.notify()
+        self._deps.context.issuers_changed.notify()
         return issuer_ids[signing_pem]
 
 
@@ -146,11 +146,11 @@ async def import_from_offline_root(storage: Storage, prefix: str, signed: str, n
     return warnings
 
 
-async def add_builtin_root(base: NodeDeps) -> None:
+async def add_builtin_root(deps: NodeDeps) -> None:
     """Store a new root with an intermediate. Raises Conflict."""
-    records = builtin_ca_record(base.storage, base.certificate_prefix)
+    records = builtin_ca_record(deps.storage, deps.certificate_prefix)
     stored_bundle, version = await records.get()
-    bundle = add_new_root_to_bundle(stored_bundle or "", base.clock.now(), base.context.settings.config.crl_base_url)
+    bundle = add_new_root_to_bundle(stored_bundle or "", deps.clock.now(), deps.context.settings.config.crl_base_url)
     await records.put(bundle, expected=version)
 
 
@@ -162,13 +162,13 @@ async def _read_default_issuer_id(engine: PkiEngine) -> str:
         return ""
 
 
-async def check_offline_root_crl_expiry(base: NodeDeps) -> HealthResults:
+async def check_offline_root_crl_expiry(deps: NodeDeps) -> HealthResults:
     """Return a finding for `/ready` if the CRL of an offline root has expired or expires soon."""
     findings = dict[str, str]()
-    now = base.clock.now()
-    if all(issuer.type != VAULT_PKI for issuer in base.context.settings.issuers.values()):
+    now = deps.clock.now()
+    if all(issuer.type != VAULT_PKI for issuer in deps.context.settings.issuers.values()):
         return findings
-    for pem in await PrivateCaRecords(base.storage, base.certificate_prefix).list_offline_root_crls():
+    for pem in await PrivateCaRecords(deps.storage, deps.certificate_prefix).list_offline_root_crls():
         crl = x509.load_pem_x509_crl(pem.encode())
         last_update = crl.last_update_utc
         next_update = crl.next_update_utc

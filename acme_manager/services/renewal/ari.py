@@ -328,7 +328,7 @@ class CrlRevocationChecker:
     A CRL that can't be fetched or has expired is ignored until the next day.
     """
 
-    base: NodeDeps
+    deps: NodeDeps
     store: CertificateStore
     revoked: RevokedSerials
     result_counter: Counter
@@ -346,10 +346,10 @@ class CrlRevocationChecker:
 
     async def __call__(self) -> None:
         """Check the CRLs at intervals. Never returns."""
-        initialize_counter_labels(self.result_counter, self.base.issuers.names(), _RESULTS)
+        initialize_counter_labels(self.result_counter, self.deps.issuers.names(), _RESULTS)
         with trio.move_on_after(_INITIAL_CRL_CHECK_DELAY_SECONDS):
             await self._wait_until_check_needed()
-        await self.base.tasks.on_leader.make_periodic_loop(
+        await self.deps.tasks.on_leader.make_periodic_loop(
             _CRL_CHECK_INTERVAL_SECONDS, "revocation lists", self.run_once, self.check_now
         )()
 
@@ -366,15 +366,15 @@ class CrlRevocationChecker:
     async def _private_crl_lists_current_certificate(self) -> bool:
         """Compare only serial numbers, which needs no certificate from storage."""
         serials: dict[str, set[str]] = {}
-        for name in filter(self.base.issuers.is_private_ca, self.base.issuers.names()):
+        for name in filter(self.deps.issuers.is_private_ca, self.deps.issuers.names()):
             with suppress(AcmeManagerError, ValueError):  # the issuer's health check reports that
-                trust = await self.base.issuers.get(name).fetch_trust_bundle()
+                trust = await self.deps.issuers.get(name).fetch_trust_bundle()
                 if trust:
                     serials[name] = await run_in_thread_if(
                         len(trust.revoked) > _MAX_INLINE_CRL_BYTES, _parse_crl_serials, trust.revoked
                     )
         if any(serials.values()):
-            async for certificate in self.base.state.certificates.iter_records_cooperatively():
+            async for certificate in self.deps.state.certificates.iter_records_cooperatively():
                 is_listed = normalize_serial(certificate.serial) in serials.get(certificate.actual_issuer, ())
                 if is_listed and self._may_be_revoked(certificate):
                     return True
@@ -402,16 +402,16 @@ class CrlRevocationChecker:
         """Return the certificates to check, by CRL source and serial number."""
         candidates = [
             certificate
-            async for certificate in self.base.state.certificates.iter_records_cooperatively()
+            async for certificate in self.deps.state.certificates.iter_records_cooperatively()
             if self._may_be_revoked(certificate)
         ]
         issuers_without_ari = {
             name
             for name in {certificate.actual_issuer for certificate in candidates}
-            if await self.base.issuers.is_without_ari(name)
+            if await self.deps.issuers.is_without_ari(name)
         }
         private_issuers = {
-            name for name, config in self.base.context.settings.issuers.items() if config.type == VAULT_PKI
+            name for name, config in self.deps.context.settings.issuers.items() if config.type == VAULT_PKI
         }
         by_source = defaultdict[_CrlSource, dict[int, Certificate]](dict)
         for certificate in candidates:
@@ -425,21 +425,21 @@ class CrlRevocationChecker:
     def _may_be_revoked(self, certificate: Certificate) -> bool:
         """Return True if the CA may have revoked a certificate unnoticed. Our own revocations are deleted or marked."""
         validity = get_validity_period(certificate)
-        now = self.base.clock.now()
-        suggestion = self.base.state.get_renewal_state(certificate).ari
+        now = self.deps.clock.now()
+        suggestion = self.deps.state.get_renewal_state(certificate).ari
         return not certificate.revoked_at and validity is not None and validity.end > now and suggestion is None
 
     async def _find_revocations_in_crl(
         self, source: _CrlSource, serials: Collection[int]
     ) -> Mapping[int, CrlRevocation] | None:
         """Return which of these certificates were revoked; None if no CRL can be read."""
-        config = self.base.context.settings.issuers.get(source.issuer)
+        config = self.deps.context.settings.issuers.get(source.issuer)
         if config is None:
             return None
         for url in source.urls or ("",):
             try:
                 if url:
-                    crl = await self.fetch(url, config, self.base.context.settings.environ)
+                    crl = await self.fetch(url, config, self.deps.context.settings.environ)
                 else:
                     crl = await self._read_private_ca_crl(source)
                 return await run_in_thread_if(
@@ -448,7 +448,7 @@ class CrlRevocationChecker:
                     crl,
                     source.key,
                     serials,
-                    self.base.clock.now(),
+                    self.deps.clock.now(),
                 )
             except (AcmeManagerError, ValueError) as error:
                 _log.warning(
@@ -462,7 +462,7 @@ class CrlRevocationChecker:
 
     async def _read_private_ca_crl(self, source: _CrlSource) -> bytes:
         """Return the CRL (DER) of a private CA. Raises ValueError if it has none, and the errors of `Issuer.trust`."""
-        trust = await self.base.issuers.get(source.issuer).fetch_trust_bundle()
+        trust = await self.deps.issuers.get(source.issuer).fetch_trust_bundle()
         key = cast("Any", load_der_public_key(source.key))
         pems = CRL_PEM_BLOCK.findall(trust.revoked) if trust else ()
         for pem in pems:
@@ -477,7 +477,7 @@ class CrlRevocationChecker:
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum, OutcomeUnknown.
         """
         stored, _ = await self.store.read_version(revoked.id)
-        current = self.base.state.certificates.get(revoked.key)
+        current = self.deps.state.certificates.get(revoked.key)
         if stored is None or current is None or current.fingerprint != revoked.fingerprint:
             return
         issuer = revoked.actual_issuer
@@ -493,11 +493,11 @@ class CrlRevocationChecker:
         if revocation.key_compromised:
             self.revoked.record_leaked_key(stored)
         suggestion = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
-        self.base.state.publish_renewal_state(
-            revoked.key, replace(self.base.state.get_renewal_state(current), ari=suggestion)
+        self.deps.state.publish_renewal_state(
+            revoked.key, replace(self.deps.state.get_renewal_state(current), ari=suggestion)
         )
-        if self.base.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
-            require_new_key(self.base, current, "the private CA has revoked the certificate")
+        if self.deps.issuers.is_private_ca(issuer) and current.csr and not current.acme_account:
+            require_new_key(self.deps, current, "the private CA has revoked the certificate")
 
 
 def _parse_crl_serials(crls: str) -> set[str]:

@@ -28,12 +28,12 @@ class RenewalServices:
 
 
 def build_renewal_services(
-    base: NodeDeps, certificates: CertificateService, store: CertificateStore, budgets: CaRateLimitBudgets
+    deps: NodeDeps, certificates: CertificateService, store: CertificateStore, budgets: CaRateLimitBudgets
 ) -> RenewalServices:
     """Create the renewal services, and schedule their tasks on the leader."""
-    context = base.context
-    state = base.state
-    tasks = base.tasks
+    context = deps.context
+    state = deps.state
+    tasks = deps.tasks
     settings = context.settings
     clock = context.clock
     interval = context.flags.check_renewal_interval
@@ -43,7 +43,7 @@ def build_renewal_services(
         state=state,
         plans=plans,
         ari=AriPoller(
-            state, store, base.issuers, clock, partial(record_moved_window, base.ring, clock, metrics.windows_moved)
+            state, store, deps.issuers, clock, partial(record_moved_window, deps.ring, clock, metrics.windows_moved)
         ),
         certificates=certificates,
         budgets=budgets,
@@ -52,9 +52,9 @@ def build_renewal_services(
         metrics=metrics,
         interval=interval,
     )
-    revoked = RevokedSerials(base.ring, clock)
+    revoked = RevokedSerials(deps.ring, clock)
     results = CrlRevocationChecker.create_result_counter(context.registry)
-    crl_worker = CrlRevocationChecker(base=base, store=store, revoked=revoked, result_counter=results)
+    crl_worker = CrlRevocationChecker(deps=deps, store=store, revoked=revoked, result_counter=results)
     renewal_worker = tasks.on_leader.make_periodic_loop(interval, "renewal", renewals.run_once, renewals.wakeup)
     tasks.on_leader.add_loops(wrap_loop_in_context(renewals.leadership_term, renewal_worker), crl_worker)
     return RenewalServices(plans=plans, renewals=renewals, check_crls=crl_worker.check_now)

@@ -63,7 +63,7 @@ _WRONG_ACCOUNT_PROBLEMS = frozenset({"unauthorized", "accountDoesNotExist"})
 class Revoker:
     """Revokes certificates at their CAs."""
 
-    base: NodeDeps
+    deps: NodeDeps
     progress: IssuanceStepPublisher
     revoked: RevokedSerials
 
@@ -82,13 +82,13 @@ class Revoker:
                 key=stored.certificate.id.key,
             )
             return False
-        await self.base.ring.confirm_leadership()
+        await self.deps.ring.confirm_leadership()
         with suppress(Unavailable, InvalidRequest):
             prevent_key_reuse(
-                self.base, self.revoked, stored, leaked=key_compromised or reason == RevocationReason.keyCompromise
+                self.deps, self.revoked, stored, leaked=key_compromised or reason == RevocationReason.keyCompromise
             )
-        issuer = self.base.issuers.get(stored.certificate.actual_issuer)
-        timeout = self.base.context.settings.common.cert_timeout
+        issuer = self.deps.issuers.get(stored.certificate.actual_issuer)
+        timeout = self.deps.context.settings.common.cert_timeout
         timeout_error = IssuerUnavailable(
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
@@ -269,7 +269,7 @@ class RevocationService:
         has no such list: then all its versions are read, once. Raises StorageUnavailable.
         """
         if (
-            self.revoker.base.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES
+            self.revoker.deps.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES
         ):  # as leaders, older nodes would drop them
             return new_record
         id = new_record.certificate.id
@@ -383,13 +383,13 @@ class UnrevokedCertificates:
     `list_valid_copies` works on every node. All methods raise StorageUnavailable and StorageDenied.
     """
 
-    base: NodeDeps
+    deps: NodeDeps
     revoke: Callable[[StoredCertificate, int | None], Awaitable[object]]
     _schedule: dict[str, _ScheduledCheck] = attrs.field(factory=dict, init=False)  # by path
 
     @property
     def _records(self) -> RecordStore[LoadedVersion]:
-        return self.base.make_record_store(keys.UNREVOKED, self._copy_from_json, _copy_to_json)
+        return self.deps.make_record_store(keys.UNREVOKED, self._copy_from_json, _copy_to_json)
 
     def register_metrics(self) -> None:
         """Register the metric, which is 0 on all nodes but the leader."""
@@ -398,13 +398,13 @@ class UnrevokedCertificates:
             "Number of certificates whose revocation is still pending because the CA did not answer or refused; "
             "reported by the leader only",
             ["state"],
-            registry=self.base.context.registry,
+            registry=self.deps.context.registry,
         )
         for state in (_RevocationState.UNANSWERED, _RevocationState.REFUSED):
             gauge.labels(state.name.lower()).set_function(partial(self._gauge_value, state))
 
     def _gauge_value(self, state: _RevocationState) -> int:
-        return self._count_in_state(state) if self.base.ring.is_leader() else 0
+        return self._count_in_state(state) if self.deps.ring.is_leader() else 0
 
     @property
     def unanswered_count(self) -> int:
@@ -416,7 +416,7 @@ class UnrevokedCertificates:
 
     async def load(self) -> None:
         """Load the copies that an earlier leader left, and schedule each for an immediate check."""
-        paths = await self.base.storage.list(keys.UNREVOKED.build_path(self.base.certificate_prefix))
+        paths = await self.deps.storage.list(keys.UNREVOKED.build_path(self.deps.certificate_prefix))
         self._schedule = {path: _ScheduledCheck(trio.current_time()) for path in paths}
 
     async def queue_for_retry(self, version: LoadedVersion, reason: int | None, error: AcmeManagerError) -> None:
@@ -452,7 +452,7 @@ class UnrevokedCertificates:
         )
         if previous_version and not with_key:
             try:
-                await self.base.storage.destroy_versions(path, [previous_version])  # it may have the key
+                await self.deps.storage.destroy_versions(path, [previous_version])  # it may have the key
             except StorageDenied as denied:
                 _log.error(
                     "storage denied destroying an old version of the Vault secret of a certificate that awaits "
@@ -466,7 +466,7 @@ class UnrevokedCertificates:
     def _copy_path(self, version: LoadedVersion) -> str:
         assert version.stored is not None, "a version that can't be read has no certificate"
         return keys.UNREVOKED.build_path(
-            self.base.certificate_prefix, version.stored.certificate.id, version.info.serial
+            self.deps.certificate_prefix, version.stored.certificate.id, version.info.serial
         )
 
     async def find_by_serial(self, serial: str) -> Sequence[LoadedVersion]:
@@ -483,7 +483,7 @@ class UnrevokedCertificates:
     async def remove_copy(self, id: CertificateId, serial: str) -> None:
         """Remove the copy of a certificate that has been revoked."""
         await self._records.delete_record(id, serial)
-        self._schedule.pop(keys.UNREVOKED.build_path(self.base.certificate_prefix, id, serial), None)
+        self._schedule.pop(keys.UNREVOKED.build_path(self.deps.certificate_prefix, id, serial), None)
 
     async def run_once(self) -> Mapping[str, int]:
         """Retry the revocations that are due, and remove expired copies. Also raises NotLeader, NoQuorum."""
@@ -508,7 +508,7 @@ class UnrevokedCertificates:
         if info.valid and not info.unrevoked:
             self._schedule[path] = self._check_at_expiry(info)
             return False
-        if not info.valid and info.not_after is not None and info.not_after > self.base.clock.certainly_passed_time():
+        if not info.valid and info.not_after is not None and info.not_after > self.deps.clock.certainly_passed_time():
             # If the clock is right, no CA revokes it any more, so it does not count as pending.
             self._schedule[path] = _ScheduledCheck(
                 trio.current_time() + _RETRY_REFUSED_SECONDS, _RevocationState.UNASKED
@@ -516,7 +516,7 @@ class UnrevokedCertificates:
             return False
         if info.valid and not await self._retry_revocation(path, version, unavailable_issuers):
             return False
-        await self.base.storage.purge(path)
+        await self.deps.storage.purge(path)
         self._schedule.pop(path, None)
         if info.unrevoked:
             _log.info(
@@ -551,7 +551,7 @@ class UnrevokedCertificates:
         return True
 
     def _check_at_expiry(self, info: CertificateVersion) -> _ScheduledCheck:
-        remaining_seconds = (info.not_after - self.base.clock.now()).total_seconds() if info.not_after else 0.0
+        remaining_seconds = (info.not_after - self.deps.clock.now()).total_seconds() if info.not_after else 0.0
         return _ScheduledCheck(trio.current_time() + remaining_seconds, _RevocationState.UNASKED)
 
     def _schedule_retry(self, path: str, *, refused: bool) -> None:
@@ -572,7 +572,7 @@ class UnrevokedCertificates:
             raise ValueError(f"its version is missing: {error!r}") from error
         stored = stored_certificate_from_json(value)
         version = CertificateVersion(version=number, created=created, deleted=False, destroyed=True)
-        detailed = with_certificate_details(version, stored, self.base.clock.now())
+        detailed = with_certificate_details(version, stored, self.deps.clock.now())
         info = replace(detailed, unrevoked=str(value.get("unrevoked_error") or ""))
         return LoadedVersion(info=info, stored=stored, reason=value.get("unrevoked_reason"))
 

@@ -15,7 +15,7 @@ _NEW_KEY_ADVICE = (
 )
 
 
-def prevent_key_reuse(base: NodeDeps, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool) -> None:
+def prevent_key_reuse(deps: NodeDeps, revoked: RevokedSerials, stored: StoredCertificate, *, leaked: bool) -> None:
     """Record that the key of a certificate that is being revoked needs to be replaced.
 
     A `leaked` key is refused for all callers. Any other key is refused only for callers that ask for that, as agents
@@ -27,21 +27,21 @@ def prevent_key_reuse(base: NodeDeps, revoked: RevokedSerials, stored: StoredCer
     if leaked:
         revoked.record_leaked_key(stored)
     certificate = stored.certificate
-    current = base.state.certificates.get(certificate.key)
+    current = deps.state.certificates.get(certificate.key)
     if leaked and current is not None and current.serial == certificate.serial:
-        reset_order_count(base.ring, certificate.id)  # so that the rate limit does not delay its replacement
+        reset_order_count(deps.ring, certificate.id)  # so that the rate limit does not delay its replacement
     if not certificate.csr or certificate.acme_account:
         return
     if current is None or current.serial == certificate.serial:
         revoked.retire_key(stored)
         return
-    keeps_keys = any(operation.same_key for operation in base.state.open_operations)
+    keeps_keys = any(operation.same_key for operation in deps.state.open_operations)
     if leaked and not keeps_keys and current.csr and csrs_have_same_key(current.csr, certificate.csr):
-        require_new_key(base, current, "an earlier certificate with the same key was revoked for key compromise")
+        require_new_key(deps, current, "an earlier certificate with the same key was revoked for key compromise")
 
 
-def require_new_key(base: NodeDeps, certificate: Certificate, reason: str) -> None:
+def require_new_key(deps: NodeDeps, certificate: Certificate, reason: str) -> None:
     """Report in a certificate's renewal state that its host has to generate a new key. Raises OutcomeUnknown."""
     cause = classify_issuance_error(InvalidRequest(f"{reason}. {_NEW_KEY_ADVICE}", "csr"))
-    state = record_renewal_failure(base.state.get_renewal_state(certificate), certificate, cause, base.clock.now())
-    base.state.publish_renewal_state(certificate.key, state)
+    state = record_renewal_failure(deps.state.get_renewal_state(certificate), certificate, cause, deps.clock.now())
+    deps.state.publish_renewal_state(certificate.key, state)

@@ -10,14 +10,14 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
 
 
-def build_revocation_service(base: NodeDeps, progress: IssuanceStepPublisher) -> RevocationService:
+def build_revocation_service(deps: NodeDeps, progress: IssuanceStepPublisher) -> RevocationService:
     """Create the revocation service, and schedule the retries of failed revocations."""
-    revoked = RevokedSerials(base.ring, base.clock)
-    revoker = Revoker(base=base, progress=progress, revoked=revoked)
-    unrevoked = UnrevokedCertificates(base=base, revoke=revoker.revoke)
+    revoked = RevokedSerials(deps.ring, deps.clock)
+    revoker = Revoker(deps=deps, progress=progress, revoked=revoked)
+    unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
     unrevoked.register_metrics()
     revocations = RevocationService(
-        revoker=revoker, versions=CertificateVersionStore(base=base, revoked=revoked), unrevoked=unrevoked
+        revoker=revoker, versions=CertificateVersionStore(deps=deps, revoked=revoked), unrevoked=unrevoked
     )
-    base.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
+    deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
     return revocations

@@ -58,7 +58,7 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
         world, admin = site.acme_server.world, await administrator(site.api)
         revocations = world.removal.revocations
         misissued = await issue_some(site, site.api.token())
-        scan = IdentityScan(base=world.base, revocations=revocations)
+        scan = IdentityScan(deps=world.base, revocations=revocations)
 
         with case("a scan continues after a storage outage"):
             read, reads = world.storage.get, []
@@ -102,9 +102,9 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             patch.setattr(world.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
             assert await scan.run_once() == {"findings": 0}
             assert await alerts(admin) == {}
-            assert await IdentityScan(base=world.base, revocations=revocations).run_once() == {"findings": 0}
+            assert await IdentityScan(deps=world.base, revocations=revocations).run_once() == {"findings": 0}
 
         await scan.run_once()
         reads.clear()
-        assert await IdentityScan(base=world.base, revocations=revocations).run_once() == {}
+        assert await IdentityScan(deps=world.base, revocations=revocations).run_once() == {}
         assert reads == [], "a clean result is final"

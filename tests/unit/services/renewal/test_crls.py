@@ -35,7 +35,7 @@ def worker(renewing: Renewing, answer: Callable[[], bytes], fetched: list[str]) 
 
     world = renewing.world
     return CrlRevocationChecker(
-        base=world.base,
+        deps=world.base,
         store=world.issuing.store,
         revoked=RevokedSerials(world.cluster, world.base.clock),
         result_counter=CrlRevocationChecker.create_result_counter(renewing.registry),
