@@ -49,7 +49,7 @@ class _TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     limits_reading: bool = False
     purpose: str = ""
     token_name: str = ""
-    renewable_for: str = ""
+    renewal_period: str = ""  # not `renewable_for`: scripts send a response back with PUT, which would then apply it
     renewable_until: str = ""
     created_by: str = ""
     lookalikes: list[str] = []
@@ -62,7 +62,8 @@ class TokenResponse(_TokenResponseFields, frozen=True, kw_only=True):
     - `limits_reading`: true if these patterns also limit which certificates the token can see.
     - `certificates`: for a host's token, the only certificates that it can access.
     - `token_name`: the name, which is unique among the owner's tokens.
-    - `renewable_for`, `renewable_until`: for how long in total, and until when, the token can renew itself.
+    - `renewal_period`: the `renewable_for` that the token was given.
+    - `renewable_until`: until when the token can renew itself.
     - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.
     - `created_by`: who obtained the secret, by creating, replacing or rotating the token, or by creating a host's
       install command.
@@ -401,7 +402,7 @@ def _token_to_api_json(token: Token) -> dict[str, Any]:
     renewal = record.pop("renewal", {})
     renewal_period = estimate_renewal_period(token)
     if renewal_period:
-        record["renewable_for"] = renewal_period
+        record["renewal_period"] = renewal_period
     return record | ({"renewable_until": renewal["until"]} if renewal.get("until") else {})
 
 

@@ -32,6 +32,7 @@ class Field(NamedTuple):
     description: str
     required: bool = False
     api_name: str = ""  # if it is not `key`
+    response_name: str = ""  # if responses have another name for the field than requests
     schema: Mapping[str, Any] = {}
 
     @property
@@ -112,6 +113,7 @@ TOKEN = Kind(
             "renewable_for",
             ValueType.TEXT,
             "The period in which the token can renew itself, such as 1y.",
+            response_name="renewal_period",
             schema=_DURATION,
         ),
         Field("rate_limit_window", ValueType.TEXT, "Overrides the period of the order rate limit, such as 1h."),

@@ -44,7 +44,7 @@ def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:
     others = []
     for record in client.get_all(_LIST_PATH_BY_SECTION[kind.section]):
         if _can_describe(kind, record):
-            settings = {field.key: _read_api_value(field, record.get(field.api_key)) for field in kind.fields}
+            settings = {field.key: _read_api_value(field, record) for field in kind.fields}
             described.append(ExistingResource(kind.format_name(settings), settings, record))
         else:
             others.append(record)
@@ -60,7 +60,8 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
     return True
 
 
-def _read_api_value(field: Field, value: Any) -> Any:
+def _read_api_value(field: Field, record: JsonObject) -> Any:
+    value = record.get(field.response_name or field.api_key)
     if not value:
         return field.type.value()
     if field.type is ValueType.LABELS:

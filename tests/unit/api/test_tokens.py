@@ -222,6 +222,17 @@ async def test_holder_gets_renewal_time_and_next_secret() -> None:
         ] * 2
 
 
+async def test_sending_a_token_back_does_not_extend_its_renewal_period() -> None:
+    clock = MovableClock()
+    async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
+        created = await create_token(api, duration="90d", renewable_for="1y")
+        clock.at += timedelta(days=50)
+        token = await (await api.client.get(f"{PATH}/{created['id']}", headers=ADMIN)).get_json()
+        assert token["renewal_period"] == "1y"
+        updated = await api.client.put(PATH, json={**token, "id": created["id"], "scope": ["read"]}, headers=ADMIN)
+        assert (await updated.get_json())["renewable_until"] == created["renewable_until"]
+
+
 async def test_admin_sets_token_renewal_period() -> None:
     async with open_api() as api:
         created = await create_token(api, duration="90d")
