@@ -65,6 +65,11 @@ class HostEnrollment:
 
         `actor` and `actor_purpose` are as in the audit log, and become the creator of the host's token.
         """
+        if certificate.owner == SERVER_OWNER:
+            raise InvalidRequest(
+                f"the certificate '{certificate.key}' belongs to this server, and its private key is never sent to a "
+                "host: request a separate certificate for another owner"
+            )
         if not _server_has_private_key(certificate):
             raise InvalidRequest(
                 "the server does not have this certificate's private key, so it can't install the certificate on "

@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.domain.certificate import SERVER_OWNER
 from acme_manager.services.certificates.actions import SERVER_CALLER
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import certificate_params
 from tests.unit.web.browser import administrator
 
@@ -77,6 +77,14 @@ async def test_admin_and_server_can_change_server_certificates() -> None:
         page = await admin.get(f"certificate-update?owner={SERVER_OWNER}&name={HOST}")
         assert (await admin.submit(page.form("certificate-update"), labels="by=root")).status == 303
         assert (await api.world.certificates.get(changed.certificate.id)).certificate.labels == "by=root"
+
+
+async def test_admin_cannot_enroll_a_host_for_a_server_certificate() -> None:
+    async with open_api_with_server_certificate() as (api, _):
+        path = f"/api/v1/enrollments?owner={SERVER_OWNER}"
+        response = await api.client.post(path, json={"name": HOST}, headers=ADMIN)
+        assert response.status_code == 400
+        assert "belongs to this server" in (await response.get_json())["detail"]
 
 
 async def test_legacy_token_gets_no_events_for_server_certificates() -> None:
