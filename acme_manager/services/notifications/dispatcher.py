@@ -18,7 +18,6 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.config.model import CRITICAL_ONLY, NotificationReceiver
-from acme_manager.domain.severity import Severity
 from acme_manager.domain import formats
 from acme_manager.domain.alerts import (
     DIGEST_KEY,
@@ -44,6 +43,7 @@ from acme_manager.domain.calendar import RenewalCalendar, parse_renewal_calendar
 from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.patterns import NamePatternMatcher
 from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.services.alerts.alerts import AlertCollector, AlertSnapshot, OwnerFilter, merge_node_alerts
 from acme_manager.services.alerts.server_url import server_url

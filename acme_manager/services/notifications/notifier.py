@@ -246,7 +246,13 @@ class Notifier:
             return NotificationDeliveryReport()
         greeting = urlsplit(config.ui.external_url).hostname or ""
         return await send_via_apprise(
-            to, message, config.environ, helo_name=greeting, only_target=only_target, skipped_targets=excluded_targets, restricted=isinstance(receiver, StoredReceiver)
+            to,
+            message,
+            config.environ,
+            helo_name=greeting,
+            only_target=only_target,
+            skipped_targets=excluded_targets,
+            restricted=isinstance(receiver, StoredReceiver),
         )
 
     async def _resolve_url_and_signing_secret(self, receiver: NotificationReceiver) -> tuple[str, str]:

@@ -11,9 +11,9 @@ from acme_manager.services.catalogue.host_status import HOST_ALERT_PREFIX
 from acme_manager.services.notifications.dispatcher import NotificationDispatcher
 from acme_manager.services.notifications.notifier import Notifier
 from acme_manager.services.notifications.receiver_store import ReceiverStore
-from acme_manager.util.concurrency import WakeupEvent
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import WakeupEvent
 
 _DISPATCH_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
@@ -24,7 +24,9 @@ def make_notifier_and_dispatcher(
     """Create the notifier, and register the worker that sends notifications and records alerts in the audit log."""
     context = deps.context
     settings = context.settings
-    notifier = Notifier(context.registry, settings, deps.solvers.secrets, context.clock, teams=deps.state.teams.items, store=receivers)
+    notifier = Notifier(
+        context.registry, settings, deps.solvers.secrets, context.clock, teams=deps.state.teams.items, store=receivers
+    )
 
     def record_alert_in_audit_log(message: Notification) -> None:
         owners = {key.partition("/")[0] for key in message.about if key.startswith(HOST_ALERT_PREFIX)} or {""}
@@ -43,5 +45,7 @@ def make_notifier_and_dispatcher(
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))
-    deps.tasks.on_every_node.add_periodic_worker(interval, "notifications", dispatcher.send_due_notifications, receivers_changed)
+    deps.tasks.on_every_node.add_periodic_worker(
+        interval, "notifications", dispatcher.send_due_notifications, receivers_changed
+    )
     return notifier
