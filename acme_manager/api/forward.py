@@ -14,7 +14,7 @@ import functools
 import math
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, cast
@@ -24,16 +24,24 @@ import msgspec
 import structlog
 import trio
 from quart import Response, current_app
-from werkzeug.datastructures import Headers
 from werkzeug.exceptions import NotFound
 
-from acme_manager.api.auth import RouteHandler, decode_utf8_header
+from acme_manager.api.auth import RouteHandler, decode_utf8_header, has_bearer_authorization
 from acme_manager.api.held_requests import HeldRequestLimit, WriteGate
+from acme_manager.api.leader_client import (
+    HTTP_TIMEOUT,
+    OUTCOME_UNKNOWN_ADVICE,
+    SwappableSslContext,
+    build_forwarded_request,
+    send_to_leader,
+)
 from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.openapi import accepts_api_key
 from acme_manager.api.problem_kinds import PROBLEM_KINDS
 from acme_manager.api.problems import build_problem_response
 from acme_manager.api.request import (
     API_KEY_CHALLENGE,
+    BEARER_CHALLENGE,
     HOP_HEADER,
     INTERNAL_HEADER_PREFIX,
     ApiRequest,
@@ -41,7 +49,6 @@ from acme_manager.api.request import (
     current_services,
 )
 from acme_manager.api.tls import ServerTlsManager
-from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.errors import (
     ClusterNotReady,
     ConfigInvalid,
@@ -54,7 +61,7 @@ from acme_manager.errors import (
     Unavailable,
     WrongStorage,
 )
-from acme_manager.net.errors import find_certificate_verification_error, iter_error_chain
+from acme_manager.net.errors import find_certificate_verification_error
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.concurrency import run_in_background, run_in_thread_if
@@ -68,9 +75,13 @@ _API_KEY_MISMATCH_MESSAGE = (
     "'api_keys' in config.yml, which they read within 30 s"
 )
 _READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
-_OUTCOME_UNKNOWN_ADVICE = (
-    "The request may or may not have been carried out: check the result before you send the request again"
-)
+READINESS_COMPONENT = "forwarding"  # in /ready
+TLS_CERTIFICATE_ATTRIBUTE = "tls"  # the gossiped node attribute that holds a node's certificate
+_CONNECTION_LIMITS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
+_HEALTH_PROBE_TIMEOUT_SECONDS = 5.0
+HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing was done
+DEADLINE_HEADER = INTERNAL_HEADER_PREFIX + "Deadline"  # how many seconds the caller will wait
+STAMP_HEADER = INTERNAL_HEADER_PREFIX + "Stamp"  # the version of the shared map that contains the write
 _ERRORS_WITHOUT_EFFECT = (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable)
 _UNKNOWN_ROUTE_TITLE = PROBLEM_KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
@@ -96,7 +107,7 @@ class LeaderForwarder:
         self._cluster = cluster
         self._tls = tls
         self._get_timeouts = get_timeouts
-        self._ssl_context = _SwappableSslContext(ssl.PROTOCOL_TLS_CLIENT)
+        self._ssl_context = SwappableSslContext(ssl.PROTOCOL_TLS_CLIENT)
         self.transport = httpx.AsyncHTTPTransport(verify=self._ssl_context, trust_env=False, limits=_CONNECTION_LIMITS)
         self._unpresented_certificate = b""  # expected from the leader, which presented a CA-signed one instead
         self._write_gate = WriteGate()
@@ -230,7 +241,8 @@ class LeaderForwarder:
             raise NotLeader(f"'{leader}' is no longer the leader: retry in a few seconds", leader)
         body = await response.get_data(as_text=False)
         status = response.status_code
-        if status == 405 or (status == 404 and _UNKNOWN_ROUTE_TITLE in body):  # the leader does not have this route
+        lacks_route = status == 405 or (status == 404 and _UNKNOWN_ROUTE_TITLE in body)
+        if lacks_route or (key_accepted and _demands_token_instead_of_api_key(request, response)):
             raise Unavailable(
                 f"the leader '{leader}' does not support this request, probably because it runs an older release: "
                 "upgrade all nodes, then retry",
@@ -249,7 +261,7 @@ class LeaderForwarder:
         while self._cluster.get_leader_name() in {leader, None}:
             await self._cluster.wait_for_leader_change()
         await trio.sleep(self._get_timeouts().takeover)
-        raise OutcomeUnknown(f"'{leader}' stopped being the leader before it responded. {_OUTCOME_UNKNOWN_ADVICE}", 1)
+        raise OutcomeUnknown(f"'{leader}' stopped being the leader before it responded. {OUTCOME_UNKNOWN_ADVICE}", 1)
 
     async def _wait_for_replication(self, request: ApiRequest, stamp: str | None) -> None:
         if stamp is None:
@@ -382,6 +394,33 @@ class LeaderForwarder:
         return {READINESS_COMPONENT: f"{problem}: check the leader's log and its -server.advertise-url"}
 
 
+def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:
+    """Publish this node's certificate to the other nodes, and whether they should connect with TLS.
+
+    Without a gossip key, nodes that have no TLS yet can't learn the certificate. This node is then reached without TLS
+    for as long as it accepts plain HTTP.
+    """
+    if tls.certificate or cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE):
+        cluster.publish_node_attribute(TLS_CERTIFICATE_ATTRIBUTE, tls.certificate)
+    is_certificate_published = (
+        cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE) is not None
+    )
+    cluster.advertise_tls(tls.server_context is not None and (is_certificate_published or not tls.allows_plain_http))
+
+
+@asynccontextmanager
+async def open_leader_forwarder(
+    cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts] = ForwardingTimeouts
+) -> AsyncIterator[LeaderForwarder]:
+    """Keep connections to the leader open while the block runs, and publish how this node is reached."""
+    forwarder = LeaderForwarder(cluster, tls, get_timeouts)
+    async with (
+        forwarder.transport,
+        run_in_background(partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls))),
+    ):
+        yield forwarder
+
+
 def runs_on_leader(action: str = "") -> Callable[[RouteHandler], RouteHandler]:
     """Return a decorator that runs a handler on the leader. `action` is the route's name in the audit log."""
 
@@ -418,6 +457,13 @@ async def serve_on_leader_or_locally(
     return await handler()
 
 
+def _demands_token_instead_of_api_key(request: ApiRequest, response: Response) -> bool:
+    """Return True if the leader asks for a token on a route where this node's release accepts the API key."""
+    if response.headers.get("WWW-Authenticate") != BEARER_CHALLENGE or has_bearer_authorization():
+        return False
+    return accepts_api_key(current_app.view_functions.get(request.endpoint or ""))
+
+
 def _is_valid_api_key(header: str) -> bool:
     try:
         current_services().tokens.authenticate_api_key(decode_utf8_header(header))
@@ -437,181 +483,3 @@ def _parse_deadline_header(request: ApiRequest) -> float:
     if not 0 < seconds < math.inf:
         raise InvalidRequest(f"the header {DEADLINE_HEADER} must be a number of seconds above 0, not '{text[:40]}'")
     return seconds
-
-
-# The HTTP client for the leader's API.
-
-READINESS_COMPONENT = "forwarding"  # in /ready
-TLS_CERTIFICATE_ATTRIBUTE = "tls"  # the gossiped node attribute that holds a node's certificate
-_CONNECTION_LIMITS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
-_HEALTH_PROBE_TIMEOUT_SECONDS = 5.0
-HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing was done
-DEADLINE_HEADER = INTERNAL_HEADER_PREFIX + "Deadline"  # how many seconds the caller will wait
-STAMP_HEADER = INTERNAL_HEADER_PREFIX + "Stamp"  # the version of the shared map that contains the write
-
-_ERRORS_BEFORE_SENDING = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
-_ERROR_DESCRIPTIONS: Mapping[type[httpx.HTTPError], str] = {
-    httpx.PoolTimeout: "too many forwarded requests are already in progress",
-    httpx.ConnectTimeout: "the connection attempt timed out",
-    httpx.ReadError: "the connection was lost",
-    httpx.WriteError: "the connection was lost",
-}
-HTTP_TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
-_TRUST_ADVICE = (
-    "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
-)
-
-# RFC 9110 section 7.6.1, and similar headers that older programs send.
-_HOP_BY_HOP_HEADERS = frozenset(
-    {
-        "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "proxy-connection", "te", "trailer",
-        "transfer-encoding", "upgrade",
-    }
-)  # fmt: skip
-# The whole body is buffered, so its length is computed again and `Expect` is not needed.
-_DROPPED_REQUEST_HEADERS = _HOP_BY_HOP_HEADERS | {
-    "host",
-    "content-length",
-    "expect",
-    "http2-settings",
-    "x-request-id",
-    "x-forwarded-for",
-}
-_DROPPED_RESPONSE_HEADERS = _HOP_BY_HOP_HEADERS | {"content-length", "date"}
-
-
-class _SwappableSslContext(ssl.SSLContext):
-    """Delegates to a replaceable SSL context, because an httpx transport keeps its context permanently."""
-
-    current: ssl.SSLContext
-
-    def wrap_bio(self, *args: Any, **options: Any) -> ssl.SSLObject:
-        return self.current.wrap_bio(*args, **options)
-
-
-def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:
-    """Publish this node's certificate to the other nodes, and whether they should connect with TLS.
-
-    Without a gossip key, nodes that have no TLS yet can't learn the certificate. This node is then reached without TLS
-    for as long as it accepts plain HTTP.
-    """
-    if tls.certificate or cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE):
-        cluster.publish_node_attribute(TLS_CERTIFICATE_ATTRIBUTE, tls.certificate)
-    is_certificate_published = (
-        cluster.get_authenticated_node_attribute(cluster.name, TLS_CERTIFICATE_ATTRIBUTE) is not None
-    )
-    cluster.advertise_tls(tls.server_context is not None and (is_certificate_published or not tls.allows_plain_http))
-
-
-@asynccontextmanager
-async def open_leader_forwarder(
-    cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts] = ForwardingTimeouts
-) -> AsyncIterator[LeaderForwarder]:
-    """Keep connections to the leader open while the block runs, and publish how this node is reached."""
-    forwarder = LeaderForwarder(cluster, tls, get_timeouts)
-    async with (
-        forwarder.transport,
-        run_in_background(partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls))),
-    ):
-        yield forwarder
-
-
-def build_forwarded_request(
-    request: ApiRequest, url: httpx.URL, body: bytes, extra_headers: dict[str, str]
-) -> httpx.Request:
-    """Copy a request for another URL, with the method, path, query, headers and body as received."""
-    headers = [
-        (name, value)
-        for name, value in request.scope["headers"]
-        if not _should_drop_header(
-            name.decode("latin-1"), _DROPPED_REQUEST_HEADERS, request.headers.getlist("Connection")
-        )
-    ]
-    client = request.scope.get("client")
-    client_addresses = list(request.headers.getlist("X-Forwarded-For"))
-    if client:
-        client_addresses.append(client[0])
-    added_headers = {
-        "X-Request-ID": request.request_id,
-        "X-Forwarded-For": ", ".join(client_addresses),
-        **extra_headers,
-    }
-    headers = [(b"Host", url.netloc), (b"Content-Length", b"%d" % len(body)), *headers]
-    headers += [(name.encode(), value.encode("latin-1")) for name, value in added_headers.items() if value]
-    target = request.scope["raw_path"] + (b"?" + request.query_string if request.query_string else b"")
-    extensions = {"timeout": HTTP_TIMEOUT.as_dict(), "target": target}
-    return httpx.Request(
-        request.method, url, headers=headers, stream=_SingleChunkByteStream(body), extensions=extensions
-    )
-
-
-class _SingleChunkByteStream(httpx.AsyncByteStream):
-    """A request body in one chunk. httpx uses a generator, which a failed write leaves to the garbage collector."""
-
-    def __init__(self, content: bytes) -> None:
-        self._unsent = content
-
-    def __aiter__(self) -> _SingleChunkByteStream:
-        return self
-
-    async def __anext__(self) -> bytes:
-        if not self._unsent:
-            raise StopAsyncIteration
-        content = self._unsent
-        self._unsent = b""
-        return content
-
-
-async def send_to_leader(transport: httpx.AsyncBaseTransport, request: httpx.Request, leader: str | None) -> Response:
-    """Send the request, and convert the leader's response to a Quart response.
-
-    Raises NotLeader if nothing was sent, and OutcomeUnknown if the request may have been sent.
-    """
-    server = f"the leader '{leader}' at {request.url.scheme}://{request.url.netloc.decode()}"
-    try:
-        leader_response = await transport.handle_async_request(request)
-        try:
-            body = b"".join([chunk async for chunk in leader_response.aiter_raw()])
-        finally:
-            with trio.move_on_after(1, shield=True):
-                await leader_response.aclose()
-    except httpx.HTTPError as error:
-        reason = _ERROR_DESCRIPTIONS.get(type(error)) or _describe_root_cause(error)
-        if isinstance(error, _ERRORS_BEFORE_SENDING):
-            raise NotLeader(
-                f"{server} can't be reached: {reason}. Check that the leader is running and that this node can "
-                "connect to it",
-                leader,
-            ) from error
-        raise OutcomeUnknown(f"{server} did not respond ({reason}). {_OUTCOME_UNKNOWN_ADVICE}") from error
-    connection_headers = leader_response.headers.get_list("Connection")
-    items = leader_response.headers.multi_items()
-    headers = Headers(
-        [
-            (name, value)
-            for name, value in items
-            if not _should_drop_header(name, _DROPPED_RESPONSE_HEADERS, connection_headers)
-        ]
-    )
-    response = Response(body, leader_response.status_code)
-    response.headers = headers
-    response.content_length = len(body)
-    return response
-
-
-def _should_drop_header(name: str, dropped_names: frozenset[str], connection_headers: Iterable[str]) -> bool:
-    name = name.lower()
-    if name in dropped_names or (
-        name.startswith(INTERNAL_HEADER_PREFIX.lower()) and dropped_names is _DROPPED_REQUEST_HEADERS
-    ):
-        return True
-    return any(name == option.strip().lower() for line in connection_headers for option in line.split(","))
-
-
-def _describe_root_cause(error: BaseException) -> str:
-    """Return the text of the innermost cause that has a text, because the wrapping libraries drop it."""
-    *_, cause = (cause for cause in iter_error_chain(error) if str(cause) or cause is error)
-    if isinstance(cause, ssl.SSLCertVerificationError):
-        remedy = f"{_TRUST_ADVICE}. {load_runbook_entries()['encryption'].advice}"
-        return f"certificate verify failed: {cause.verify_message.rstrip('.')}. {remedy}"
-    return str(cause) or type(cause).__name__

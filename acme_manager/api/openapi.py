@@ -195,6 +195,12 @@ class describe_route:  # noqa: N801 used as a decorator
         yield from (shape for shape in (self.body, self.form, self.query) if shape is not None)
 
 
+def accepts_api_key(handler: Callable[..., Any] | None) -> bool:
+    """Return whether the description of a route's handler lists the admin API key."""
+    description = getattr(handler, _OPERATION_ATTRIBUTE, None)
+    return description is not None and API_KEY_SCHEME in description.security
+
+
 def build_openapi_document(app: Quart) -> dict[str, Any]:
     """Return the OpenAPI document of every described route."""
     # A rule with defaults is only another URL for a route that has its own rule.
