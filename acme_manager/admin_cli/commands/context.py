@@ -25,7 +25,7 @@ _name_argument = click.argument("name", shell_complete=complete_context_name)
 def describe_identity(identity: JsonObject) -> str:
     """Return who the server takes the caller for, from the response of `/whoami`."""
     role = f"the owner '{identity['owner']}'" if identity["principal"] == "token" else identity["role"]
-    return f"{role} ({identity['name']})" if identity["name"] else role
+    return f"{role} ({identity['name']})" if identity["name"] and identity["name"] != role else role
 
 
 def _summarize_context(context: Context) -> JsonObject:

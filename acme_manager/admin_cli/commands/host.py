@@ -8,9 +8,9 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
-from acme_manager.admin_cli.commands.certificate import DEPLOYMENT_COLUMNS
+from acme_manager.admin_cli.commands.certificate import print_deployments
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
-from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
     Columns,
@@ -115,8 +115,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             *(("Manual step", step) for step in host["manual_steps"]),
         ]
     )
-    certificate_column = {"Certificate": lambda deployment: deployment["certificate"]["id"]}
-    print_section("Certificates", host["deployments"], {**certificate_column, **DEPLOYMENT_COLUMNS})
+    print_deployments("Certificate", host["deployments"], lambda deployment: deployment["certificate"]["id"])
     print_section(
         "Unmanaged certificates",
         host["unmanaged_certificates"],
@@ -191,7 +190,13 @@ def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: b
 def prune_hosts(session: Session, yes: bool) -> None:
     """Remove all offline hosts from the list. A host reappears with its next report."""
     confirm("Remove all offline hosts from the list?", yes=yes)
-    result = session.client.post("/hosts/dismiss-offline")
+    try:
+        result = session.client.post("/hosts/dismiss-offline")
+    except ApiError as error:
+        if error.problem_type != "not-found":
+            raise
+        session.print_result({"hosts": 0}, "There are no offline hosts that you may remove.")
+        return
     session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}.")
 
 

@@ -66,6 +66,11 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     try:
         identity = session.create_client(candidate).get("/whoami")
     except ApiError as error:
+        if error.status == 404:
+            raise NoAccess(
+                f"{context.urls[0]} has no ACME Manager API, or the server is older than this program",
+                "Nothing was saved. Use the address of the web UI, without /ui/. The default port is 8989.",
+            ) from None
         if error.status == 401:
             error.advice = "Nothing was saved. Check that you copied the whole secret, and that it is for this server."
         raise

@@ -9,10 +9,12 @@ import click
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
+    can_prompt,
     confirm,
     print_fields,
     print_json,
@@ -32,6 +34,12 @@ _URL_PROMPTS = {
     "webhook": "Webhook URL",
     "apprise": "Apprise URL",
 }
+_CREATE_SIGNING_SECRET = 'echo "whsec_$(openssl rand -base64 32)"'  # noqa: S105 a command, not a secret
+_SIGNING_SECRET_PROMPT = f"Signing secret (create one with: {_CREATE_SIGNING_SECRET})"
+_SIGNING_SECRET_ADVICE = (
+    f"Create one with: {_CREATE_SIGNING_SECRET} > signing-secret.txt\n"
+    "Then repeat the command with --signing-secret-file signing-secret.txt."
+)
 
 group = Group(
     "receiver",
@@ -55,7 +63,7 @@ _setting_options = combine_options(
     click.option("--quiet-hours", multiple=True, metavar="TIMES", help="Times without messages: '22:00-07:00'."),
     click.option("--timezone", metavar="ZONE", help="The time zone of the quiet hours. The default is UTC."),
     click.option(
-        "--delay-seconds", type=click.IntRange(min=0), metavar="N", help="Send only alerts that last this long."
+        "--delay-seconds", type=click.IntRange(min=1), metavar="N", help="Send only alerts that last this long."
     ),
     click.option("--digest/--no-digest", default=None, help="Also send a monthly summary."),
 )
@@ -114,6 +122,9 @@ def show_receiver(session: Session, name: str) -> None:
     examples="""
     acme-manager receiver create ops --type slack
     acme-manager receiver create on-call --type pagerduty --min-severity critical --url-file pagerduty.txt
+    # A webhook also needs a secret, with which the server signs each request
+    echo "whsec_$(openssl rand -base64 32)" > signing-secret.txt
+    acme-manager receiver create hook --type webhook --signing-secret-file signing-secret.txt
     """,
 )
 @_name_argument
@@ -170,10 +181,14 @@ def _select_settings(fields: dict[str, Any]) -> JsonObject:
 
 
 def _read_secrets(receiver_type: str, options: dict[str, Any]) -> JsonObject:
+    if receiver_type == "webhook" and not options["signing_secret_file"] and not can_prompt():
+        is_url_piped = options["url_file"] in {None, STANDARD_STREAM}
+        if is_url_piped:  # standard input can't also hold the signing secret
+            raise InvalidInput("a webhook needs a signing secret", _SIGNING_SECRET_ADVICE)
     secrets = {"url": read_secret(_URL_PROMPTS[receiver_type], options["url_file"], "--url-file")}
     if receiver_type == "webhook" or options["signing_secret_file"]:
         file_name = options["signing_secret_file"]
-        secrets["signing_secret"] = read_secret("Signing secret", file_name, "--signing-secret-file")
+        secrets["signing_secret"] = read_secret(_SIGNING_SECRET_PROMPT, file_name, "--signing-secret-file")
     return secrets
 
 

@@ -9,9 +9,16 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import output_option
-from acme_manager.admin_cli.output import print_fields, print_json, print_or_save, print_section
+from acme_manager.admin_cli.output import print_fields, print_heading, print_json, print_or_save, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_time
+
+_AUTOMATION_LABELS = {
+    "served": "Auto-renewed and verified",
+    "installed": "Auto-renewed and installed",
+    "renewed": "Auto-renewed",
+    "wrong": "Needs attention",
+}
 
 group = Group(
     "report",
@@ -94,12 +101,13 @@ def show_compliance(session: Session, file_format: str | None, output: str) -> N
         [
             ("Created", format_time(report["at"])),
             ("Certificates", report["certificates"]),
-            ("Automation", report["automation"]),
+            *((_AUTOMATION_LABELS.get(level, level), count) for level, count in report["automation"].items()),
             ("Discovered", report["discovered"]),
             ("Discovered key types", report["discovered_key_types"]),
-            (f"Manual actions in {report['manual_actions_days']} days", report["manual_actions"]),
             *((name.replace("_", " ").capitalize(), counts) for name, counts in report["cryptography"].items()),
             ("Losing client authentication", [certificate["id"] for certificate in report["losing_client_auth"]]),
             ("Audit log", report["audit_log"]["state"]),
         ]
     )
+    print_heading(f"Manual actions in {report['manual_actions_days']} days")
+    print_fields(report["manual_actions"].items())

@@ -170,8 +170,10 @@ def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> No
     client = session.admin_client
     path = build_path("team", name)
     team = client.get(path)
-    tokens = format_count(len(client.get_all("/token", {"owner": name})), "token")
+    token_count = len(client.get_all("/token", {"owner": name}))
+    tokens = format_count(token_count, "token")
     effect = f"keep its {tokens} without the team's limits" if keep_tokens else f"revoke its {tokens}"
-    confirm(f"Delete the team '{name}', and {effect}?", yes=yes)
+    consequence = f", and {effect}" if token_count else ""
+    confirm(f"Delete the team '{name}'{consequence}?", yes=yes)
     client.delete(path, {"revoke_tokens": not keep_tokens})
     session.print_result(team, f"Deleted the team '{name}'.")

@@ -255,7 +255,7 @@ async def test_bulk_operations_show_a_preview_and_need_a_selection():
 
 async def test_lock_out_revokes_the_token_of_a_host():
     async with open_cli() as cli:
-        assert "no hosts are offline" in await cli.confirm("host prune", expect=1)
+        assert "no offline hosts" in await cli.confirm("host prune")
         assert "no agent packages" in await cli.text("host upgrade", expect=1)
         assert "Revoked 1 token" in await cli.confirm(f"host lock-out {HOST}")
         await cli.run("certificate list", Principal.HOST_TOKEN, expect=3)
@@ -279,7 +279,7 @@ async def test_read_commands_print_text_and_json():
         "receiver list": "chat",
         "receiver show chat": "config",
         "report inventory": "shop=2",
-        "report compliance": "Audit log",
+        "report compliance": "Needs attention:",
         "team list": "shop-staff",
         "team show shop": PROTECTED_DOMAIN,
         "token list": "shop",
@@ -297,6 +297,7 @@ async def test_receivers_take_their_secrets_from_standard_input():
     url = "https://hooks.slack.com/services/T0AAAAAAA/B0BBBBBBB/cccccccccccccccccccccccc"
     async with open_cli() as cli:
         assert "--url-file" in await cli.text("receiver create ops --type slack", expect=2)
+        assert "openssl rand" in await cli.text("receiver create hook --type webhook", stdin=url, expect=2)
         output = await cli.text("receiver create ops --type slack --owner shop --quiet-hours sat,sun", stdin=url)
         receiver = await cli.json("receiver update ops --min-severity critical --clear owners")
         assert (receiver["type"], receiver["owners"], receiver["quiet_hours"]) == ("slack", [], ["sat,sun"])

@@ -288,6 +288,13 @@ async def test_on_a_terminal_login_asks_and_orders_show_progress(tmp_path):
         assert (exit_code, "Nothing was changed" in output) == (1, True), output
 
 
+async def test_login_explains_a_url_without_the_api():
+    not_found = build_response(404, {"detail": "There is nothing at this address"})
+    async with open_scripted_server(b"", not_found) as (environ, _):  # the first connection only checks the trust
+        result = await run_cli("login", environ["ACME_MANAGER_URL"], stdin="key")
+    assert "has no ACME Manager API" in result.stderr
+
+
 async def test_text_from_the_server_never_controls_the_terminal():
     hostile = "[link=https://x.test][red]\x1b]0;title\x07\x9b2J\r\u202e"
     team = {"owner": hostile, "groups": ["g" * 60], "names": [], "certificates": 0, "max_certificates": 0}
