@@ -289,11 +289,14 @@ def apply_plain_manifest() -> None:
 
 
 def print_diagnostics() -> None:
-    """Print the state of all pods, and the end of their logs."""
+    """Print the state of all pods, and the end of their logs without the entries for single requests."""
     subprocess.run(["kubectl", "get", "pods", "--all-namespaces", "--output=wide"], timeout=60, check=False)
     for kubectl in (_KUBECTL, _AGENT_KUBECTL):
-        command = [*kubectl, "logs", "--selector=app.kubernetes.io/name", "--prefix", "--tail=15", "--ignore-errors"]
-        subprocess.run(command, timeout=60, check=False)
+        command = [*kubectl, "logs", "--selector=app.kubernetes.io/name", "--prefix", "--tail=-1", "--since=5m"]
+        logs = subprocess.run([*command, "--ignore-errors"], capture_output=True, text=True, timeout=60, check=False)
+        for line in logs.stdout.splitlines():
+            if "caller=api.middleware" not in line and "caller=services.audit" not in line:
+                print(line, flush=True)
 
 
 STEPS = {

@@ -14,6 +14,7 @@ import attrs
 import pytest
 import trio
 import trustme
+from structlog.testing import capture_logs
 
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.cli.health import check_server_health
@@ -73,6 +74,14 @@ async def test_server_with_tls_from_its_config_file_is_healthy(
     output = capsys.readouterr().out.splitlines()[-1]
     assert output.startswith("healthy: 127.0.0.1:")
     assert ("requires a client certificate" in output) is strict
+
+
+@pytest.mark.parametrize("settings", [TlsConfig(), TlsConfig(secret=bytes(32))], ids=["plain", "tls"])
+async def test_rollout_probe_sends_no_request_that_the_server_refuses(settings: TlsConfig) -> None:
+    with capture_logs() as events:
+        async with open_api() as api, serving(api.app, tls=ServerTlsManager(Flags(), settings)) as server:
+            assert await probe(Flags(health_rollout=True), server.url.rpartition(":")[2]) == 0
+    assert 400 not in {event.get("status_code") for event in events}
 
 
 @pytest.mark.parametrize(
