@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Annotated, Literal
 
@@ -28,12 +26,12 @@ from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.checks import PluginStatus
 from acme_manager.services.limits.budgets import report_issuer_budgets
 from acme_manager.services.runtime.readiness import HealthResults
+from acme_manager.util.gzip_parts import compress_with_gzip
 
 routes = Blueprint("system", __name__)
 
 _READINESS_TIMEOUT_SECONDS = 0.7  # by default, Kubernetes waits 1 s and HAProxy 2 s
 _COMPRESSION_LIMITER = trio.CapacityLimiter(1)
-_GZIP_WBITS = 16 + zlib.MAX_WBITS  # with the header and trailer of gzip
 plugin_routes = Blueprint("plugins", __name__)
 worker_routes = Blueprint("workers", __name__, url_prefix="/api/v1/workers")
 swagger_routes = Blueprint("swagger", __name__, url_prefix="/swagger")
@@ -261,13 +259,8 @@ async def metrics() -> Response:
     if "gzip" not in headers.get("Accept-Encoding", ""):
         return build_chunked_response(parts, {}, content_type)
     # With many certificates, the response has megabytes and compresses to a fiftieth.
-    compressed = await trio.to_thread.run_sync(_compress_with_gzip, parts, limiter=_COMPRESSION_LIMITER)
+    compressed = await trio.to_thread.run_sync(compress_with_gzip, parts, limiter=_COMPRESSION_LIMITER)
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
-
-
-def _compress_with_gzip(parts: Iterable[bytes]) -> bytes:
-    compressor = zlib.compressobj(level=1, wbits=_GZIP_WBITS)
-    return b"".join((*map(compressor.compress, parts), compressor.flush()))
 
 
 @routes.get("/problems")

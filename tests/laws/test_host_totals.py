@@ -210,7 +210,7 @@ async def check_certificates(setup: CatalogueSetup) -> None:
 async def check_crl_samples(setup: CatalogueSetup, samples: HostCrlSamples) -> None:
     crls = [crl for host in setup.reports.all_reports().values() for crl in list_most_urgent_crls(host, setup.clock.at)]
     for expiring_only in (False, True):
-        lines = (await samples.render(expiring_only=expiring_only)).decode().splitlines()
+        lines = b"".join(await samples.render(expiring_only=expiring_only)).decode().splitlines()
         assert sorted(lines) == sorted(repr(crl) for crl in crls if crl.expiring or not expiring_only)
 
 

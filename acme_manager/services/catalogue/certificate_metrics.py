@@ -15,6 +15,7 @@ import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from functools import partial
 from itertools import chain, islice
 from typing import Literal
 
@@ -34,7 +35,7 @@ from acme_manager.domain.renewal_plan import (
     plan_renewal,
 )
 from acme_manager.domain.times import parse_go_time
-from acme_manager.domain.token import EXPIRY_NOTICE, NEVER_EXPIRES
+from acme_manager.domain.token import EXPIRY_NOTICE, NEVER_EXPIRES, Token
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.activity.counters import (
@@ -50,17 +51,21 @@ from acme_manager.services.activity.deployment_totals import HostDeploymentCount
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import HostCrl
+from acme_manager.services.catalogue.sample_blocks import SampleBlocks
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util.concurrency import CooperativeIterator
 
 Series = Iterable[tuple[str, float | str]]  # (text of the labels, value)
 Counts = Mapping[tuple[str, ...], Mapping[str, int] | CertificateEventCounts]  # of events, by labels
+TokenSample = tuple[bytes, float]  # the start of the line, and the Unix time of expiry
 Forecaster = Callable[[Iterable[ForecastCertificate]], Awaitable[OutageForecast]]
 
 _SAMPLES_PER_CHECKPOINT = 500  # samples rendered before other tasks may run: about a millisecond
 _ROW_BUILD_COST_SAMPLES = 20  # samples that could be rendered in the time it takes to make a row
 _SECONDS_PER_DAY = 86400.0
+_MAX_EXACT_TOKEN_SAMPLES = 1000
+_MAX_TOKEN_SAMPLE_AGE_SECONDS = 600.0  # with more tokens than that; less than 0.01 of the metric's unit, a day
 
 
 _LABEL_NAME_PATTERN = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
@@ -256,7 +261,7 @@ class CertificateMetrics:
             CRL_EXPIRY: HostCrlSamples(reports, clock, _format_crl_expiry_sample),
             CRL_WARNING: HostCrlSamples(reports, clock, _format_crl_warning_sample),
         }
-        self._token_samples: dict[str, tuple[bytes, float]] = {}  # the start of the line, and the Unix time of expiry
+        self._token_samples = SampleBlocks[TokenSample]()
         for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping
             self._on_token_changed(token_id)
         state.tokens.add_listener(self._on_token_changed)
@@ -314,7 +319,7 @@ class CertificateMetrics:
         parts += await self._render_token_samples(self._clock.now(), due_only=due_tokens_only)
         for family, samples in self._crl_samples.items():
             parts.append(family.format_header(openmetrics=openmetrics).encode())
-            parts.append(await samples.render(expiring_only=due_only))
+            parts += await samples.render(expiring_only=due_only)
         return list(filter(None, parts))
 
     async def _refresh_rows(self) -> list[_CertificateMetricsRow]:
@@ -371,38 +376,36 @@ class CertificateMetrics:
 
     def _on_token_changed(self, token_id: str) -> None:
         token = self._state.tokens.get(token_id)
-        self._token_samples.pop(token_id, None)
-        if token is None:
-            return
-        expires_at = math.inf if token.expires == NEVER_EXPIRES else _parse_unix_seconds(token.expires)
-        if expires_at is not None:
-            labels = {
-                "id": token_id,
-                "username": token.username,
-                "scope": ",".join(token.scope),
-                "expires": token.expires,
-            }
-            start = f"{TOKEN_EXPIRY.name}{{{format_prometheus_labels(labels)}}} "
-            self._token_samples[token_id] = (start.encode(errors="replace"), expires_at)
+        self._token_samples.put(token_id, None if token is None else _build_token_sample(token_id, token))
 
     async def _render_token_samples(self, now: datetime, *, due_only: bool) -> list[bytes]:
-        """Return the lines of the tokens' expiry in chunks. Only the values are formatted, as each host has a token."""
+        """Return the lines of the tokens' expiry in chunks. Large fleets reuse the text, as each host has a token."""
+        format_samples = partial(_format_token_samples, now.timestamp())
         if due_only:
             tokens = self._state.token_index.list_expiring_before(now + EXPIRY_NOTICE)
-            samples = [self._token_samples[token.id] for token in tokens if token.id in self._token_samples]
-        else:
-            samples = list(self._token_samples.values())
-        timestamp = now.timestamp()
-        chunks = list[bytes]()
-        async for offset in CooperativeIterator(range(0, len(samples), _SAMPLES_PER_CHECKPOINT)):
-            lines = [
-                b"%b+Inf\n" % start
-                if expiry == math.inf
-                else b"%b%.5f\n" % (start, (expiry - timestamp) / _SECONDS_PER_DAY)
-                for start, expiry in samples[offset : offset + _SAMPLES_PER_CHECKPOINT]
-            ]
-            chunks.append(b"".join(lines))
-        return chunks
+            samples = list(filter(None, (self._token_samples.get(token.id) for token in tokens)))
+            offsets = CooperativeIterator(range(0, len(samples), _SAMPLES_PER_CHECKPOINT))
+            return [format_samples(samples[offset : offset + _SAMPLES_PER_CHECKPOINT]) async for offset in offsets]
+        if len(self._token_samples) <= _MAX_EXACT_TOKEN_SAMPLES:
+            return [format_samples(self._token_samples)]
+        return self._token_samples.render(format_samples, now.timestamp() / _MAX_TOKEN_SAMPLE_AGE_SECONDS)
+
+
+def _build_token_sample(token_id: str, token: Token) -> TokenSample | None:
+    expires_at = math.inf if token.expires == NEVER_EXPIRES else _parse_unix_seconds(token.expires)
+    if expires_at is None:
+        return None
+    labels = {"id": token_id, "username": token.username, "scope": ",".join(token.scope), "expires": token.expires}
+    start = f"{TOKEN_EXPIRY.name}{{{format_prometheus_labels(labels)}}} "
+    return start.encode(errors="replace"), expires_at
+
+
+def _format_token_samples(now: float, samples: Iterable[TokenSample]) -> bytes:
+    lines = [
+        b"%b+Inf\n" % start if expiry == math.inf else b"%b%.5f\n" % (start, (expiry - now) / _SECONDS_PER_DAY)
+        for start, expiry in samples
+    ]
+    return b"".join(lines)
 
 
 def _format_crl_expiry_sample(host_labels: Mapping[str, str], crl: HostCrl) -> str:

@@ -24,7 +24,7 @@ class HostCrl(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_most_urgent_crls(host: HostReport, now: datetime) -> list[HostCrl]:
     """Return the most urgent CRL of each issuer that a host has reported."""
-    agent_stopped = _has_agent_stopped_reporting(host, now)
+    agent_stopped = has_agent_stopped_reporting(host, now)
     by_issuer = dict[str, HostCrl]()
     for crl in sorted(host.report.crls, key=lambda crl: crl.expires_at):
         warning_at = crl.compute_warning_time(agent_stopped=agent_stopped)
@@ -50,8 +50,9 @@ def iter_crl_transition_times(host: HostReport) -> Iterator[float]:
 
 def is_crl_update_stuck(host: HostReport, crl: InstalledCrl, now: datetime) -> bool:
     """Return True if nothing suggests that the host will replace the CRL before it expires."""
-    return crl.update_failed or crl.overdue_at <= now or _has_agent_stopped_reporting(host, now)
+    return crl.update_failed or crl.overdue_at <= now or has_agent_stopped_reporting(host, now)
 
 
-def _has_agent_stopped_reporting(host: HostReport, now: datetime) -> bool:
+def has_agent_stopped_reporting(host: HostReport, now: datetime) -> bool:
+    """Return True if the host's last report is so old that its CRLs are probably not updated anymore."""
     return host.at < to_unix_milliseconds(now - UNVERIFIED_AFTER)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -221,6 +222,32 @@ async def test_token_metrics_show_scopes_and_expiry_but_no_secret(shelf: Shelf) 
     assert (b'id="t1"' in due, b'id="t2"' in due) == (True, False)
     shelf.state.tokens.remove("t1")
     assert [labels["id"] for labels, _ in (await shelf.read())["token_expiry"]] == ["t2"]
+
+
+async def test_text_of_many_tokens_is_reused_until_a_token_changes_or_ten_minutes_pass(shelf: Shelf) -> None:
+    def put_token(token_id: str, days: int) -> None:
+        expires = format_go_time(NOW + timedelta(days=days))
+        shelf.state.tokens.put(token_id, Token(id=token_id, token_hash="", username="bob", scope=(), expires=expires))
+
+    async def read_days(*, due_only: bool = False) -> dict[bytes, float]:
+        parts = await shelf.certificate_metrics.render_metrics(openmetrics=False, due_tokens_only=due_only)
+        samples = re.findall(rb'token_expiry{id="(\w+)".* (\S+)\n', b"".join(parts))
+        assert len(samples) == len(dict(samples))
+        return {token_id: float(days) for token_id, days in samples}
+
+    for number in range(1100):
+        put_token(f"t{number}", 2)
+    assert list((await read_days()).values()) == [2] * 1100
+    shelf.clock.at += timedelta(minutes=5)
+    assert set((await read_days()).values()) == {2, 1.99653}
+    assert set((await read_days(due_only=True)).values()) == {1.99653}
+    put_token("t5", 3)
+    put_token("new", 4)
+    shelf.state.tokens.remove("t700")
+    days = await read_days()
+    assert (days[b"t5"], days[b"new"], b"t700" in days, len(days)) == (2.99653, 3.99653, False, 1100)
+    shelf.clock.at += timedelta(minutes=10)
+    assert set((await read_days()).values()) == {1.98958, 2.98958, 3.98958}
 
 
 async def test_scrape_yields_to_other_tasks_and_tolerates_concurrent_changes(
