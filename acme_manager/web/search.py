@@ -25,7 +25,7 @@ from acme_manager.domain.titles import (
 from acme_manager.domain.token import Token
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.views import correct_search_typos
-from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
 from acme_manager.web.page import render_page_or_json
 from acme_manager.web.token_list import can_open_token_page
@@ -101,7 +101,11 @@ async def _search_all_kinds(
     ]
     words = parse_search_terms(query)
     for kind, candidates in candidates_by_kind.items():
-        hits = [hit for search_text, hit in candidates if matches_search_terms(words, search_text)]
+        hits = [
+            hit
+            async for search_text, hit in CooperativeIterator(candidates)
+            if matches_search_terms(words, search_text)
+        ]
         hits.sort(key=lambda hit: not matches_search_terms(words, hit.title.casefold()))
         list_link = build_page_url(kind.lower(), q=query) if kind in {"Hosts", "Tokens"} else ""
         groups.append(SearchHitGroup(kind=kind, first=hits[:_MAX_HITS_PER_KIND], total=len(hits), all=list_link))
@@ -130,7 +134,7 @@ async def _collect_search_candidates(viewer: Viewer) -> Mapping[str, SearchCandi
         "Hosts": await _collect_host_candidates(viewer, app_services.reports.all_reports().values()),
         "Tokens": [
             (normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"), _make_token_hit(token))
-            for token in app_services.tokens.list_tokens()
+            async for token in CooperativeIterator(app_services.tokens.list_tokens())
             if (token.token_name or token.purpose) and can_open_token_page(viewer, token)
         ],
         "Owners": _make_certificate_filter_candidates(

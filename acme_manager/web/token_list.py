@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
 import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, current_services
+from acme_manager.api.responses import json_response
 from acme_manager.api.tokens import filter_tokens_by_creator, token_to_json_without_hash
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.tokens import token_matches_search
@@ -22,7 +23,8 @@ from acme_manager.domain.titles import reveal_hidden_whitespace
 from acme_manager.domain.token import NEVER_EXPIRES, Token, parse_token_expiry
 from acme_manager.errors import TokenNotFound
 from acme_manager.services.access.enrollment import get_token_host_name
-from acme_manager.web.page import paginate, render_page_or_json
+from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.web.page import paginate, render_page, render_page_or_json, wants_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
@@ -74,16 +76,21 @@ async def show_tokens_page() -> Response:
     if not sees_people:  # the type is derived from the description, which the public must not learn
         filters.update(type="", created_by="")
     visible = [token for token in current_services().tokens.list_tokens() if viewer.can_see_owner(token.username)]
-    matches = [(token, get_token_status(token, now)) for token in _filter_tokens(visible, filters, sees_people)]
+    filtered = await _filter_tokens(visible, filters, sees_people)
+    matches = [(token, get_token_status(token, now)) async for token in CooperativeIterator(filtered)]
     selected_status = args.get("status", "")
     selected = [token for token, status in matches if selected_status in {"", status}]
     selected.sort(key=lambda token: (token.username, token.id))
+    if wants_json():
+        tokens = CooperativeIterator(selected)
+        return json_response(
+            {token.id: token_to_json_without_hash(token, public=viewer.public) async for token in tokens}
+        )
     owners = sorted({token.username for token in visible})
     creators = sorted({token.creator for token in visible if token.creator})
-    return await render_page_or_json(
+    return await render_page(
         "tokens/list.html",
         viewer,
-        {token.id: token_to_json_without_hash(token, public=viewer.public) for token in selected},
         has_tokens=bool(visible),
         sees_people=sees_people,
         filters=filters,
@@ -135,16 +142,18 @@ def get_max_renewal_days(token: Token) -> int:
     return current_services().tokens.cap_token_days(token.username, YEAR_DAYS)
 
 
-def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], sees_people: bool) -> Iterable[Token]:
+async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], sees_people: bool) -> list[Token]:
     words = parse_search_terms(filters["q"])
-    for token in filter_tokens_by_creator(tokens, filters["created_by"]):
+    matching = list[Token]()
+    async for token in CooperativeIterator(filter_tokens_by_creator(tokens, filters["created_by"])):
         token_type = "host" if get_token_host_name(token) else "api"
         if (
             filters["owner"] in {"", token.username}
             and filters["type"] in {"", token_type}
             and token_matches_search(token, words, sees_people=sees_people)
         ):
-            yield token
+            matching.append(token)
+    return matching
 
 
 def _build_token_row(token: Token, now: datetime) -> TokenRow:

@@ -84,7 +84,7 @@ class HostReportPersister:
     async def _load_and_publish_stored_reports(self) -> dict[str, HostReport]:
         """Read all reports, and share those that only storage has."""
         reports = dict[str, HostReport]()
-        for path, encoded in (await self._records.read_all()).items():
+        async for path, encoded in CooperativeIterator((await self._records.read_all()).items()):
             try:
                 host = decode_host_report(
                     path.removeprefix(f"{keys.HOST.build_path(self.deps.certificate_prefix)}/"), encoded
@@ -97,7 +97,7 @@ class HostReportPersister:
                     key=path,
                     error=str(error),
                 )
-        for key, host in reports.items():
+        async for key, host in CooperativeIterator(reports.items()):
             if key not in self.reports.all_reports():
                 self.reports.publish_report(host)
         return reports
