@@ -3,12 +3,14 @@
 The agents are simulated in this process, with real TLS connections and the agent's requests and intervals: a long poll
 of 50 seconds, the list of certificates on a new connection every five minutes, and a report every hour. They belong to
 five owners, because a node accepts 2,000 waiting requests for each owner, and share 50 certificates and tokens.
+Their last reports are in storage before the nodes start, as after a restart of the cluster.
 """
 
 from __future__ import annotations
 
 import json
 import random
+import re
 import resource
 import ssl
 import tempfile
@@ -16,7 +18,6 @@ from base64 import b64encode
 from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -27,16 +28,25 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.agent.daemon import LongPollTimings
-from acme_manager.domain.certificate import encode_quoted_text
-from acme_manager.domain.times import format_go_time
+from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
+from acme_manager.domain.formats import RECORD_OWNER
+from acme_manager.domain.host_report import (
+    AgentHostReport,
+    InstalledCertificate,
+    ServedCertificateProbe,
+    host_report_to_json,
+)
+from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.services.activity.host_reports import HostReport, encode_host_report
+from acme_manager.storage import keys
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.concurrency import map_concurrently
 from tests.bench.figures import say, table
 from tests.bench.machine import cpu_of
 from tests.bench.parts import BenchFailed
 from tests.bench.ring_start import memory_of, ready
 from tests.parts.cluster import ZONE, open_cluster
 from tests.parts.node import COMMAND, Node
+from tests.parts.openbao import CERTIFICATES, ENGINE, OpenBao
 from tests.parts.stock import Record, Stock, record_of, store
 from tests.parts.tended import ISSUER
 from tests.parts.tls import self_signed
@@ -46,10 +56,10 @@ _OWNERS = 5
 _POLL_SECONDS = LongPollTimings().poll_timeout
 _LIST_INTERVAL_SECONDS = 300.0
 _REPORT_INTERVAL_SECONDS = 3600.0
-_MAX_CONCURRENT_STARTS = 32
-_MAX_CONCURRENT_REPORTS = 8
+_MAX_CONCURRENT_STARTS = 128
+_MAX_CONCURRENT_WRITES = 16
 _BASELINE_SECONDS = 15.0
-_SETTLE_SECONDS = 10.0
+_PROGRESS_INTERVAL_SECONDS = 5.0
 _MEASURED_SECONDS = 60.0
 _TIMEOUT_SECONDS = 1800.0  # generous for a busy machine
 
@@ -57,8 +67,9 @@ _TIMEOUT_SECONDS = 1800.0  # generous for a busy machine
 class Connection:
     """An HTTP/1.1 connection over TLS that costs far less memory than the agent's client."""
 
-    def __init__(self, stream: trio.abc.Stream, token: str) -> None:
+    def __init__(self, stream: trio.abc.Stream, token: str, base_path: str = "/api/v1") -> None:
         self._stream = stream
+        self._base_path = base_path
         self._http = h11.Connection(h11.CLIENT)
         self._headers = [("Host", "node"), ("Authorization", f"Bearer {token}"), ("User-Agent", "acme-manager-client")]
 
@@ -67,7 +78,7 @@ class Connection:
         body = b"" if document is None else json.dumps(document).encode()
         headers = [*self._headers, ("Content-Length", str(len(body)))]
         events = (
-            h11.Request(method=method, target=f"/api/v1{path}", headers=headers),
+            h11.Request(method=method, target=f"{self._base_path}{path}", headers=headers),
             h11.Data(body),
             h11.EndOfMessage(),
         )
@@ -90,6 +101,16 @@ class Connection:
         await trio.aclose_forcefully(self._stream)
 
 
+async def _open_stream(url: str, tls: ssl.SSLContext) -> trio.abc.Stream:
+    address = urlsplit(url)
+    stream = await trio.open_tcp_stream(address.hostname, address.port)
+    if address.scheme == "http":
+        return stream
+    tls_stream = trio.SSLStream(stream, tls)
+    await tls_stream.do_handshake()
+    return tls_stream
+
+
 @attrs.define(kw_only=True)
 class SimulatedAgents:
     """The agents. `counts` has the numbers of their completed requests and of their errors, by kind."""
@@ -97,29 +118,26 @@ class SimulatedAgents:
     nodes: Sequence[Node]
     tokens: Sequence[str]
     tls: ssl.SSLContext
-    certificates: dict[int, Any] = attrs.field(factory=dict)  # the response of /events, by the number of the token
+    certificates: Sequence[Certificate]  # the certificate that each token may read
+    digests: list[str] = attrs.field(factory=list)  # of the response of /events, for each token
     counts: Counter[str] = attrs.field(factory=Counter)
     starting: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_STARTS))
 
-    async def send_first_reports(self, count: int) -> None:
-        """Report all hosts directly to the leader, which is much faster than one connection for each host."""
-
-        async def report_hosts_of_token(first: int) -> None:
-            connection = await self._connect(first, self.nodes[0])
-            certificates = self.certificates[first] = await connection.request("GET", "/events")
-            for number in range(first, count, len(self.tokens)):
-                await connection.request("POST", "/certificate/report", _build_report(number, certificates))
+    async def fetch_digests(self) -> None:
+        """Fetch the digest with which the agents of each token wait for changes."""
+        for number in range(len(self.tokens)):
+            connection = await self._connect(number)
+            self.digests.append((await connection.request("GET", "/events"))["digest"])
             await connection.close()
-
-        await map_concurrently(report_hosts_of_token, range(len(self.tokens)), max_concurrency=_MAX_CONCURRENT_REPORTS)
 
     async def run_agent(self, number: int) -> None:
         """Connect, and keep a long poll open. Never returns."""
         async with self.starting:
             connection = await self._connect(number)
         self.counts["connected"] += 1
-        digest = self.certificates[number % len(self.tokens)]["digest"]
-        wait = random.Random(number).uniform(0, _POLL_SECONDS)  # real agents start at different times
+        digest = self.digests[number % len(self.tokens)]
+        # The first polls end at different times, like those of real agents. They are long, to keep the ramp-up cheap.
+        wait = _POLL_SECONDS + random.Random(number).uniform(0, _POLL_SECONDS)
         try:
             while True:
                 await connection.request("GET", f"/events?digest={digest}&wait={wait:.1f}")
@@ -128,16 +146,14 @@ class SimulatedAgents:
         finally:
             await connection.close()
 
-    async def _connect(self, number: int, node: Node | None = None) -> Connection:
-        url = urlsplit((node or self.nodes[number % len(self.nodes)]).url)
-        stream = trio.SSLStream(await trio.open_tcp_stream(url.hostname, url.port), self.tls)
-        await stream.do_handshake()
+    async def _connect(self, number: int) -> Connection:
+        stream = await _open_stream(self.nodes[number % len(self.nodes)].url, self.tls)
         return Connection(stream, self.tokens[number % len(self.tokens)])
 
     async def check_periodically(self, number: int) -> None:
         """Fetch the list of certificates, and sometimes report. Never returns."""
         rng = random.Random(-number)
-        certificates = self.certificates[number % len(self.tokens)]
+        certificate = self.certificates[number % len(self.tokens)]
         await trio.sleep(rng.uniform(0, _LIST_INTERVAL_SECONDS))
         while True:
             connection = await self._connect(number)
@@ -145,10 +161,8 @@ class SimulatedAgents:
                 await connection.request("GET", "/certificate/metadata")
                 self.counts["lists"] += 1
                 if rng.random() < _LIST_INTERVAL_SECONDS / _REPORT_INTERVAL_SECONDS:
-                    report = _build_report(number, certificates) | {
-                        "version": f"{rng.random()}"
-                    }  # so that it is stored
-                    await connection.request("POST", "/certificate/report", report)
+                    report = _build_report(number, certificate, version=f"{rng.random()}")  # changed, so it is stored
+                    await connection.request("POST", "/certificate/report", host_report_to_json(report))
                     self.counts["reports"] += 1
             except BenchFailed:
                 self.counts["failed checks"] += 1
@@ -157,15 +171,40 @@ class SimulatedAgents:
             await trio.sleep(_LIST_INTERVAL_SECONDS)
 
 
-def _build_report(number: int, certificates: Any) -> dict[str, Any]:
-    installed = [
-        {name: certificate[name] for name in ("issuer", "domain", "fingerprint")} | {"served": {"ok": True}}
-        for certificate in certificates["certificates"]
-    ]
-    return {"host": f"host-{number:05}", "version": "bench", "certificates": installed}
+def _build_report(number: int, certificate: Certificate, version: str = "bench") -> AgentHostReport:
+    installed = InstalledCertificate(
+        issuer=certificate.issuer,
+        domain=certificate.domain,
+        fingerprint=certificate.fingerprint,
+        served=ServedCertificateProbe(ok=True),
+    )
+    return AgentHostReport(host=f"host-{number:05}", version=version, certificates=(installed,))
 
 
-def _build_certificate_record(stock: Stock, number: int) -> Record:
+def _build_host_record(certificates: Sequence[Certificate], number: int) -> Record:
+    certificate = certificates[number % len(certificates)]
+    report = _build_report(number, certificate)
+    host = HostReport(owner=certificate.owner, report=report, at=to_unix_milliseconds(SystemClock().now()), size=0)
+    path = keys.HOST.build_path(CERTIFICATES, host.owner, report.host)
+    return path, {"owner": RECORD_OWNER, "last": encode_host_report(host).decode()}
+
+
+async def _store_reports(bao: OpenBao, tls: ssl.SSLContext, certificates: Sequence[Certificate], count: int) -> None:
+    """Write each host's report to storage. `Connection` needs a fraction of the CPU time that httpx needs."""
+
+    async def store_share(first: int) -> None:
+        connection = Connection(await _open_stream(bao.url, tls), bao.root_token, f"/v1/{ENGINE}/data/")
+        for number in range(first, count, _MAX_CONCURRENT_WRITES):
+            path, record = _build_host_record(certificates, number)
+            await connection.request("POST", path, {"data": record})
+        await connection.close()
+
+    async with trio.open_nursery() as nursery:
+        for first in range(_MAX_CONCURRENT_WRITES):
+            nursery.start_soon(store_share, first)
+
+
+def _build_stored_certificate(stock: Stock, number: int) -> StoredCertificate:
     secret = stock.secret(number)
     now = SystemClock().now()
     certificate = replace(
@@ -177,7 +216,17 @@ def _build_certificate_record(stock: Stock, number: int) -> Record:
         expires=format_go_time(now + timedelta(days=80)),
         renewal_date=format_go_time(now + timedelta(days=50)),
     )
-    return record_of(attrs.evolve(secret, certificate=certificate))
+    return attrs.evolve(secret, certificate=certificate)
+
+
+async def _wait_until_hosts_are_loaded(node: Node, count: int) -> None:
+    async with node.anonymous() as client:
+        while True:
+            metrics = await client.get("/metrics?certificates=due", timeout=_TIMEOUT_SECONDS)
+            host_counts = re.findall(r"(?m)^acme_manager_hosts_reporting\S* (\d+)$", metrics.text)
+            if sum(map(int, host_counts)) == count:
+                return
+            await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
 
 
 async def _measure_cpu_percent(nodes: Sequence[Node], seconds: float) -> list[float]:
@@ -193,21 +242,23 @@ def _measure_megabytes(nodes: Sequence[Node]) -> list[float]:
 
 
 async def _measure_with_agents(nodes: Sequence[Node], agents: SimulatedAgents, count: int) -> None:
-    figures = {"CPU without agents, % of a core": await _measure_cpu_percent(nodes, _BASELINE_SECONDS)}
-    figures["memory without agents, MB"] = _measure_megabytes(nodes)
     with trio.fail_after(_TIMEOUT_SECONDS):
-        await agents.send_first_reports(count)
-    say("all hosts have reported")
+        for node in nodes:
+            await _wait_until_hosts_are_loaded(node, count)
+        await agents.fetch_digests()
+    say("all nodes have the reports of all hosts")
+    figures = {"CPU without connections, % of a core": await _measure_cpu_percent(nodes, _BASELINE_SECONDS)}
+    figures["memory without connections, MB"] = _measure_megabytes(nodes)
     async with trio.open_nursery() as nursery:
         for number in range(count):
             nursery.start_soon(agents.run_agent, number)
         with trio.fail_after(_TIMEOUT_SECONDS):
             while agents.counts["connected"] < count:
-                await trio.sleep(_SETTLE_SECONDS)
+                await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
                 say(f"connected: {agents.counts['connected']:,}")
         for number in range(count):
             nursery.start_soon(agents.check_periodically, number)
-        await trio.sleep(_POLL_SECONDS)  # until the shortened first polls are over, and the reports are in storage
+        await trio.sleep(_POLL_SECONDS)  # from then on, polls end at their steady rate
         before = agents.counts.copy()
         figures["CPU with agents, % of a core"] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
         figures["memory with agents, MB"] = _measure_megabytes(nodes)
@@ -235,7 +286,12 @@ async def bench_connections(count: int) -> None:
         flags = (f"-server.tls-cert-file={certificate}", f"-server.tls-key-file={key}")
         common = {"ring_keys": [b64encode(bytes(32)).decode()]}
         async with open_cluster(folder, start=False, flags=flags, common=common, command=COMMAND) as cluster:
-            await store(cluster.bao, range(_CERTIFICATES), partial(_build_certificate_record, Stock()))
+            stock = Stock()
+            stored = [_build_stored_certificate(stock, number) for number in range(_CERTIFICATES)]
+            certificates = [secret.certificate for secret in stored]
+            await store(cluster.bao, range(_CERTIFICATES), lambda number: record_of(stored[number]))
+            await _store_reports(cluster.bao, tls, certificates, count)
+            say("the reports of all hosts are in storage")
             for node in cluster.nodes:
                 node.use(cluster.bao)  # not through the proxy in this busy process
                 node.program.start()
@@ -247,6 +303,7 @@ async def bench_connections(count: int) -> None:
                 for number in range(_CERTIFICATES)
             ]
             nodes = [leader, *cluster.others(leader)]
-            await _measure_with_agents(nodes, SimulatedAgents(nodes=nodes, tokens=tokens, tls=tls), count)
+            agents = SimulatedAgents(nodes=nodes, tokens=tokens, certificates=certificates, tls=tls)
+            await _measure_with_agents(nodes, agents, count)
             if await cluster.wait_for_leader() is not leader:
                 say("the leader has changed during the run, so the columns may be mixed up")

@@ -17,6 +17,7 @@ from datetime import timedelta
 from functools import partial
 
 import attrs
+import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.access import ALL_CERTIFICATES
@@ -26,6 +27,7 @@ from acme_manager.domain.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_go_time, format_rfc3339, parse_go_time
 from acme_manager.domain.token import Scope, Token, format_token_expiry
 from tests.bench.figures import say, table
+from tests.bench.large_requests import Holds
 from tests.bench.parts import BenchFailed
 from tests.fakes.single_node import SingleNode
 from tests.unit.api.world import ADMIN, Api, open_api
@@ -36,7 +38,8 @@ from tests.unit.web.browser import administrator, owner
 SMALL_FLEET = 100
 LARGE_FLEET = 10_000
 _CERTIFICATES = 50
-_REPORTS_PER_SECOND = 3  # of 10,000 agents. The background refresh leaves a request at most one second's reports
+_REPORTS_PER_SECOND = 3  # of 10,000 agents. The background refresh leaves a page at most one second's reports
+_SCRAPE_INTERVAL_SECONDS = 15
 _WARM_UP_ROUNDS = 2
 _FIRST_CERTIFICATE = "owner=alice&issuer=test&domain=site-00.example"
 _PAGES = {
@@ -50,6 +53,7 @@ _PAGES = {
     "certificate list": "certificates",
     "a certificate's deployments": f"certificate?{_FIRST_CERTIFICATE}&tab=deployments",
 }
+_SCANNING_PAGES = ("find?q=host-00042", "tokens")
 _ROUTES = ("/api/v1/alerts", "/api/v1/hosts?limit=50", "/metrics", "/metrics?certificates=due&tokens=due")
 
 Request = Callable[[], Awaitable[object]]
@@ -127,9 +131,17 @@ class Fleet:
             served=ServedCertificateProbe(ok=True, serial=installed.serial, not_after=expiry),
         )
 
-    def receive_reports(self) -> None:
-        """Accept the reports that arrive within a second, from hosts that are not offline."""
-        for _ in range(self.size * _REPORTS_PER_SECOND // LARGE_FLEET):
+    async def receive_reports(self, seconds: int) -> None:
+        """Let time pass while reports arrive. As on a real node, the host index lags by at most one second."""
+        if seconds > 1:
+            self._advance(seconds - 1)
+            await self.api.services.hosts.count_hosts(ALL_CERTIFICATES)  # stands in for the background refresh
+        self._advance(1)
+
+    def _advance(self, seconds: int) -> None:
+        """Advance the clock, and accept that period's reports from hosts that are not offline."""
+        self.clock.at += timedelta(seconds=seconds)
+        for _ in range(seconds * self.size * _REPORTS_PER_SECOND // LARGE_FLEET):
             self.report(self.report_count * 100 % self.size + self.report_count % 99)
 
     def renew_all(self) -> None:
@@ -168,6 +180,20 @@ async def _measure_milliseconds(request: Request) -> float:
     return (time.process_time() - started) * 1000
 
 
+async def _describe_long_request(request: Request) -> str:
+    """Return the CPU time of a request, and of its longest event loop step without garbage collection."""
+    holds = Holds()
+    gc.disable()
+    trio.lowlevel.add_instrument(holds)
+    try:
+        milliseconds = await _measure_milliseconds(request)
+        await trio.lowlevel.checkpoint()
+    finally:
+        trio.lowlevel.remove_instrument(holds)
+        gc.enable()
+    return f"{milliseconds:.0f} ms of CPU, in steps of at most {holds.max_seconds * 1000:.0f} ms"
+
+
 async def _compare(
     fleets: Sequence[Fleet], requests: Sequence[Mapping[str, Request]], rounds: int, *, with_reports: bool
 ) -> Mapping[str, str]:
@@ -178,7 +204,7 @@ async def _compare(
         for _ in range(_WARM_UP_ROUNDS + rounds):
             for fleet, fleet_requests, fleet_times in zip(fleets, requests, times, strict=True):
                 if with_reports:
-                    fleet.receive_reports()
+                    await fleet.receive_reports(_SCRAPE_INTERVAL_SECONDS if name.startswith("/metrics") else 1)
                 fleet_times.append(await _measure_milliseconds(fleet_requests[name]))
         small, large = (statistics.median(fleet_times[_WARM_UP_ROUNDS:]) for fleet_times in times)
         results[name] = f"{small:5.1f} {large:5.1f} {large / small:4.1f}x"
@@ -196,18 +222,22 @@ async def bench_hosts(rounds: int) -> None:
             )
             fleets[-1].populate()
         count_large_fleet = partial(fleets[-1].api.services.hosts.count_hosts, ALL_CERTIFICATES)
-        first_query = await _measure_milliseconds(count_large_fleet)
+        first_query = await _describe_long_request(count_large_fleet)
         requests = [await _list_requests(fleet.api) for fleet in fleets]
+        browser = await administrator(fleets[-1].api)
+        scans = {address: await _describe_long_request(partial(browser.get, address)) for address in _SCANNING_PAGES}
         gc.collect()
         situations = {"no changes": await _compare(fleets, requests, rounds, with_reports=False)}
         situations["reports arrive"] = await _compare(fleets, requests, rounds, with_reports=True)
         for fleet in fleets:
             fleet.renew_all()
-        after_renewal = await _measure_milliseconds(count_large_fleet)
+        after_renewal = await _describe_long_request(count_large_fleet)
         situations["all hosts outdated"] = await _compare(fleets, requests, rounds, with_reports=True)
     say(f"ms of CPU with {SMALL_FLEET} hosts, with {LARGE_FLEET:,} hosts, and the ratio; medians of {rounds} rounds")
     say(
         table([("", *situations), *((name, *(column[name] for column in situations.values())) for name in requests[0])])
     )
-    say(f"building an index of {LARGE_FLEET:,} hosts, once for each kind of viewer: {first_query:.0f} ms of CPU")
-    say(f"updating it after the renewal of all certificates: {after_renewal:.0f} ms of CPU")
+    for address, description in scans.items():
+        say(f"the first request for /ui/{address} with {LARGE_FLEET:,} hosts: {description}")
+    say(f"building an index of {LARGE_FLEET:,} hosts, once for each kind of viewer: {first_query}")
+    say(f"updating it after the renewal of all certificates: {after_renewal}")
