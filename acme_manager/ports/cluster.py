@@ -98,6 +98,9 @@ class Cluster(Protocol):
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
 
+    def get_unreachable_leader(self) -> str | None:
+        """Return the name of a leader that keeps writing its heartbeat to storage, but that this node can't reach."""
+
     async def wait_for_leader_change(self) -> None:
         """Return when another node becomes the leader, or the cluster loses its leader."""
 

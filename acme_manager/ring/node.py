@@ -292,6 +292,10 @@ class Ring(Cluster):
         return self.election.get_leaderless_seconds()
 
     @override
+    def get_unreachable_leader(self) -> str | None:
+        return self.election.get_unreachable_leader()
+
+    @override
     async def wait_for_leader_change(self) -> None:
         await self.election.leader_change_waiters.park()
 

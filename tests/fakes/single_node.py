@@ -47,6 +47,7 @@ class SingleNode:
         self.leading = True
         self.leadership_expiring = False
         self.leaderless_seconds = 3600.0  # reported while there is no leader
+        self.unreachable_leader: str | None = None
         self.tls: bool | None = None  # the value advertised to other nodes
         self.storage = SingleStorage()
         self._entries: dict[str, bytes] = {}
@@ -101,6 +102,9 @@ class SingleNode:
 
     def get_leaderless_seconds(self) -> float:
         return self.leaderless_seconds if self.get_leader_name() is None else 0.0
+
+    def get_unreachable_leader(self) -> str | None:
+        return self.unreachable_leader
 
     async def wait_for_leader_change(self) -> None:
         before = self.get_leader_name()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import Counter
 from contextlib import suppress
@@ -111,11 +112,15 @@ async def track_rollout_readiness(health: NodeHealthChecker, ring: ClusterPort, 
     """Keep `health.rollout_error` current, and return once this node has fully rejoined the cluster.
 
     The error is also cleared while the whole cluster has long been without a leader. Waiting then protects nothing, and
-    would block the rollout that repairs the cluster.
+    would block the rollout that repairs the cluster. A node that is only cut off from the leader sees the leader's
+    heartbeats in storage, and keeps its error: the rollout would otherwise cut off the remaining nodes too.
     """
+    heartbeat_seen_at = -math.inf
     while error := await _find_rollout_error(ring, storage_checks):
-        is_cluster_down = ring.get_leaderless_seconds() >= _CLUSTER_OUTAGE_SECONDS
-        health.rollout_error = None if is_cluster_down else error
+        if ring.get_unreachable_leader() is not None:
+            heartbeat_seen_at = trio.current_time()
+        outage_seconds = min(ring.get_leaderless_seconds(), trio.current_time() - heartbeat_seen_at)
+        health.rollout_error = None if outage_seconds >= _CLUSTER_OUTAGE_SECONDS else error
         await trio.sleep(_CHECK_INTERVAL_SECONDS)
     health.rollout_error = None
     _log.debug("this node has fully joined the cluster; a rollout can continue")
@@ -124,6 +129,11 @@ async def track_rollout_readiness(health: NodeHealthChecker, ring: ClusterPort, 
 async def _find_rollout_error(ring: ClusterPort, storage_checks: tuple[HealthCheck, ...]) -> str | None:
     if error := await check_cluster_readiness(ring):
         return error
+    if leader := ring.get_unreachable_leader():
+        return (
+            f"this node can't reach the leader '{leader}'. Check that both nodes share a key in common.ring_keys, and "
+            "that the firewall or network policy allows the ring's port"
+        )
     if not ring.is_leader() and ring.get_leader_url() is None:
         return "this node knows no leader yet"
     if not any(member["name"] == ring.name and member.get("voter") for member in ring.describe_members()):

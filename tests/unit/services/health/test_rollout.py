@@ -47,6 +47,22 @@ async def test_probe_waits_for_leader_and_storage_unless_the_cluster_is_down(aut
         assert await get_settled_error() is None
 
 
+async def test_node_that_is_cut_off_from_a_working_leader_holds_the_rollout(autojump_clock: MockClock) -> None:
+    ring = Voter("a", SingleNode())
+    ring.unreachable_leader = "b"
+    health = NodeHealthChecker({})
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(track_rollout_readiness, health, ring)
+        await trio.sleep(120)
+        assert "can't reach the leader 'b'" in str(health.rollout_error)
+        ring.unreachable_leader = None
+        await trio.sleep(30)
+        assert health.rollout_error == "this node knows no leader yet"
+        await trio.sleep(35)
+        assert health.rollout_error is None
+        nursery.cancel_scope.cancel()
+
+
 async def test_node_is_reachable_only_when_its_name_leads_to_its_current_address() -> None:
     shared = SingleNode()
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
