@@ -7,13 +7,13 @@ import secrets
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import httpx
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.config.address import join_host_port
+from acme_manager.config.embedded import SERVICE_ACCOUNT_PATH
 from acme_manager.domain.encoding import decode_base64_or_empty, parse_json_object_or_none
 from acme_manager.domain.server_identity import ServerIdentity
 from acme_manager.domain.token import hash_secret
@@ -21,7 +21,6 @@ from acme_manager.errors import Conflict, Unavailable
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_client_tls_context
 
-_SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _REQUEST_TIMEOUT_SECONDS = 30.0
 _SECRET_BYTES = 32
 _LABELS = {"app.kubernetes.io/name": "acme-manager"}
@@ -36,12 +35,12 @@ def open_namespace_client() -> Iterator[httpx.Client]:
     port = os.environ.get("KUBERNETES_SERVICE_PORT", "443")
     if not host or not port.isdecimal():
         raise Unavailable("KUBERNETES_SERVICE_HOST and _PORT do not name an API server: run this command in a pod")
-    namespace = (_SERVICE_ACCOUNT_DIR / "namespace").read_text().strip()
-    token = (_SERVICE_ACCOUNT_DIR / "token").read_text().strip()
+    namespace = (SERVICE_ACCOUNT_PATH / "namespace").read_text().strip()
+    token = (SERVICE_ACCOUNT_PATH / "token").read_text().strip()
     with httpx.Client(
         base_url=f"https://{join_host_port(host, int(port))}/api/v1/namespaces/{namespace}",
         headers={"Authorization": f"Bearer {token}"},
-        verify=create_client_tls_context(_SERVICE_ACCOUNT_DIR / "ca.crt"),
+        verify=create_client_tls_context(SERVICE_ACCOUNT_PATH / "ca.crt"),
         timeout=_REQUEST_TIMEOUT_SECONDS,
         trust_env=False,
     ) as client:
