@@ -47,6 +47,7 @@ storage:
 # The volume of each node. With Vault, the volume only buffers new certificates while Vault is unavailable.
 persistence:
   # Enough for 10,000 certificates. Use 10Gi for 100,000.
+  # Kubernetes rejects later changes of size and storageClass. To grow the volumes, edit their claims instead.
   size: 2Gi
   # Default: the cluster's default StorageClass.
   storageClass: ""
