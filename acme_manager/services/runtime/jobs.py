@@ -31,7 +31,8 @@ from acme_manager.util.concurrency import KeyedLocks, raise_on_timeout, run_in_b
 T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
-_ADMISSION_TIMEOUT_SECONDS = 5.0  # for `open`, and again for `start_admitting`
+_OPEN_TIMEOUT_SECONDS = 5.0  # for `open`
+_ADMISSION_TIMEOUT_SECONDS = 15.0  # for `start_admitting`; storage may be electing its own leader meanwhile
 _LEADER_POLL_INTERVAL_SECONDS = 0.1
 
 
@@ -143,7 +144,7 @@ class JobRunner:
 
     async def wait_until_open(self) -> None:
         """Wait for `open` if this node leads: it may have won the election only a moment ago."""
-        with trio.move_on_after(_ADMISSION_TIMEOUT_SECONDS):
+        with trio.move_on_after(_OPEN_TIMEOUT_SECONDS):
             while self._nursery is None and self._is_leader():
                 with trio.move_on_after(_LEADER_POLL_INTERVAL_SECONDS):
                     await self._opened.wait()

@@ -146,7 +146,7 @@ async def test_requests_wait_for_unfinished_jobs_to_load_and_join_them(
 async def test_wait_for_unfinished_jobs_times_out(autojump_clock: trio.testing.MockClock) -> None:
     jobs = JobRunner()
     async with jobs.open():
-        with trio.fail_after(6), pytest.raises(StorageUnavailable):
+        with trio.fail_after(16), pytest.raises(StorageUnavailable):
             await jobs.run_or_join("k", "s", counted(1, [], trio.Event()))
 
 
