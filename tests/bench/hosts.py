@@ -231,7 +231,7 @@ async def bench_hosts(rounds: int) -> None:
         situations["reports arrive"] = await _compare(fleets, requests, rounds, with_reports=True)
         for fleet in fleets:
             fleet.renew_all()
-        after_renewal = await _describe_long_request(count_large_fleet)
+        after_renewal = await _describe_long_request(requests[-1]["overview"])
         situations["all hosts outdated"] = await _compare(fleets, requests, rounds, with_reports=True)
     say(f"ms of CPU with {SMALL_FLEET} hosts, with {LARGE_FLEET:,} hosts, and the ratio; medians of {rounds} rounds")
     say(
@@ -240,4 +240,4 @@ async def bench_hosts(rounds: int) -> None:
     for address, description in scans.items():
         say(f"the first request for /ui/{address} with {LARGE_FLEET:,} hosts: {description}")
     say(f"building an index of {LARGE_FLEET:,} hosts, once for each kind of viewer: {first_query}")
-    say(f"updating it after the renewal of all certificates: {after_renewal}")
+    say(f"the first overview after the renewal of all certificates: {after_renewal}")

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, tzinfo
-from itertools import islice
 from typing import TypeVar
 
 import structlog
@@ -145,18 +144,16 @@ class CatalogueRowCache:
         now = self.clock.now()
         async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
             self._dirty_keys.add(due_key)
-        while batch := tuple(islice(self._dirty_keys.drain(), _ROWS_PER_CHECKPOINT)):
-            for key in batch:
-                try:
-                    self._refresh_row(key, now)
-                except Exception:  # noqa: BLE001 an unexpected record must not hide the others
-                    _log.exception(
-                        "internal error while computing the status of a certificate; the certificate may be missing "
-                        "from lists. Please report this as a bug",
-                        key=key,
-                    )
-                    self._remove_row(key)
-            await trio.lowlevel.checkpoint()
+        async for key in CooperativeIterator(self._dirty_keys.drain()):  # a row with many hosts can take long
+            try:
+                self._refresh_row(key, now)
+            except Exception:  # noqa: BLE001 an unexpected record must not hide the others
+                _log.exception(
+                    "internal error while computing the status of a certificate; the certificate may be missing "
+                    "from lists. Please report this as a bug",
+                    key=key,
+                )
+                self._remove_row(key)
         return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:
