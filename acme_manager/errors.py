@@ -146,6 +146,9 @@ COMMAND_LINE_SOURCE = "command line"
 CONFIG_FILE_SOURCE = "config.yml"
 """The source of errors in the configuration file, regardless of the file's actual name."""
 
+REQUEST_APPROVAL_HINT = ": request approval with POST /api/v1/approvals"
+"""Ends an `ApprovalRequired` message if no approval request was sent."""
+
 IN_CONFIG_FILE_HINT = f"in {CONFIG_FILE_SOURCE} on all nodes (changes apply within 30 s)"
 """Tells the operator where to correct a setting, and when the change takes effect."""
 

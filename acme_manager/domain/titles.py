@@ -45,6 +45,11 @@ def reveal_hidden_whitespace(name: str) -> str:
     )
 
 
+def build_host_page_url(owner: str, name: str) -> str:
+    """Return the URL of a host's page."""
+    return build_page_url("host", owner=owner, host=name)
+
+
 def build_page_url(page: str, **query: Any) -> str:
     """Return a page's URL, without empty parameters. All pages are in one folder, so no link needs a path."""
     values_by_name = ((name, value if isinstance(value, list | tuple) else [value]) for name, value in query.items())

@@ -53,6 +53,7 @@ async def show_approvals_page() -> Response:
     viewer.require_scope(Scope.READ, viewer.owner, "")
     requests = sorted(list_visible_approval_requests(viewer), key=_approval_sort_key)
     counts = Counter(request.status for request in requests)
+    denied_ids = {request.id for request in requests if request.status is ApprovalStatus.DENIED}
     status = current_request().args.get("status", "")
     requests = [request for request in requests if status in {"", request.status}]
     offset = get_query_number("offset")
@@ -62,6 +63,7 @@ async def show_approvals_page() -> Response:
         [build_approval_response(request) for request in requests],
         rows=[_build_approval_row(viewer, request) for request in requests[offset : offset + PAGE_SIZE]],
         queued=list_visible_queued_requests(viewer),
+        denied_ids=denied_ids,
         counts=counts,
         selected_status=status,
         offset=offset,

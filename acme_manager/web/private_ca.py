@@ -58,7 +58,14 @@ async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Resp
     return redirect_to("private-ca", issuer=form["issuer"], said=flash_key)
 
 
-@show_private_ca_page.on_submit("issuer.add_root", address="root-add")
+@form_page(routes, "root-add", admin=True)
+async def show_add_root_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before a new root is created."""
+    current_services().private_cas.get(form["issuer"])  # raises for any other issuer
+    return await render_page("issuers/add_root.html", viewer, issuer_name=form["issuer"], failure=error)
+
+
+@show_add_root_form.on_submit("issuer.add_root")
 async def submit_add_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Create a new root for the built-in CA."""
     current_request().audit_object = form["issuer"]

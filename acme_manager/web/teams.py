@@ -124,7 +124,7 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
         return _parse_team_form(form)
 
     await change_team(owner, apply_form_to_team)
-    return redirect_to("teams", said="team-changed")
+    return redirect_to("teams", said="team-changed" if edited else "team-created")
 
 
 @form_handler(routes, "team-contact", "team.change")

@@ -63,6 +63,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "token-revoked": "The token has been revoked.",
     "found": "The certificates have been imported. Unmanaged certificates are listed first.",
     "left-alone": "The certificate is now ignored. It and its renewals raise no alerts until the date that you chose.",
+    "team-created": "The team has been created.",
     "team-changed": "The team has been saved. Saving a team does not revoke any existing tokens.",
     "receiver-saved": "The receiver has been saved. Select Send test to verify it.",
     "receiver-deleted": "The receiver has been deleted.",

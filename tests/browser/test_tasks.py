@@ -64,9 +64,10 @@ def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, 
     expect(host).to_be_visible()
     assert admin.clicks() == 0
 
-    host.get_by_role("link", name="View hosts").click()
+    host.get_by_role("link", name="View host").click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text("lb-1")
     for name in SERVED:
-        expect(page.get_by_role("row").filter(has_text="lb-1")).to_contain_text(name)
+        expect(page.get_by_role("row").filter(has_text=name).first).to_be_visible()
     assert admin.clicks() == 1
 
     admin.go()

@@ -33,6 +33,7 @@ from acme_manager.services.alerts.grouping import (
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.bulk_operations.progress import BulkOperationProgress
+from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.views import DashboardOverview
 from acme_manager.services.discovery.inventory import DiscoveryNotifications
 from acme_manager.services.limits.budgets import IssuerBudget, report_issuer_budgets
@@ -188,6 +189,7 @@ class FirstPredictedOutage:
         self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
         self.crl_issuer = outage.crl_issuer
         self.host = outage.host
+        self.host_owner = parse_host_alert_owner(outage.obstacle)
         self.why = cause
 
 

@@ -26,6 +26,7 @@ from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.token import get_creating_team_member
 from acme_manager.errors import (
+    REQUEST_APPROVAL_HINT,
     AccessDenied,
     ApprovalPending,
     ApprovalRequired,
@@ -96,8 +97,8 @@ class Approvals:
         )
         if not requested_by:
             raise ApprovalRequired(
-                f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}': request approval "
-                "with POST /api/v1/approvals",
+                f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}'"
+                f"{REQUEST_APPROVAL_HINT}",
                 names[0],
             )
         issuer = requested.issuer if self._deps.ring.get_data_format() >= formats.APPROVALS else ALL_ISSUERS

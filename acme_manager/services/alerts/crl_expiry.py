@@ -11,8 +11,8 @@ from acme_manager.domain.installed_crl import describe_expiry
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import build_page_url
-from acme_manager.services.catalogue.host_status import HostStatus
+from acme_manager.domain.titles import build_host_page_url
+from acme_manager.services.catalogue.host_status import HostStatus, parse_host_alert_owner
 
 
 def build_crl_expiry_alert(issuer: str, hosts: Sequence[HostStatus], host_count: int) -> Alert:
@@ -45,6 +45,6 @@ def _make_crl_expiry_alert(
         severity=Severity.BAD if expired else Severity.WARN,
         by=expires_at,
         worse=expires_at if expired else None,
-        page=build_page_url("hosts", q=hosts[0]) if host_count == 1 else "hosts",
+        page=build_host_page_url(parse_host_alert_owner(host_key), hosts[0]) if host_count == 1 else "hosts",
         cause=f"CRL {issuer}",
     )

@@ -29,12 +29,13 @@ from acme_manager.domain.rate_limits import RateLimitKind, RenewalExemption, Tok
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.titles import build_certificate_page_url, build_page_url
+from acme_manager.domain.titles import build_certificate_page_url, build_host_page_url
 from acme_manager.errors import IN_CONFIG_FILE_HINT, InvalidRequest
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.alerts.crl_expiry import explain_crl_outage
 from acme_manager.services.alerts.system import SystemAlertContext, issuance_blocking_alerts
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
+from acme_manager.services.catalogue.host_status import parse_host_alert_owner
 from acme_manager.services.catalogue.hosts import HostCatalogue
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.state.state import ClusterState
@@ -103,7 +104,8 @@ class OutageForecaster:
             title = f"The agent on {outage.host} is offline, or a service on that host serves an old certificate"
             if self.state.certificates.get(outage.certificate) is None:
                 title = f"{outage.host} serves a certificate that this server no longer has"
-            return Alert(key=key, tone=Severity.WARN, title=title, page=build_page_url("hosts", q=outage.host))
+            page = build_host_page_url(parse_host_alert_owner(key), outage.host)
+            return Alert(key=key, tone=Severity.WARN, title=title, page=page)
         if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
             return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
         if key.startswith(TOKEN_ALERT_PREFIX):

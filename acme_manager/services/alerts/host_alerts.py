@@ -11,7 +11,7 @@ from acme_manager.domain.forecast import EMPTY_FORECAST, OutageForecast
 from acme_manager.domain.host_report import get_deployment_advice
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.runbook_alerts import build_runbook_alert
-from acme_manager.domain.titles import build_page_url
+from acme_manager.domain.titles import build_host_page_url, build_page_url
 from acme_manager.services.alerts.crl_expiry import build_crl_expiry_alert
 from acme_manager.services.alerts.grouping import worst_severity
 from acme_manager.services.catalogue.host_index import HostIndex, HostProblemGroup
@@ -72,7 +72,10 @@ def _format_names(group: HostProblemGroup) -> str:
     return format_truncated_name_list((host.name for host in group.hosts), group.count)
 
 
-def _build_search_url(search: str) -> str:
+def _build_group_url(group: HostProblemGroup, search: str = "") -> str:
+    """Return the URL of the group's only host, or else of the host list filtered by `search`."""
+    if group.count == 1:
+        return build_host_page_url(group.hosts[0].owner, group.hosts[0].name)
     return build_page_url("hosts", q=search)
 
 
@@ -98,7 +101,7 @@ def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> 
         title=f"{_format_names(group)} {verb} {subject}",
         detail=f"Affected: {certificates}. {reported}{advice}",
         by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
-        page=_build_search_url(first.name if is_single_host else first.wrong[0].title),
+        page=_build_group_url(group, first.wrong[0].title),
         cause=" ".join(group.subject),
         runbook_key=first.wrong[0].use.value,
     )
@@ -115,7 +118,7 @@ def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageF
         certificate.title,
         severity=certificate.tone,
         by=certificate.until,
-        page=_build_search_url(host.name),
+        page=build_host_page_url(host.owner, host.name),
         cause=f"deleted {certificate_key}",
         deleted=certificate_key,
     )
@@ -128,19 +131,21 @@ def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> A
         _format_names(group),
         since=group.hosts[0].reported,
         by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
-        page=_build_search_url(OFFLINE_SEARCH_TERM),
+        page=_build_group_url(group, OFFLINE_SEARCH_TERM),
     )
 
 
 def _build_duplicated_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
     host = group.hosts[0]
-    return build_runbook_alert(f"{host.trouble} twice", "twice", host.name, page=_build_search_url(host.name))
+    return build_runbook_alert(
+        f"{host.trouble} twice", "twice", host.name, page=build_host_page_url(host.owner, host.name)
+    )
 
 
 def _build_manual_steps_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
     first = group.hosts[0]
     reason = "; ".join(group.subject)
-    page = _build_search_url(first.name) if group.count == 1 else "hosts"
+    page = _build_group_url(group)
     return build_runbook_alert(
         f"{first.trouble} undone", "undone", _format_names(group), reason=reason, page=page, cause=reason
     )
@@ -151,7 +156,7 @@ def _build_crl_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Aler
 
 
 def _build_unverifiable_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
-    page = _build_search_url(group.hosts[0].name if group.count == 1 else _UNVERIFIED_SEARCH_TERM)
+    page = _build_group_url(group, _UNVERIFIED_SEARCH_TERM)
     return build_runbook_alert("hosts that nobody sees", "unseen", _format_names(group), page=page)
 
 

@@ -25,6 +25,7 @@ from acme_manager.domain.token import Token
 from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import (
     IN_CONFIG_FILE_HINT,
+    REQUEST_APPROVAL_HINT,
     AccessDenied,
     AcmeManagerError,
     ApprovalRequired,
@@ -161,7 +162,8 @@ def collect_validation_failures(
         ]
     except ApprovalRequired as error:
         remedy = "submit the request to ask for approval, unless the Approvals page already lists it"
-        return [PreflightResult(check="approval", ok=False, detail=str(error), remedy=remedy)]
+        detail = str(error).removesuffix(REQUEST_APPROVAL_HINT)
+        return [PreflightResult(check="approval", ok=False, detail=detail, remedy=remedy)]
     except (InputRejected, AccessDenied) as error:
         return [PreflightResult(check=check_name, ok=False, detail=str(error))]
     return []

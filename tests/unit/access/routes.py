@@ -680,6 +680,7 @@ PRIVATE_CA = tuple(
         Route("GET /ui/private-ca", ADMINISTRATOR, query={"issuer": "test"}),
         Route("GET /ui/private-ca-revoke", ADMINISTRATOR, query={"issuer": "test"}),
         Route("POST /ui/private-ca", ADMINISTRATOR, form={"issuer": "test", "serial": "01"}),
+        Route("GET /ui/root-add", ADMINISTRATOR, query={"issuer": "test"}),
         Route("POST /ui/root-add", ADMINISTRATOR, form={"issuer": "test"}),
         Route("GET /ui/root-retire", ADMINISTRATOR, query=ROOT_OF_TEST),
         Route("POST /ui/root-retire", ADMINISTRATOR, form=ROOT_OF_TEST | {"typed": "retire"}),

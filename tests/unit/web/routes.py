@@ -79,6 +79,7 @@ GETS: Mapping[str, Get] = {
     "ui_issuers.show_issuer_page": Get(who=Role.PUBLIC, query={"name": "test"}),
     "ui_private_ca.show_revoke_private_certificate_form": Get(who=Role.ADMIN, query={"issuer": "private"}),
     "ui_private_ca.show_private_ca_page": Get(who=Role.ADMIN, query={"issuer": "private"}),
+    "ui_private_ca.show_add_root_form": Get(who=Role.ADMIN, query={"issuer": "private"}),
     "ui_private_ca.show_retire_root_form": Get(who=Role.ADMIN, query=_ROOT),
     "ui_dns.show_dns_page": Get(who=Role.PUBLIC),
     "ui_issuers.show_rate_limits_page": Get(who=Role.PUBLIC),

@@ -47,6 +47,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         form = (await shop.get("certificate-request")).form("certificate-request")
         preflight = await shop.post("certificate-check", form.with_({"issuer": "test", "domain": NAME}))
         assert "protected by the team 'pay'" in preflight.id("approval-required").text
+        assert "/api/v1" not in preflight.id("approval-required").text
         assert "to fix first" not in preflight.text
         assert not api.services.approvals.list_requests()
         assert "purpose" in (await request_certificate(shop, purpose="x" * 301)).wrong()
@@ -70,6 +71,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit(page.form("approval-deny"))
         await process_queue(api)
         assert "Denied" in (await shop.follow(sent)).root.one("h1").text
+        assert "No certificate has been issued. Denied" in (await shop.get("approvals")).id("queued").text
         assert issued_names(api) == []
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)

@@ -20,7 +20,7 @@ KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
     *("token-rotate", "host-lock-out"),
-    *("private-ca", "private-ca-revoke", "root-retire"),
+    *("private-ca", "private-ca-revoke", "root-add", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete"),
 }

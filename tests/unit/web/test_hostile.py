@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from acme_manager.dns.plugin import DnsPluginDescription
+from acme_manager.domain.team import Team
 from acme_manager.domain.token import Scope
 from acme_manager.errors import IssuerUnavailable, StorageUnavailable
 from tests.fakes.single_node import SingleNode
@@ -18,6 +19,8 @@ from tests.unit.web.test_security import check_headers, check_markup
 
 HARM = "<zqtag onclick=alert(1)>\"'><script>alert(2)</script>javascript:alert(3)\x1b[31m\u202e\u2066"
 EVE = OwnerData("eve<zqtag onclick=alert(1)>\"'", "zq", HARM)
+PRINTABLE_HARM = "".join(filter(str.isprintable, HARM))
+HOSTILE_TEAM = Team(groups=(f"zqgroup{PRINTABLE_HARM}",), contact=f"zqteamcontact{PRINTABLE_HARM}")
 
 
 class HostileCluster(SingleNode):
@@ -58,6 +61,7 @@ def check(page: Page) -> set[str]:
 async def test_untrusted_text_is_escaped_on_every_page() -> None:
     async with open_planted(EVE, cluster=HostileCluster()) as api:
         plant_more(api)
+        await api.services.teams.save_team(EVE.owner, HOSTILE_TEAM)
         seen = set()
         configured = await administrator(api), await owner(api, username=EVE.owner)
         for viewer in configured:
@@ -71,7 +75,7 @@ async def test_untrusted_text_is_escaped_on_every_page() -> None:
 
 WORDS = """
     error problem refusal words record reason failure explanation host why agent fetcher program auditerror auditobject
-    auditactor auditsource profile challenge serial directory round summary refused storage member
+    auditactor auditsource profile challenge serial directory round summary refused storage member group teamcontact
 """
 
 

@@ -151,7 +151,7 @@ async def test_admin_creates_updates_and_deletes_a_team() -> None:
         assert {"names", "most_certificates"} <= error_page.wrong().keys()
         assert error_page.form("team").values["most_certificates"] == "many"
         saved = await admin.submit(form, owner="shop", groups="Web Team\nothers", names="*.shop.example, shop.example")
-        assert saved.goes_to == "teams?said=team-changed"
+        assert saved.goes_to == "teams?said=team-created"
         assert site.api.services.teams.list_teams() == {
             "shop": Team(groups=("Web Team", "others"), names=("*.shop.example", "shop.example"))
         }

@@ -54,6 +54,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     [alert] = await crl_alerts(api)
     assert (alert.tone, alert.by) == (Severity.WARN, NOW + 14 * DAY)
     assert alert.detail.endswith(get_runbook_entry("host CRL").advice)
+    assert alert.page == "host?owner=alice&host=gate"
     assert await crl_alerts(api, "alice") == [alert]
     assert await crl_alerts(api, "bob") == []
     admin = await administrator(api)

@@ -48,7 +48,8 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Catalogue
         HostDeploymentStatus.CURRENT,
     ]
     lb, db, web = compute_host_alerts(host_list)
-    assert (lb.title, lb.key, lb.page) == ("lb-1 serves 3 old certificates", "host alice/lb-1", "hosts?q=lb-1")
+    assert (lb.title, lb.key) == ("lb-1 serves 3 old certificates", "host alice/lb-1")
+    assert lb.page == "host?owner=alice&host=lb-1"
     assert lb.detail.startswith(
         "Affected: a.example, b.example, c.example. Reload the service that uses the certificate"
     )
