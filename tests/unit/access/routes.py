@@ -490,6 +490,7 @@ CERTIFICATE_PAGES = (
     Route("POST /ui/certificate-update", EDITORS, form=OF_SHOP | {"labels": "b=c"}),
     Route("POST /ui/certificate-update-check", EDITORS, form=OF_SHOP | {"labels": "b=c"}, changes=False),
     Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
+    Route("GET /ui/certificate-revoke-earlier", EDITORS, query=OF_SHOP, given=scene.given_renewal),
     Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=scene.given_renewal),
     Route("GET /ui/certificate-replace-key", EDITORS, query=OF_SHOP),
     Route("POST /ui/certificate-replace-key", EDITORS, form=OF_SHOP | COMPROMISED),
