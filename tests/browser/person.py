@@ -57,8 +57,8 @@ addEventListener("click", (event) => {
 _COUNTED = "() => { const found = sessionStorage.clicks; delete sessionStorage.clicks; return Number(found || 0); }"
 
 
-def start_chromium(playwright: Playwright, folder: Path) -> Browser:
-    """Without windows and their parts. Raises NotInstalled."""
+def start_chromium(playwright: Playwright, folder: Path, *extra_flags: str) -> Browser:
+    """Start a headless Chromium. Raises NotInstalled."""
     path = find_program("chromium-headless-shell")
     environ: dict[str, str | float | bool] = {
         "PATH": PATH,
@@ -66,9 +66,15 @@ def start_chromium(playwright: Playwright, folder: Path) -> Browser:
         "TMPDIR": str(folder),
         "LANG": "C.UTF-8",
     }
+    if "FONTCONFIG_FILE" in os.environ:
+        environ["FONTCONFIG_FILE"] = os.environ["FONTCONFIG_FILE"]
     # Root can't have Chromium's sandbox; it sees no pages but ours.
     return playwright.chromium.launch(
-        executable_path=path, args=_FLAGS, env=environ, chromium_sandbox=os.geteuid() != 0, timeout=PATIENCE
+        executable_path=path,
+        args=[*_FLAGS, *extra_flags],
+        env=environ,
+        chromium_sandbox=os.geteuid() != 0,
+        timeout=PATIENCE,
     )
 
 

@@ -26,6 +26,7 @@ def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tm
         page.get_by_role("rowheader").get_by_role("link").first.click()
         page.locator("#more-menu summary").click()
         page.get_by_role("link", name="Revoke a certificate").click()
+        assert violations(page, contrast=True) + too_wide_for_phone(person) == []
         page.get_by_role("textbox", name="Certificate").last.fill(certificate_to_pem(client.leaf))
         page.get_by_role("button", name="Revoke certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["serial-revoked"])).to_be_visible()
