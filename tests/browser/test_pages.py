@@ -232,7 +232,7 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
     there = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
     there = {name for name in there if "/" not in name}
     looked_at = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
-    private_ca = {"private-ca", "private-ca-revoke", "root-retire"}  # see test_private_ca.py
+    private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
     elsewhere = {"login", "manual", "certificate-pkcs12", "cluster-forget", *private_ca}
     assert there - looked_at == {*elsewhere, *NO_PAGES}
 

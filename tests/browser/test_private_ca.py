@@ -32,7 +32,9 @@ def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tm
         expect(page.get_by_text(FLASH_MESSAGES["serial-revoked"])).to_be_visible()
         expect(page.locator("#crls").get_by_role("cell", name="1", exact=True)).to_be_visible()
 
-        page.get_by_role("button", name="Create a new root").click()
+        page.get_by_role("link", name="Create a new root").click()
+        assert violations(page, contrast=True) + too_wide_for_phone(person) == []
+        page.get_by_role("button", name="Create root").click()
         expect(page.get_by_text(FLASH_MESSAGES["root-added"])).to_be_visible()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
         page.get_by_role("link", name="Retire").first.click()
