@@ -24,7 +24,7 @@ def test_request_renewal_and_revocation_show_live_progress(alice: Person, behind
     page = alice.page
     alice.go()
     alice.clicks()
-    page.get_by_role("link", name="Certificates", exact=True).click()
+    alice.navigate("Certificates")
     page.get_by_role("link", name="Request a certificate").first.click()
     fill_in_with_live_preflight(page)
     with hold_next_finalization(behind):
