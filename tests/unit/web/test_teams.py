@@ -98,7 +98,7 @@ async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks
                 await site.browser.submit((await site.browser.get()).form("login-owner"), owner=owner)
             form = (await site.browser.get("token-create")).form("token-create")
             created = await site.browser.submit(form, scope=("create", "update"), purpose=purpose)
-            callers[owner] = {"Authorization": f"Bearer {created.id('secret').one('pre').text}"}
+            callers[owner] = {"Authorization": f"Bearer {created.id('secret').all('pre')[0].text}"}
         request_body = {"owner": "shop", "issuer": "test", "domain": "a.pay.example"}
         if asks_with == "token":
             document = await (
