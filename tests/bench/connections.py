@@ -57,6 +57,8 @@ _POLL_SECONDS = LongPollTimings().poll_timeout
 _LIST_INTERVAL_SECONDS = 300.0
 _REPORT_INTERVAL_SECONDS = 3600.0
 _MAX_CONCURRENT_STARTS = 128
+_RAMP_UP_SECONDS_PER_AGENT = 0.012
+_MAX_RAMP_UP_SECONDS = 240.0  # a node allows polls of up to 300 seconds
 _MAX_CONCURRENT_WRITES = 16
 _BASELINE_SECONDS = 15.0
 _PROGRESS_INTERVAL_SECONDS = 5.0
@@ -130,14 +132,14 @@ class SimulatedAgents:
             self.digests.append((await connection.request("GET", "/events"))["digest"])
             await connection.close()
 
-    async def run_agent(self, number: int) -> None:
-        """Connect, and keep a long poll open. Never returns."""
+    async def run_agent(self, number: int, ramp_up_end: float) -> None:
+        """Connect, and keep a long poll open. No poll ends before `ramp_up_end`. Never returns."""
         async with self.starting:
             connection = await self._connect(number)
         self.counts["connected"] += 1
         digest = self.digests[number % len(self.tokens)]
-        # The first polls end at different times, like those of real agents. They are long, to keep the ramp-up cheap.
-        wait = _POLL_SECONDS + random.Random(number).uniform(0, _POLL_SECONDS)
+        wait = max(0, ramp_up_end - trio.current_time())
+        wait += random.Random(number).uniform(0, _POLL_SECONDS)  # real agents start at different times
         try:
             while True:
                 await connection.request("GET", f"/events?digest={digest}&wait={wait:.1f}")
@@ -153,22 +155,30 @@ class SimulatedAgents:
     async def check_periodically(self, number: int) -> None:
         """Fetch the list of certificates, and sometimes report. Never returns."""
         rng = random.Random(-number)
-        certificate = self.certificates[number % len(self.tokens)]
         await trio.sleep(rng.uniform(0, _LIST_INTERVAL_SECONDS))
         while True:
-            connection = await self._connect(number)
             try:
-                await connection.request("GET", "/certificate/metadata")
-                self.counts["lists"] += 1
-                if rng.random() < _LIST_INTERVAL_SECONDS / _REPORT_INTERVAL_SECONDS:
-                    report = _build_report(number, certificate, version=f"{rng.random()}")  # changed, so it is stored
-                    await connection.request("POST", "/certificate/report", host_report_to_json(report))
-                    self.counts["reports"] += 1
-            except BenchFailed:
+                await self._check_once(
+                    number, with_report=rng.random() < _LIST_INTERVAL_SECONDS / _REPORT_INTERVAL_SECONDS
+                )
+            except (BenchFailed, OSError, trio.BrokenResourceError, h11.RemoteProtocolError):
                 self.counts["failed checks"] += 1
-            finally:
-                await connection.close()
             await trio.sleep(_LIST_INTERVAL_SECONDS)
+
+    async def _check_once(self, number: int, *, with_report: bool) -> None:
+        connection = await self._connect(number)
+        try:
+            await connection.request("GET", "/certificate/metadata")
+            self.counts["lists"] += 1
+            if with_report:
+                certificate = self.certificates[number % len(self.tokens)]
+                report = _build_report(
+                    number, certificate, version=f"{trio.current_time()}"
+                )  # changed, so it is stored
+                await connection.request("POST", "/certificate/report", host_report_to_json(report))
+                self.counts["reports"] += 1
+        finally:
+            await connection.close()
 
 
 def _build_report(number: int, certificate: Certificate, version: str = "bench") -> AgentHostReport:
@@ -249,16 +259,19 @@ async def _measure_with_agents(nodes: Sequence[Node], agents: SimulatedAgents, c
     say("all nodes have the reports of all hosts")
     figures = {"CPU without connections, % of a core": await _measure_cpu_percent(nodes, _BASELINE_SECONDS)}
     figures["memory without connections, MB"] = _measure_megabytes(nodes)
+    ramp_up_end = trio.current_time() + min(count * _RAMP_UP_SECONDS_PER_AGENT, _MAX_RAMP_UP_SECONDS)
     async with trio.open_nursery() as nursery:
         for number in range(count):
-            nursery.start_soon(agents.run_agent, number)
+            nursery.start_soon(agents.run_agent, number, ramp_up_end)
         with trio.fail_after(_TIMEOUT_SECONDS):
             while agents.counts["connected"] < count:
                 await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
                 say(f"connected: {agents.counts['connected']:,}")
         for number in range(count):
             nursery.start_soon(agents.check_periodically, number)
-        await trio.sleep(_POLL_SECONDS)  # from then on, polls end at their steady rate
+        await trio.sleep_until(ramp_up_end)  # from then on, polls end at their steady rate
+        await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
+        say(f"memory with all agents connected, MB: {[round(megabytes) for megabytes in _measure_megabytes(nodes)]}")
         before = agents.counts.copy()
         figures["CPU with agents, % of a core"] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
         figures["memory with agents, MB"] = _measure_megabytes(nodes)
