@@ -199,8 +199,8 @@ async def _render_existing_certificate(
 
 def _describe_challenge(dns_provider: str, http_provider: str) -> str:
     if dns_provider:
-        return f"dns-01 with {dns_provider}"
-    return f"http-01 with {to_display_challenge_name(http_provider)}" if http_provider else ""
+        return f"DNS-01 ({dns_provider})"
+    return f"HTTP-01 ({to_display_challenge_name(http_provider)})" if http_provider else ""
 
 
 def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: StoredChainAndVersions) -> dict[str, Any]:

@@ -267,7 +267,8 @@ async def _render_add_host_page(
         installable = services.host_codes.list_installable_certificates(viewer.read_access, _MAX_CERTIFICATE_CHOICES)
         key_on_host_count = services.host_codes.count_with_key_on_host(viewer.read_access)
     options = (
-        (choice.key, f"{format_certificate_title(choice)}, {choice.issuer}, {choice.owner}") for choice in installable
+        (choice.key, f"{format_certificate_title(choice)} (issuer {choice.issuer}, owner {choice.owner})")
+        for choice in installable
     )
     has_packages = bool(services.agent_packages.find_newest_files())
     return await render_page(
