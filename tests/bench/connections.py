@@ -99,7 +99,7 @@ class Connection:
         self._http.start_next_cycle()
         return json.loads(content or "null")
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         await trio.aclose_forcefully(self._stream)
 
 
@@ -130,7 +130,7 @@ class SimulatedAgents:
         for number in range(len(self.tokens)):
             connection = await self._connect(number)
             self.digests.append((await connection.request("GET", "/events"))["digest"])
-            await connection.close()
+            await connection.aclose()
 
     async def run_agent(self, number: int, ramp_up_end: float) -> None:
         """Connect, and keep a long poll open. No poll ends before `ramp_up_end`. Never returns."""
@@ -146,7 +146,7 @@ class SimulatedAgents:
                 self.counts["polls"] += 1
                 wait = _POLL_SECONDS
         finally:
-            await connection.close()
+            await connection.aclose()
 
     async def _connect(self, number: int) -> Connection:
         stream = await _open_stream(self.nodes[number % len(self.nodes)].url, self.tls)
@@ -178,7 +178,7 @@ class SimulatedAgents:
                 await connection.request("POST", "/certificate/report", host_report_to_json(report))
                 self.counts["reports"] += 1
         finally:
-            await connection.close()
+            await connection.aclose()
 
 
 def _build_report(number: int, certificate: Certificate, version: str = "bench") -> AgentHostReport:
@@ -207,7 +207,7 @@ async def _store_reports(bao: OpenBao, tls: ssl.SSLContext, certificates: Sequen
         for number in range(first, count, _MAX_CONCURRENT_WRITES):
             path, record = _build_host_record(certificates, number)
             await connection.request("POST", path, {"data": record})
-        await connection.close()
+        await connection.aclose()
 
     async with trio.open_nursery() as nursery:
         for first in range(_MAX_CONCURRENT_WRITES):
