@@ -30,7 +30,7 @@ def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tm
         page.get_by_role("textbox", name="Certificate").last.fill(certificate_to_pem(client.leaf))
         page.get_by_role("button", name="Revoke certificate").click()
         expect(page.get_by_text(FLASH_MESSAGES["serial-revoked"])).to_be_visible()
-        expect(page.locator("#crls").get_by_role("cell", name="Revoked certificates 1")).to_be_visible()
+        expect(page.locator("#crls").get_by_role("cell", name="Revoked certificates: 1")).to_be_visible()
 
         page.get_by_role("link", name="Create a new root").click()
         assert violations(page, contrast=True) + too_wide_for_phone(person) == []
