@@ -76,7 +76,7 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     - `number`: the position of the entry in the audit log.
     - `at`: the time, in RFC 3339.
-    - `purpose`: the purpose (description) of the actor's token or API key.
+    - `purpose`: the purpose (description) of the actor's token or API key, or else the token's name.
     - `detail`: the changes that were made.
     - `count`: the number of similar requests that were refused or failed within one minute.
     - `source`: the IP address that the request came from.

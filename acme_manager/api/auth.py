@@ -66,7 +66,7 @@ def require_any_token() -> Token:
     request.is_token_renewal_due = current_services().tokens.is_renewal_due(token, bearer)
     request.owner = token.username
     request.actor = f"token {token.id}"
-    request.purpose = token.purpose
+    request.purpose = token.actor_label
     acquire_request_slot(token.username)
     return token
 

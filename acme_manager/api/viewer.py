@@ -54,7 +54,7 @@ class Viewer:
     @classmethod
     def from_token(cls, token: Token) -> Viewer:
         """Return the owner who has a token."""
-        return cls(name=token.username, owner=token.username, scope=token.scope, token=token, purpose=token.purpose)
+        return cls(name=token.username, owner=token.username, scope=token.scope, token=token, purpose=token.actor_label)
 
     @property
     def actor(self) -> str:

@@ -119,6 +119,11 @@ class Token:
         return self.created_by or (f"oidc {member}" if member else "")
 
     @property
+    def actor_label(self) -> str:
+        """The text that identifies the token in the audit log and in approvals; empty if it has only an ID."""
+        return self.purpose or self.token_name
+
+    @property
     def is_report_only(self) -> bool:
         """Whether the token may only submit discovered certificates."""
         return set(self.scope) == {Scope.REPORT}

@@ -23,8 +23,9 @@ from acme_manager.api.views.overview import (
     list_unfinished_operations,
     retry_failed_certificates,
 )
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.approval import ApprovalStatus
-from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.certificate import SERVER_OWNER, CertificateId, is_server_certificate
 from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.titles import build_page_url
@@ -90,6 +91,7 @@ async def show_overview_page() -> Response:
         "home.html",
         viewer,
         overview=overview,
+        is_empty=_awaits_first_certificate(viewer, overview),
         severity=compute_overall_severity(overview, visible),
         deployment_summary=_summarize_deployment_status(overview),
         outage=outage,
@@ -108,6 +110,16 @@ async def show_overview_page() -> Response:
         lacks_receivers=viewer.oversees and bool(services.notifier.owners_without_receiver(())),
         hidden_personal_count=_count_hidden_personal_certificates(viewer),
     )
+
+
+def _awaits_first_certificate(viewer: Viewer, overview: DashboardOverview) -> bool:
+    """Return True if the viewer sees no requests, and no certificates other than the server's own."""
+    if overview.requests or overview.running:
+        return False
+    if not viewer.sees_all:
+        return not overview.total
+    reserved = current_services().certificates.list(CertificateAccessFilter(SERVER_OWNER, own=True))
+    return overview.total == sum(map(is_server_certificate, reserved))
 
 
 async def _explain_first_outage(visible: VisibleAlerts) -> FirstPredictedOutage | None:

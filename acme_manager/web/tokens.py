@@ -221,7 +221,8 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     """Revoke a token permanently."""
     token = _get_managed_token(viewer, form)
     add_token_owner_to_audit_entry(token)
-    form.require_typed_confirmation(token.username)
+    if form["typed"] != token.username.strip():  # the forms of earlier releases ask for the owner
+        form.require_typed_confirmation(token.token_name or token.username)
     await current_services().tokens.revoke_token(token.id, expected_version=form["known"])
     return redirect_to("tokens", said="token-revoked")
 

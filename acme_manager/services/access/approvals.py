@@ -146,7 +146,7 @@ class Approvals:
         )
 
     def describe_requester(self, request: ApprovalRequest) -> str:
-        """Return the requester's display name: a person's name, or a token with its purpose."""
+        """Return the requester's display name: a person's name, or a token's description, name or ID."""
         return request.requester or self._get_display_name(request.requested_by)
 
     def is_applicant(self, participant: ApprovalParticipant, request: ApprovalRequest) -> bool:
@@ -336,7 +336,7 @@ class Approvals:
         token = self._deps.state.tokens.get(caller_id)
         if token is None:
             return caller_id.removeprefix("oidc ")
-        return f"{token.purpose} (token {token.id})" if token.purpose else f"token {token.id}"
+        return f"token '{token.actor_label}'" if token.actor_label else f"token {token.id}"
 
     def _describe_teams(self, teams: Sequence[str]) -> str:
         """Return a phrase such as "the team 'security' (security@example.com)"."""

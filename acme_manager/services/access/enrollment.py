@@ -93,11 +93,11 @@ class HostEnrollment:
         return sorted(islice(installable, limit), key=attrgetter("key"))
 
     def count_with_key_on_host(self, access: CertificateAccessFilter) -> int:
-        """Return how many visible certificates can't be installed, because the server does not have their keys."""
+        """Return how many visible certificates of users can't be installed, because the server lacks their keys."""
         without_key = (
             certificate
             for _, certificate in self.state.certificates.items()
-            if not _server_has_private_key(certificate)
+            if not _server_has_private_key(certificate) and certificate.owner != SERVER_OWNER
         )
         return sum(map(access.covers, without_key))
 

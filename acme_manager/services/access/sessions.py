@@ -216,7 +216,7 @@ class WebSessions:
         token = self.get_login_token(session)
         key = self._find_login_api_key(session)
         if token:
-            return token.purpose
+            return token.actor_label
         return key.purpose if key else ""
 
     async def compute_csrf_token(self, session_id: str) -> str:

@@ -317,9 +317,9 @@ class Tokens:
         raise Conflict(f"a token can't be {change} while some nodes run an older release: upgrade all nodes first")
 
     def get_actor_purpose(self, actor: str) -> str:
-        """Return the purpose of an audit log actor's token, or "" if the token no longer exists."""
+        """Return the purpose or name of an audit log actor's token, or "" if the token no longer exists."""
         token = self._state.tokens.get(actor.removeprefix("token "))
-        return token.purpose if token else ""
+        return token.actor_label if token else ""
 
     def list_tokens(self) -> Sequence[Token]:
         """Return every token, sorted by id."""

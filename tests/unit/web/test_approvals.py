@@ -14,6 +14,7 @@ from tests.unit.api.world import open_api
 from tests.unit.services.world import open_world, token_params
 from tests.unit.web.browser import Browser, administrator, owner
 from tests.unit.web.test_teams import GROUP, member
+from tests.unit.web.test_tokens import secret_of
 
 NAME = "api.pay.example"
 PROTECTING = Team(guards=("*.pay.example",))
@@ -178,3 +179,22 @@ async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelle
         assert "Pending approval" in (await shop.follow(sent)).root.one("h1").text
         await approve_all(api)
         assert "Valid" in (await shop.follow(sent)).root.one("h1").text
+
+
+async def test_approvals_and_audit_log_show_the_name_of_a_token():
+    async with open_api() as api, audited(api):
+        await api.services.teams.save_team("pay", PROTECTING)
+        admin = await administrator(api)
+        form = (await admin.get("token-create")).form("token-create")
+        bearer = secret_of(await admin.submit(form, username="shop", token_name="ann", scope=("read", "create")))
+        (token,) = api.services.tokens.list_tokens()
+        await api.client.post(
+            "/api/v1/certificate",
+            json={"issuer": "test", "domain": NAME},
+            headers={"Authorization": f"Bearer {bearer}"},
+        )
+        approvals = (await admin.get("approvals")).text
+        assert "by token 'ann'" in approvals
+        assert token.id not in approvals
+        await entries(api)
+        assert "ann API token" in (await admin.get("audit")).text

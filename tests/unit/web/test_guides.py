@@ -16,6 +16,7 @@ from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER, 
 from acme_manager.domain.chain import ChainCertificate
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.domain.token import Scope
+from acme_manager.services.certificates.actions import SERVER_CALLER
 from acme_manager.web.guides import SetupGuide, build_installation_guides
 from tests.parts.program import find_program
 from tests.unit.api.world import open_api
@@ -135,6 +136,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         page = await (await administrator(api)).get(PAGE)
         for client in ("curl", "Python", "Java", "a browser"):
             assert f"Call a service with {client}" in page.id("client-usage").text
+        assert "Create a token for alice" in page.id("download-menu").text
         recipes = copied(page)
         assert "curl --cert example.com.fullchain.pem" in recipes
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
@@ -147,6 +149,15 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         admin = await administrator(api)
         assert "listen 443" in copied(await admin.get(PAGE))
         assert "listen 443" not in copied(await admin.get(f"{PAGE}&usage=client"))
+
+
+async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one() -> None:
+    async with open_api() as api:
+        params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
+        await api.world.certificates.request(SERVER_CALLER, params)
+        page = await (await administrator(api)).get("host-add")
+        assert "No certificate yet" in page.text
+        assert "No install command" not in page.text
 
 
 async def test_pages_explain_second_host_for_host_generated_key() -> None:

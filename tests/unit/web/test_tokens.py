@@ -303,3 +303,16 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         renamed = api.services.tokens.get_token(token.id)
         assert (renamed.token_name, renamed.issuers) == ("deploy", ())
         assert await status_of(api, bearer) == 200
+
+
+@pytest.mark.parametrize("typed", ["ann", "web"])
+async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str) -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        await admin.submit((await admin.get("token-create")).form("token-create"), username="web", token_name="ann")
+        (token,) = api.services.tokens.list_tokens()
+        page = await admin.get(f"token-revoke?id={token.id}")
+        assert "Type ann to confirm" in page.text
+        form = page.form("token-revoke")
+        assert (await admin.submit(form, typed="")).wrong() == {"typed": "type 'ann' to confirm"}
+        assert (await admin.submit(form, typed=typed)).goes_to == "tokens?said=token-revoked"
