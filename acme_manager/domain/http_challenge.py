@@ -9,8 +9,6 @@ from __future__ import annotations
 
 BUILTIN = "builtin"
 STORED_BUILTIN = "kvring"
-CHALLENGE_LABELS = {f"http: {STORED_BUILTIN}": f"http: {BUILTIN}"}
-"""Labels for the certificate list's `challenge` values, which stay the same in filter URLs and CSV files."""
 
 
 def to_stored_challenge_name(http_challenge: str) -> str:
@@ -21,3 +19,16 @@ def to_stored_challenge_name(http_challenge: str) -> str:
 def to_display_challenge_name(http_challenge: str) -> str:
     """Return an `http_challenge` value as pages and messages show it."""
     return BUILTIN if http_challenge == STORED_BUILTIN else http_challenge
+
+
+def format_challenge(challenge: str) -> str:
+    """Return the label of a `challenge` value of the certificate list, such as "DNS-01 (route53)" for `dns: route53`.
+
+    Filter URLs and CSV files contain the value, not the label.
+    """
+    challenge_type, _, solver = challenge.partition(": ")
+    if challenge_type == "http":
+        return f"HTTP-01 ({to_display_challenge_name(solver)})"
+    if challenge_type == "dns":
+        return f"DNS-01 ({solver})"
+    return challenge

@@ -26,7 +26,7 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.certificate_status import DEPLOYMENT_BADGES
 from acme_manager.domain.condition import CONDITION_CODES
 from acme_manager.domain.go_json import JsonFragments, append_json_members
-from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.labels import parse_label_filter
 from acme_manager.domain.titles import reveal_hidden_whitespace
@@ -150,7 +150,7 @@ def _build_select_filters(
     ]
     if viewer.sees_all:
         filters.append(("owner", "Owner", list_options(facets.owners, reveal_hidden_whitespace)))
-    challenges = list_options(facets.challenges, lambda challenge: CHALLENGE_LABELS.get(challenge, challenge))
+    challenges = list_options(facets.challenges, format_challenge)
     if len(challenges) > 1 or "challenge" in active_filters:
         filters.append(("challenge", "Challenge", challenges))
     return filters

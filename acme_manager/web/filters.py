@@ -15,7 +15,7 @@ from markupsafe import Markup
 from acme_manager.domain.bulk_operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificate import ADDITIONAL_FIELDS
 from acme_manager.domain.condition import ConditionCode
-from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.names import domain_to_unicode
 from acme_manager.domain.patterns import validate_issuer_pattern, validate_name_pattern
@@ -210,7 +210,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "split_names": split_san_list,
     "owner": reveal_hidden_whitespace,
     "why_useless": explain_unmatchable_pattern,
-    "challenge": lambda challenge: CHALLENGE_LABELS.get(challenge, challenge),
+    "challenge": format_challenge,
     "identity": build_certificate_query_params,
     "key_label": format_key_type,
 }

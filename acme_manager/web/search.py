@@ -15,7 +15,6 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.severity import Severity
-from acme_manager.domain.status_labels import get_condition_label
 from acme_manager.domain.titles import (
     build_certificate_page_url,
     build_page_url,
@@ -24,7 +23,7 @@ from acme_manager.domain.titles import (
 )
 from acme_manager.domain.token import Token
 from acme_manager.services.activity.host_reports import HostReport
-from acme_manager.services.catalogue.views import correct_search_typos
+from acme_manager.services.catalogue.views import CatalogueEntry, correct_search_typos
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
 from acme_manager.web.page import render_page_or_json
@@ -44,6 +43,7 @@ class SearchHit(msgspec.Struct, frozen=True, kw_only=True):
     link: str
     detail: str = ""
     status: tuple[Severity, str] | None = None
+    deployment_problem: tuple[Severity, str] | None = None
 
 
 SearchCandidates = Sequence[tuple[str, SearchHit]]
@@ -82,15 +82,7 @@ async def _search_all_kinds(
     viewer: Viewer, query: str, candidates_by_kind: Mapping[str, SearchCandidates]
 ) -> Sequence[SearchHitGroup]:
     certificates = await current_services().catalogue.search_certificates(viewer.read_access, query, _MAX_HITS_PER_KIND)
-    certificate_hits = [
-        SearchHit(
-            title=format_certificate_title(certificate),
-            link=build_certificate_page_url(certificate),
-            detail=_format_certificate_hit_detail(viewer, certificate),
-            status=(severity, get_condition_label(code)),
-        )
-        for certificate, code, severity in certificates.best
-    ]
+    certificate_hits = [_make_certificate_hit(viewer, entry) for entry in certificates.best]
     groups = [
         SearchHitGroup(
             kind="Certificates",
@@ -110,6 +102,18 @@ async def _search_all_kinds(
         list_link = build_page_url(kind.lower(), q=query) if kind in {"Hosts", "Tokens"} else ""
         groups.append(SearchHitGroup(kind=kind, first=hits[:_MAX_HITS_PER_KIND], total=len(hits), all=list_link))
     return [group for group in groups if group.total]
+
+
+def _make_certificate_hit(viewer: Viewer, entry: CatalogueEntry) -> SearchHit:
+    """Return a certificate's result, with the same badges as in the certificate list."""
+    deployment = entry.deployment
+    return SearchHit(
+        title=format_certificate_title(entry.certificate),
+        link=build_certificate_page_url(entry.certificate),
+        detail=_format_certificate_hit_detail(viewer, entry.certificate),
+        status=(entry.status.severity, entry.status.label),
+        deployment_problem=(deployment.severity, deployment.label) if deployment.severity.needs_attention else None,
+    )
 
 
 def _format_certificate_hit_detail(viewer: Viewer, certificate: Certificate) -> str:

@@ -100,8 +100,9 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
     for report in current_services().reports.reports_of_host(owner, host):
         tokens += current_services().host_codes.find_host_tokens(report)
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
+        subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(
-            f"host '{host}' is unknown, or was not enrolled with the install command. To remove a host that was set "
+            f"{subject} is unknown, or was not enrolled with the install command. To remove a host that was set "
             "up manually, revoke its token on the Tokens page"
         )
     return tokens

@@ -10,7 +10,7 @@ from quart import Response
 from acme_manager.api.downloads import make_csv_download
 from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
-from acme_manager.domain.http_challenge import CHALLENGE_LABELS
+from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.domain.key_labels import format_key_type
 from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLASSES
 from acme_manager.services.catalogue.views import CryptoInventory
@@ -63,7 +63,7 @@ def build_count_groups(inventory: CryptoInventory, viewer: Viewer) -> Sequence[C
             filter="challenge",
             counts=inventory.challenges,
             empty_label="Unknown",
-            labels=CHALLENGE_LABELS,
+            labels={challenge: format_challenge(challenge) for challenge in inventory.challenges},
         ),
         CertificateCountGroup(
             title="Key created by",

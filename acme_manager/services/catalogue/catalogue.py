@@ -294,7 +294,9 @@ class CertificateCatalogue:
         """Return the certificates that best match a search text."""
         await self._rows.refresh_dirty_rows()
         self._searched_at = trio.current_time()
-        return await search_catalogue_rows(self._rows.list_visible_rows(access), text, limit)
+        now = self._rows.clock.now()
+        rows = self._rows.list_visible_rows(access)
+        return await search_catalogue_rows(rows, text, limit, lambda row: self._build_entry(row, now))
 
     async def get_search_vocabulary(self, access: CertificateAccessFilter) -> frozenset[str]:
         """Return the words in the names, owners, issuers and labels of the visible certificates."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import UTC, date, datetime, timedelta
 
 import msgspec
@@ -18,7 +18,6 @@ from acme_manager.domain.labels import LabelFilter, matches_label_filter
 from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.renewal_plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.search import matches_search_terms, parse_search_terms
-from acme_manager.domain.severity import Severity
 from acme_manager.services.catalogue.row import (
     EMPTY_FILTER_VALUE,
     FILTER_PROPERTIES,
@@ -359,13 +358,15 @@ _MAX_TYPO_LENGTH_DIFFERENCE = 2  # in letters
 
 
 class CertificateSearchResult(msgspec.Struct, frozen=True):
-    """The best matches with their conditions, and the total number of matches."""
+    """The best matches, and the total number of matches."""
 
-    best: Sequence[tuple[Certificate, ConditionCode, Severity]]
+    best: Sequence[CatalogueEntry]
     total: int
 
 
-async def search_catalogue_rows(rows: Sequence[CatalogueRow], text: str, limit: int) -> CertificateSearchResult:
+async def search_catalogue_rows(
+    rows: Sequence[CatalogueRow], text: str, limit: int, build_entry: Callable[[CatalogueRow], CatalogueEntry]
+) -> CertificateSearchResult:
     """Find the certificates that match all words of a text, for the UI's global search.
 
     Certificates with all words in their title rank first, led by titles that begin with the first word.
@@ -389,7 +390,7 @@ async def search_catalogue_rows(rows: Sequence[CatalogueRow], text: str, limit: 
     for group in (prefix_matches, title_matches, other_matches):
         if len(best) < limit:
             best += await get_sorted_page(group, SORT_KEYS["domain"], limit=limit - len(best))
-    matches = [(row.certificate, row.code, row.tone) for row in best]
+    matches = [build_entry(row) for row in best]
     return CertificateSearchResult(matches, len(prefix_matches) + len(title_matches) + len(other_matches))
 
 

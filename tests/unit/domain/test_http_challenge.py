@@ -11,6 +11,7 @@ from acme_manager.agent.server.client import build_request_params
 from acme_manager.config.model import IssuerConfig
 from acme_manager.config.schema import parse_section
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.errors import InvalidRequest
 from tests.unit.services.world import ALICE, certificate_params, open_world
 
@@ -61,3 +62,16 @@ def test_the_other_name_is_no_configuration_change_for_the_agent(tmp_path):
     assert digest_configured_settings(*agent_config(tmp_path, "builtin")) == digest_configured_settings(
         *agent_config(tmp_path, "kvring")
     )
+
+
+@pytest.mark.parametrize(
+    ("value", "label"),
+    [
+        ("http: kvring", "HTTP-01 (builtin)"),
+        ("http: webroot", "HTTP-01 (webroot)"),
+        ("dns: route53", "DNS-01 (route53)"),
+        ("", ""),
+    ],
+)
+def test_challenge_label_names_the_type_and_the_solver(value, label):
+    assert format_challenge(value) == label

@@ -159,3 +159,11 @@ async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
         assert (await ask())[1]["readers"] == previewed["readers"]
         status, begun = await ask(end_tokens=[id])
         assert (status, "readers" in begun, await works(api, host)) == (202, False, False)
+
+
+async def test_error_names_a_token_that_belongs_to_no_host() -> None:
+    async with open_api() as api:
+        api.token(username="bob")
+        page = await (await administrator(api)).get("host-remove?id=t-bob-")
+        assert page.status == 404
+        assert "host with the token 't-bob-' is unknown" in page.text
