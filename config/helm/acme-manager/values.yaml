@@ -156,7 +156,7 @@ backup:
 restore:
   # Runs a Job that restores a backup into a new release. No node runs until you set this value to false again.
   enabled: false
-  # The backup's file name.
+  # The backup's file name. Default: the newest backup on existingClaim.
   file: ""
   # The PersistentVolumeClaim that contains the file. Default: the file is a key of keySecret.
   existingClaim: ""

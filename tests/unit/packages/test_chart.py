@@ -74,7 +74,7 @@ existingSecret: mine
 issuers: {public: {ca_dir_url: "https://ca.example.com/dir"}}
 storage: {type: vault, vault: {url: "https://vault.example.com", appRoleSecret: approle}}
 """,
-    "restore": "restore: {enabled: true, file: backup.age, existingClaim: backups, keySecret: key}",
+    "restore": "restore: {enabled: true, existingClaim: backups, keySecret: key}",
 }
 
 
@@ -194,6 +194,7 @@ def test_restore_fills_the_first_volume_while_no_node_runs() -> None:
     objects = render(VALUES["restore"])
     assert objects["StatefulSet", "pki-acme-manager"]["spec"]["replicas"] == 0
     pod = get_pod(objects, "Job", "-restore")
+    assert pod["containers"][0]["args"][:2] == ["restore", "/backups/"]  # a directory selects its newest backup
     assert not parse_server_flags(pod).backup_replace
     assert {"name": "data", "persistentVolumeClaim": {"claimName": "data-pki-acme-manager-0"}} in pod["volumes"]
     claim = objects["PersistentVolumeClaim", "data-pki-acme-manager-0"]
@@ -217,6 +218,7 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
         ("{replicas: 5, ingress: {enabled: true}, backup: {enabled: true}}", ("replicas", "host", "recipients")),
         ("privateCA: {enabled: false}", ("no issuer is configured",)),
         ("storage: {type: vault, vault: {url: 'https://vault'}}", ("Vault needs one login method",)),
+        ("restore: {enabled: true, keySecret: key}", ("no backup to restore",)),
     ],
 )
 def test_invalid_values_are_rejected(values, error) -> None:

@@ -1,4 +1,7 @@
 {{- if .Values.restore.enabled }}
+{{- if not (or .Values.restore.existingClaim .Values.restore.file) }}
+{{- fail "no backup to restore: set restore.existingClaim to the claim with the backups, or restore.file to a key of restore.keySecret" }}
+{{- end }}
 {{- $embedded := eq .Values.storage.type "embedded" }}
 {{- $claim := printf "data-%s-0" (include "acme-manager.fullname" .) }}
 {{- if $embedded }}
