@@ -22,6 +22,7 @@ BODY = {"domain": "a.example", "issuer": "test"}
 CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
+    "declarations.check_declarations",
     "reports.take_report",
     "discovery.submit_discovered_certificates",
     "findings.take_findings",
