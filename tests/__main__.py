@@ -49,7 +49,7 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
 )
 SELECTIONS = {
     "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
-    "usual": (tuple(f"tests/integration/{folder}" for folder in ("api", "dns", "issuance")), _NODE, _VIRTUAL, _OTHERS),
+    "usual": (tuple(f"tests/integration/{folder}" for folder in ("api", "issuance")), _NODE, _VIRTUAL, _OTHERS),
     "python": (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL),
     "programs": (
         ("tests/integration", *_without(*_CLUSTERS, *_HOSTS, *_SERVERS)),

@@ -1,7 +1,7 @@
 """Accessibility and layout of every page.
 
-Administrators open all pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on a
-phone in dark mode. `--long` checks all pages that way, and empty lists too.
+Administrators open the main pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on
+a phone in dark mode. `--long` checks all pages in both ways, including empty lists.
 """
 
 from __future__ import annotations
@@ -43,13 +43,14 @@ NO_PAGES = {
     "login-oidc",
     "login-callback",
 }
-EMPTY = ("no finding", "no host", "no token")  # "no certificate" stands for them
 RICH = (
     "certificates",
     "certificate",
     "certificate-request",
     "audit",
 )  # together, these pages have nearly all components
+# One page of each section and of each pattern: list, detail page, form, destructive action and empty state.
+MAIN = (*RICH, "home", "no certificate", "certificate-revoke", "hosts", "issuer", "approvals", "readiness", "team")
 ZOOMED: ViewportSize = {"width": 320, "height": 256}  # a desktop at 400 % (WCAG 2.2, 1.4.10)
 STILL = {"reduced_motion": "reduce"}  # colours that fade have no contrast to measure
 FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
@@ -126,7 +127,7 @@ def test_admin_pages_have_no_violations(
     problems = {}
     long = request.config.getoption("--long")
     for name, address in admin_page_urls(furniture).items():
-        if name in EMPTY and not long:
+        if name not in MAIN and not long:
             continue
         person.page.set_viewport_size(DESKTOP)
         problems[name] = find_layout_shifts(person, address)

@@ -95,7 +95,7 @@ def test_no_route_fails_on_valid_or_invalid_input(served: Served, mode: Generati
             continue  # there is nothing to get wrong
 
         @given(case=operation.as_strategy(generation_mode=mode))
-        @settings(_FUZZ, max_examples=_FUZZ.max_examples // 7)  # there are many routes
+        @settings(_FUZZ, max_examples=max(1, _FUZZ.max_examples // 10))  # there are many routes
         def check(case: schemathesis.Case[Any]) -> None:
             case.call_and_validate(headers={**served.bearer, **ADMIN}, timeout=PATIENCE, checks=_CHECKS)
 

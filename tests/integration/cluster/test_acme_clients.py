@@ -232,6 +232,7 @@ async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
     await ask(after)
 
 
+@pytest.mark.long
 async def test_clients_get_certificates_from_any_node_and_through_the_death_of_the_leader(tmp_path: Path) -> None:
     async with open_acme_cluster(tmp_path) as acme_cluster:
         cluster, placed = acme_cluster.cluster, acme_cluster.cluster.to_ca.count(PLACED)
