@@ -106,6 +106,8 @@ certificate:
 #     role_id: the-role-id
 #     secret_id: the-secret-id
 #     # secret_id_response_wrapping_path: auth/approle/role/agents/secret-id   # if secret_id is a wrapping token
+#     # kubernetes_role: agents    # in a pod, instead of role_id and secret_id
+#     # kubernetes_token_file: /var/run/secrets/kubernetes.io/serviceaccount/token
 #     secret_engine: secret
 #     certificate_prefix: certificates
 #     # token_prefix: token
