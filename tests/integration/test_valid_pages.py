@@ -15,6 +15,7 @@ from tests.unit.web.planting import ALICE, open_planted
 from tests.unit.web.routes import address_of, fill_placeholders, get_routes, post_routes
 
 CHANGES_MUCH = {"logout", "certificates-retry", "certificate-delete", "certificate-revoke"}
+FAKE_ROOT_EXPIRY = "“3000-01-01T00:00:00Z”"  # valid, but the checker suspects a typing error
 
 
 @pytest.mark.skipif(not NU_HTML_CHECKER.exists(), reason="`scripts/test all` gets the checker with npm")
@@ -30,7 +31,7 @@ async def test_every_page_is_valid_html(tmp_path: Path) -> None:
     lean = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xss4m")  # it ends before better code would pay
     command = ("java", *lean, "-jar", str(NU_HTML_CHECKER), "--format", "json", "--stdout", str(tmp_path))
     checked = await trio.run_process(command, capture_stdout=True, check=False, env={"PATH": PATH})
-    errors = json.loads(checked.stdout)["messages"]
+    errors = [error for error in json.loads(checked.stdout)["messages"] if FAKE_ROOT_EXPIRY not in error["message"]]
     assert [
         (error["url"].rpartition(tmp_path.name)[2], error["message"], error.get("extract")) for error in errors
     ] == []
