@@ -192,7 +192,7 @@ async def test_existing_data_is_removed_only_on_request(storage: MemoryStorage) 
     content = await saved(storage)
     await fill(storage, {"tokens/eve/2": [{"hash": "later"}]})
     before = await everything(storage)
-    with pytest.raises(Conflict, match=r"secrets \(8\) below certificates and tokens, such as .*-backup\.replace"):
+    with pytest.raises(Conflict, match=r"secrets \(9\) below certificates and tokens, such as .*-backup\.replace"):
         await restore(content, storage)
     assert await everything(storage) == before
     await restore(content, storage, replacing=True)
