@@ -141,16 +141,17 @@ _EXAMPLES = {  # without an example, Swagger UI fills in every field
 
 
 class NonJsonMediaType(enum.Enum):
-    """The media type of a response that is not JSON."""
+    """The media type of a response that has no JSON schema in this API."""
 
     NOTHING = ""
     TEXT = "text/plain"
     CSV = "text/csv"
     LINES = "application/jsonl"  # one JSON object per line
     FILE = "application/octet-stream"
+    CYCLONEDX = "application/vnd.cyclonedx+json"  # CycloneDX publishes the schema
 
 
-Nothing, Text, Csv, Lines, File = NonJsonMediaType
+Nothing, Text, Csv, Lines, File, CycloneDx = NonJsonMediaType
 
 
 class describe_route:  # noqa: N801 used as a decorator
@@ -324,7 +325,7 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
 
     def _build_content_entry(self, shape: Any) -> tuple[str, Any]:
         if isinstance(shape, NonJsonMediaType):
-            return shape.value, {"schema": {"type": "string"}}
+            return shape.value, {"schema": {"type": "object" if shape is CycloneDx else "string"}}
         return "application/json", {"schema": self.schemas[shape]}
 
     def _build_problem_response(self, status: int) -> dict[str, Any]:

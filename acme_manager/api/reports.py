@@ -8,7 +8,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import describe_admin_route
-from acme_manager.api.openapi import ANY_CALLER, Csv, describe_route
+from acme_manager.api.openapi import ANY_CALLER, Csv, CycloneDx, describe_route
 from acme_manager.api.paging import describe_choices, parse_choice_parameter
 from acme_manager.api.request import current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
@@ -155,7 +155,7 @@ async def get_inventory() -> Response:
 
 
 @routes.get("/compliance")
-@describe_admin_route({200: (ComplianceResponse, Csv)}, query=ComplianceQuery, problems=(400, 401, 503))
+@describe_admin_route({200: (ComplianceResponse, Csv, CycloneDx)}, query=ComplianceQuery, problems=(400, 401, 503))
 async def get_compliance_report() -> Response:
     """Get the compliance report.
 
@@ -167,7 +167,9 @@ async def get_compliance_report() -> Response:
     if response_format == "csv":
         return make_compliance_csv(report, _COMPLIANCE_FILE_STEM)
     if response_format == "cyclonedx":
-        return make_cyclonedx_download(report, _COMPLIANCE_FILE_STEM)
+        response = make_cyclonedx_download(report, _COMPLIANCE_FILE_STEM)
+        response.content_type = CycloneDx.value
+        return response
     return json_response(_convert_compliance_report(report))
 
 

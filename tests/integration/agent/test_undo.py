@@ -55,16 +55,12 @@ def machine(tmp_path: Path) -> Iterator[DebianContainer]:
     ("name", "service", "file"),
     [
         ("apache", "apache2", "apache2/sites-enabled/000-default.conf"),
-        *(
-            pytest.param(*case, marks=pytest.mark.long)
-            for case in (
-                ("nginx", "nginx", "nginx/sites-enabled/default"),
-                ("haproxy", "haproxy", "haproxy/haproxy.cfg"),
-                ("caddy", "caddy", "caddy/Caddyfile"),
-            )
-        ),
+        ("nginx", "nginx", "nginx/sites-enabled/default"),
+        ("haproxy", "haproxy", "haproxy/haproxy.cfg"),
+        ("caddy", "caddy", "caddy/Caddyfile"),
     ],
 )
+@pytest.mark.long
 def test_undo_restores_the_web_server_and_the_agent(
     machine: DebianContainer, name: str, service: str, file: str
 ) -> None:

@@ -25,6 +25,7 @@ A_MONTH = Plan(certificates=80, seed=2, length=30 * DAY, crowd=10)
 _SHORT_LIVED = {"certificates": 20, "share_of_ari": 1, "share_of_short_lived": 1}
 
 
+@pytest.mark.long
 def test_a_season_passes_without_an_expired_certificate_or_a_refusal() -> None:
     outcome = simulate(A_SEASON)
     assert find_violations(outcome) == []
