@@ -39,6 +39,7 @@ _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring"
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
 _VIRTUAL = ("tests/laws", "tests/simulation")
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))
+_AGENT_AND_WEB = ("tests/unit/agent", "tests/unit/web")
 _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
     *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
@@ -49,7 +50,12 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
 )
 SELECTIONS = {
     "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
-    "usual": (tuple(f"tests/integration/{folder}" for folder in ("api", "issuance")), _NODE, _VIRTUAL, _OTHERS),
+    "usual": (
+        ("tests/integration/api", "tests/laws"),
+        _NODE,
+        _AGENT_AND_WEB,
+        (*_OTHERS, *_without(*_AGENT_AND_WEB)),
+    ),
     "python": (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL),
     "programs": (
         ("tests/integration", *_without(*_CLUSTERS, *_HOSTS, *_SERVERS)),

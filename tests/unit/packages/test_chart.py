@@ -22,6 +22,7 @@ from acme_manager.storage.embedded import supervisor
 from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.manual import blocks
 from scripts.packages import containers, manifest
+from tests.parts.program import find_program
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / containers.CHART
@@ -76,6 +77,12 @@ storage: {type: vault, vault: {url: "https://vault.example.com", appRoleSecret: 
 """,
     "restore": "restore: {enabled: true, existingClaim: backups, keySecret: key}",
 }
+
+
+@pytest.fixture(autouse=True)
+def require_helm():
+    """Skip the tests if Helm is not installed."""
+    find_program("helm")
 
 
 def run_helm(command, values, *options):
