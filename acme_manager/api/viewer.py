@@ -1,4 +1,4 @@
-"""The permissions of whoever sends a request. API routes and web pages share them."""
+"""Defines the caller's permissions, which API routes and web pages share."""
 
 from __future__ import annotations
 
