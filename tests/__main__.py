@@ -51,8 +51,8 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
 SELECTIONS = {
     "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
     "usual": (
-        ("tests/integration/api", "tests/laws"),
-        _NODE,
+        ("tests/integration/api", *_NODE_INTERFACES),
+        _NODE_INTERNALS,
         _AGENT_AND_WEB,
         (*_OTHERS, *_without(*_AGENT_AND_WEB)),
     ),
@@ -67,7 +67,7 @@ SELECTIONS = {
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
-_COMPUTING = (_NODE, _NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL)
+_COMPUTING = (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL)
 _WITH_VAULT = ("all", "programs")
 # The storage contract through a standby, logins, and the manual. Nodes use Vault only through that contract, so
 # clusters with agents run on Vault only in long runs.
