@@ -161,17 +161,19 @@ async def dismiss_alert(id: str) -> Response:
     """
     viewer = await require_viewer()
     group = await _find_group_for_action(viewer, id, Scope.CREATE)
-    if all(case.kept for case in group.cases):
+    if all(case.has_certificate for case in group.cases):
         raise _build_unavailable_action_error(id)
     return json_response(CertificateCountResponse(certificates=await dismiss_failed_requests(viewer, group.cases)))
 
 
 def _build_alert_responses(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertResponse]:
     """Return all alerts, ordered by when they cause an outage, then by severity."""
-    ranked = [(rank_alert_urgency(alert.by, alert.tone), _convert_alert(viewer, alert)) for alert in visible.alerts]
+    ranked = [(rank_alert_urgency(alert.by, alert.severity), _convert_alert(viewer, alert)) for alert in visible.alerts]
     for group in visible.groups:
         outage_at = find_group_outage_time(group, visible.forecast)
-        ranked.append((rank_alert_urgency(outage_at, group.condition.tone), _convert_group(viewer, group, outage_at)))
+        ranked.append(
+            (rank_alert_urgency(outage_at, group.condition.severity), _convert_group(viewer, group, outage_at))
+        )
     return [response for _, response in sorted(ranked, key=itemgetter(0))]
 
 
@@ -239,7 +241,7 @@ def _convert_alert(viewer: Viewer, alert: Alert) -> AlertResponse:
             actions.append(_build_certificate_action("restore", "Restore", deleted))
     return AlertResponse(
         id=_compute_id(alert.key),
-        severity=SEVERITY_LEVELS[alert.tone],
+        severity=SEVERITY_LEVELS[alert.severity],
         title=alert.title,
         detail=detail,
         remedy=remedy,
@@ -260,7 +262,7 @@ def _convert_group(viewer: Viewer, group: CertificateProblemGroup, outage_at: da
     names = format_truncated_name_list(case.title for case in group.cases)
     return AlertResponse(
         id=_compute_group_id(group),
-        severity=SEVERITY_LEVELS[condition.tone],
+        severity=SEVERITY_LEVELS[condition.severity],
         title=f"{get_condition_label(condition.code)}: {names}",
         detail=condition.sentence,
         remedy=condition.advice,
@@ -284,7 +286,7 @@ def _iter_group_actions(viewer: Viewer, group: CertificateProblemGroup) -> Itera
             yield _build_certificate_action("renew", "Renew now", first.id)
         elif group.retryable_cases:
             yield AlertAction(name="retry", label="Retry now", method="POST", path=f"{path}/retry", body=None)
-    if any(not case.kept and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
+    if any(not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id) for case in group.cases):
         yield AlertAction(name="dismiss", label="Dismiss", method="POST", path=f"{path}/dismiss", body=None)
 
 

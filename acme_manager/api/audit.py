@@ -192,7 +192,11 @@ def build_audit_page_response(page: AuditPage) -> AuditPageResponse:
     """Convert a page of audit entries to its API response."""
     back_to = format_rfc3339_milliseconds(page.back_to) if page.back_to else ""
     return build_struct_from_attributes(
-        AuditPageResponse, page, entries=[format_audit_entry(entry) for entry in page.entries], back_to=back_to
+        AuditPageResponse,
+        page,
+        entries=[format_audit_entry(entry) for entry in page.entries],
+        back_to=back_to,
+        trouble=page.storage_error,
     )
 
 
@@ -315,9 +319,9 @@ async def _fetch_page_with_retries(audit: AuditLog, query: AuditSearchCriteria, 
     error = ""
     for attempt in range(_MAX_STORAGE_ATTEMPTS):
         page = await audit.search(query, limit=_EXPORT_BATCH_ENTRIES, before=cursor)
-        if not page.trouble:
+        if not page.storage_error:
             return page
-        error = page.trouble
+        error = page.storage_error
         if not cursor and attempt:
             break
         await trio.sleep(_STORAGE_RETRY_DELAY_SECONDS)

@@ -243,7 +243,7 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
     if params.preview:
         request.audit_action = None
     result = await current_services().quick_changes.change_labels(params)
-    request.failure = result.why
+    request.failure = result.error_summary
     return result
 
 
@@ -280,7 +280,7 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     if params.preview:
         request.audit_action = None
     result = await current_services().quick_changes.transfer_certificates(params, audit_transfer)
-    request.failure = result.why
+    request.failure = result.error_summary
     if not result.failed:
         request.audit_action = None
     return result

@@ -402,7 +402,7 @@ def _build_certificate_summary(entry: CatalogueEntry) -> CertificateSummary:
         names=list(dict.fromkeys(filter(None, names))),
         status=condition.code,
         status_label=get_condition_label(condition.code),
-        severity=SEVERITY_LEVELS[condition.tone],
+        severity=SEVERITY_LEVELS[condition.severity],
         message=condition.sentence,
         remedy=condition.advice,
         key_type=entry.key_type,

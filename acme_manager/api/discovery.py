@@ -265,7 +265,7 @@ def _convert_entry(entry: DiscoveryEntry) -> DiscoveredCertificateResponse:
     ignored = None
     if entry.left is not None and entry.verdict is DiscoveryStatus.IGNORED:
         until = _format_unix_seconds(entry.left.until)
-        ignored = IgnoreRuleResponse(reason=entry.left.why, by=entry.left.by, until=until)
+        ignored = IgnoreRuleResponse(reason=entry.left.reason, by=entry.left.by, until=until)
     locations = [
         DiscoveredLocation(
             endpoint=observation.place,

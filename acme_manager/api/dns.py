@@ -216,7 +216,7 @@ def _convert_zone_checks(zone: JsonObject) -> DnsZoneChecksResponse:
 
 def _convert_problem(group: CertificateProblemGroup) -> DnsProblemResponse:
     return DnsProblemResponse(
-        severity=SEVERITY_LEVELS[group.condition.tone],
+        severity=SEVERITY_LEVELS[group.condition.severity],
         detail=group.condition.sentence,
         remedy=group.condition.advice,
         next_attempt_at=format_optional_time(group.next_try),

@@ -322,7 +322,7 @@ async def show_enrollment_progress() -> Response:
     return json_response(
         [
             HostSetupResponse(
-                host=status.host, severity=SEVERITY_LEVELS[status.tone], state=status.state, remedy=status.advice
+                host=status.host, severity=SEVERITY_LEVELS[status.severity], state=status.state, remedy=status.advice
             )
             for status in statuses
         ]
@@ -334,7 +334,7 @@ def _convert_host(host: HostStatus) -> HostResponse:
         owner=host.owner,
         name=host.name,
         status=host.state,
-        severity=SEVERITY_LEVELS[host.tone],
+        severity=SEVERITY_LEVELS[host.severity],
         remedy=host.next_step,
         agent_version=host.version,
         agent_outdated=current_services().hosts.has_outdated_agent(host),

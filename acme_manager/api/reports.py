@@ -163,7 +163,7 @@ async def get_compliance_report() -> Response:
     and discovered certificate. A read-only admin API key is sufficient.
     """
     response_format = parse_choice_parameter("format", _COMPLIANCE_FORMATS)
-    report = await current_services().witness.build_report()
+    report = await current_services().compliance.build_report()
     if response_format == "csv":
         return make_compliance_csv(report, _COMPLIANCE_FILE_STEM)
     if response_format == "cyclonedx":

@@ -107,7 +107,7 @@ def build_deployment_response(host: str, deployment: HostDeployment) -> Deployme
         host=host,
         status=deployment.display_state,
         status_label=HOST_USE_LABELS[deployment.display_state],
-        severity=SEVERITY_LEVELS[deployment.tone],
+        severity=SEVERITY_LEVELS[deployment.severity],
         installed_serial=installed.serial,
         installed_at=format_optional_time(installed.installed_at),
         endpoint=installed.check,

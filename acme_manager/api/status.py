@@ -195,7 +195,7 @@ async def show_status() -> Response:
         certificates=CertificateTotals(
             total=overview.total,
             deployed=overview.seen,
-            with_problems=overview.wrong_total,
+            with_problems=overview.problem_count,
             by_status={code.value: count for code, count in overview.counts.items()},
         ),
         outage=await _summarize_first_outage(visible),
@@ -227,8 +227,8 @@ def _get_role(viewer: Viewer) -> Literal["administrator", "auditor", "owner"]:
 
 
 def _count_alerts(visible: VisibleAlerts) -> AlertTotals:
-    counts = Counter(alert.tone for alert in visible.alerts)
-    counts.update(group.condition.tone for group in visible.groups)
+    counts = Counter(alert.severity for alert in visible.alerts)
+    counts.update(group.condition.severity for group in visible.groups)
     return AlertTotals(total=counts.total(), critical=counts[Severity.BAD], warning=counts[Severity.WARN])
 
 

@@ -51,7 +51,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     key: str
-    tone: Severity
+    severity: Severity = msgspec.field(name="tone")
     title: str
     detail: str = ""
     since: datetime | None = None
@@ -129,7 +129,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     title: str
     text: str
-    tone: Severity = Severity.GOOD
+    severity: Severity = Severity.GOOD
     about: Sequence[str] = ()
     over: bool = False
     digest: str = ""  # the month that a digest covers
@@ -161,7 +161,7 @@ def track_active_alerts(
     An alert that was never sent is dropped after it has been inactive for `delay_seconds`, unless it has recurred.
     """
     if len(alerts) > _MAX_TRACKED_ALERTS:
-        keys_by_priority = sorted(alerts, key=lambda key: (key not in state.problems, alerts[key].tone.rank))
+        keys_by_priority = sorted(alerts, key=lambda key: (key not in state.problems, alerts[key].severity.rank))
         alerts = {key: alerts[key] for key in keys_by_priority[:_MAX_TRACKED_ALERTS]}
     previous = {key: _clamp_future_timestamps(tracked, now) for key, tracked in state.problems.items()}
     updated = {key: _track_active_alert(previous.get(key), alert, now) for key, alert in alerts.items()}
@@ -308,7 +308,7 @@ def _build_alert_notification(alert: Alert, tracked: TrackedAlert, base_url: str
         id=notification_id,
         title=alert.title,
         text="\n\n".join(filter(None, paragraphs)),
-        tone=alert.tone,
+        severity=alert.severity,
         about=(alert.key,),
     )
 
@@ -364,7 +364,7 @@ def _build_merged_notification(notifications: Sequence[Notification], title: str
         id=notification_id,
         title=title,
         text="\n".join((*lines, "", _format_notification_footer(notification_id))),
-        tone=min((notification.tone for notification in notifications), key=lambda severity: severity.rank),
+        severity=min((notification.severity for notification in notifications), key=lambda severity: severity.rank),
         about=[key for notification in notifications for key in notification.about],
         over=all(notification.over for notification in notifications),
     )

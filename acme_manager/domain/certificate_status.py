@@ -79,7 +79,7 @@ def evaluate_certificate_status(
         condition = evaluate_condition(replace(inputs, hosts={}, predecessor_end=None, never_delivered=()), now)
     if condition.code in _VALID_CODES:
         return CertificateStatus(Severity.GOOD, "Valid")
-    return CertificateStatus(condition.tone, get_condition_label(condition.code), condition.sentence)
+    return CertificateStatus(condition.severity, get_condition_label(condition.code), condition.sentence)
 
 
 def summarize_deployment(inputs: ConditionInputs, now: datetime) -> DeploymentSummary:

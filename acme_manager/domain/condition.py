@@ -142,7 +142,7 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The condition of one certificate. It does not change before `until`, unless its inputs do."""
 
     code: ConditionCode
-    tone: Severity
+    severity: Severity = msgspec.field(name="tone")
     sentence: str
     remedy: ConditionRemedy = ConditionRemedy.NONE
     advice: str = ""  # a sentence with the recommended action
@@ -158,7 +158,7 @@ class CertificateCondition(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def urgency(self) -> int:
         """The sort key; see `compute_urgency_rank`."""
-        return compute_urgency_rank(self.tone, self.code)
+        return compute_urgency_rank(self.severity, self.code)
 
     @property
     def runbook_link(self) -> str:

@@ -55,7 +55,7 @@ def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> Certific
         advice = "Request the certificate again."
     return CertificateCondition(
         code=ConditionCode.REQUEST_FAILED,
-        tone=Severity.WARN,
+        severity=Severity.WARN,
         sentence=f"The last request failed: {sentence}",
         remedy=ConditionRemedy.DNS
         if _get_remedy_for_cause(attempt.cause) is ConditionRemedy.DNS
@@ -97,7 +97,7 @@ def _build_expired_condition(underlying: CertificateCondition, *, renewable: boo
     if renewable and (is_unexplained or underlying.code is ConditionCode.DUE):
         underlying = replace(underlying, advice=underlying.advice or _RENEW_NOW_ADVICE, remedy=ConditionRemedy.RENEW)
     sentence = EXPIRED_SENTENCE if is_unexplained else f"{EXPIRED_SENTENCE} {underlying.sentence}"
-    return replace(underlying, code=ConditionCode.EXPIRED, tone=Severity.BAD, sentence=sentence)
+    return replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
 
 
 def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
@@ -113,7 +113,7 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
         code=ConditionCode.FAILING,
-        tone=_compute_blocked_renewal_severity(inputs, now),
+        severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=f"{rate_limit_note}{summary}: {renewal.error}",
         remedy=_get_remedy_for_cause(renewal.cause),
         advice=advice,
@@ -132,7 +132,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
     due = inputs.plan is not None and inputs.plan.due <= now
     return CertificateCondition(
         code=ConditionCode.NO_ISSUER,
-        tone=Severity.BAD if due else Severity.WARN,
+        severity=Severity.BAD if due else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
         advice="Ask an administrator to add the issuer to `config.yml` on all nodes, or to move its certificates to "
@@ -145,7 +145,7 @@ def _check_renewal_in_progress(inputs: ConditionInputs, now: datetime) -> Certif
         return None
     return CertificateCondition(
         code=ConditionCode.RENEWING,
-        tone=Severity.BUSY,
+        severity=Severity.BUSY,
         sentence=f"An order is in progress ({inputs.attempt.reason or 'requested'}).",
     )
 
@@ -178,7 +178,7 @@ def _build_new_key_required_condition(
         remedy = ConditionRemedy.CHANGE
         advice = _NEW_KEY_AFTER_REVOCATION if inputs.revoked else _NEW_KEY_AFTER_EXPOSURE
     return CertificateCondition(
-        code=code, tone=Severity.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed"
+        code=code, severity=Severity.BAD, sentence=sentence, remedy=remedy, advice=advice, runbook_key="disclosed"
     )
 
 
@@ -190,14 +190,14 @@ def _check_renewal_waiting(inputs: ConditionInputs, now: datetime) -> Certificat
     if limit and plan.due <= now:
         return CertificateCondition(
             code=ConditionCode.WAITING,
-            tone=Severity.BAD if now >= plan.end else Severity.BUSY,
+            severity=Severity.BAD if now >= plan.end else Severity.BUSY,
             sentence=f"The renewal is due, and is waiting for a CA rate limit: {limit}.",
         )
     if plan.code == "calendar" and plan.end <= now < plan.due:
         sentence = "The renewal window has passed. The renewal is waiting until the renewal calendar allows it."
         return CertificateCondition(
             code=ConditionCode.WAITING,
-            tone=Severity.WARN,
+            severity=Severity.WARN,
             sentence=sentence,
             remedy=ConditionRemedy.RENEW,
             advice=_RENEW_NOW_ADVICE,
@@ -218,7 +218,7 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
     runbook_key = "client" if inputs.has_acme_client else "late"
     return CertificateCondition(
         code=ConditionCode.LATE,
-        tone=Severity.BAD,
+        severity=Severity.BAD,
         sentence=sentence,
         remedy=remedy,
         advice=advice,
@@ -250,7 +250,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
         code = ConditionCode.NOT_SERVED
     return CertificateCondition(
         code=code,
-        tone=inputs.compute_outdated_host_severity(now),
+        severity=inputs.compute_outdated_host_severity(now),
         sentence=" ".join(filter(None, sentences)),
         remedy=ConditionRemedy.HOSTS,
         advice=get_deployment_advice(overdue),
@@ -281,7 +281,7 @@ def _check_renewal_on_hold(inputs: ConditionInputs, now: datetime) -> Certificat
     )
     return CertificateCondition(
         code=ConditionCode.HELD,
-        tone=_compute_blocked_renewal_severity(inputs, now),
+        severity=_compute_blocked_renewal_severity(inputs, now),
         sentence=sentence,
         remedy=ConditionRemedy.OPERATION,
         advice=advice,
@@ -294,7 +294,7 @@ def _check_renewal_due(inputs: ConditionInputs, now: datetime) -> CertificateCon
     sentence = "The renewal is due and about to start."
     if inputs.has_acme_client:
         sentence = "The renewal is due. The ACME client should renew the certificate at one of its next runs."
-    return CertificateCondition(code=ConditionCode.DUE, tone=Severity.BUSY, sentence=sentence)
+    return CertificateCondition(code=ConditionCode.DUE, severity=Severity.BUSY, sentence=sentence)
 
 
 def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
@@ -303,7 +303,11 @@ def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> Certificat
     sentence = "The certificate's stored record has no readable expiry date, so it is not renewed automatically."
     advice = "Renew the certificate manually once to repair the record."
     return CertificateCondition(
-        code=ConditionCode.UNKNOWN, tone=Severity.WARN, sentence=sentence, remedy=ConditionRemedy.RENEW, advice=advice
+        code=ConditionCode.UNKNOWN,
+        severity=Severity.WARN,
+        sentence=sentence,
+        remedy=ConditionRemedy.RENEW,
+        advice=advice,
     )
 
 
@@ -313,7 +317,7 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
     if not inputs.hosts:
         return CertificateCondition(
             code=ConditionCode.ISSUED,
-            tone=Severity.QUIET,
+            severity=Severity.QUIET,
             sentence="The certificate is new, and no host has reported installing it yet.",
         )
     pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
@@ -322,7 +326,7 @@ def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> Cer
         f"The certificate is being deployed to {hosts}. This should finish by "
         f"{inputs.deployment_deadline:%Y-%m-%d %H:%M} UTC."
     )
-    return CertificateCondition(code=ConditionCode.ARRIVING, tone=Severity.BUSY, sentence=sentence)
+    return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
 
 
 def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> CertificateCondition:
@@ -331,13 +335,13 @@ def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> Certifi
     )
     if inputs.is_deployment_verified:
         return CertificateCondition(
-            code=ConditionCode.FINE, tone=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
+            code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"The certificate is deployed. {renewal_note}"
         )
     if inputs.has_acme_client:  # agents report only the certificates that they manage
-        return CertificateCondition(code=ConditionCode.UNSEEN, tone=Severity.QUIET, sentence=renewal_note)
+        return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
     sentence = f"No agent has verified in the last 24 hours that the certificate is being served. {renewal_note}"
     return CertificateCondition(
-        code=ConditionCode.UNSEEN, tone=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
+        code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=sentence, advice=_VERIFY_DEPLOYMENT_ADVICE
     )
 
 
@@ -360,7 +364,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
 
 _REMOVED_CONDITION = CertificateCondition(
     code=ConditionCode.REMOVED,
-    tone=Severity.WARN,
+    severity=Severity.WARN,
     sentence="The certificate is missing from storage, but was not deleted through this server.",
     remedy=ConditionRemedy.CHANGE,
     advice="If the certificate is still needed, restore its secret in Vault, or request the certificate again.",

@@ -259,7 +259,7 @@ class DiscoveryStatus(enum.StrEnum):
 class DiscoveryIgnoreRule(msgspec.Struct, frozen=True, kw_only=True):
     """A user's decision to ignore a discovered certificate until a time (Unix seconds)."""
 
-    why: str
+    reason: str = msgspec.field(name="why")
     by: str
     until: int
 

@@ -27,7 +27,12 @@ def build_runbook_alert(
     advice = entry.user_advice if for_owner and entry.user_advice else entry.alert_advice
     detail = f"{format_as_sentence(reason)} {advice}".strip()
     return Alert(
-        key=key, tone=severity, title=entry.format_title(*names), detail=detail, runbook_key=runbook_key, **alert_fields
+        key=key,
+        severity=severity,
+        title=entry.format_title(*names),
+        detail=detail,
+        runbook_key=runbook_key,
+        **alert_fields,
     )
 
 

@@ -8,6 +8,8 @@ from urllib.parse import urlencode
 from acme_manager.domain.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.names import domain_to_unicode
 
+FLASH_PARAMETER = "said"  # the query parameter with the key of a flash message
+
 
 def format_certificate_title(certificate: Certificate | CertificateId) -> str:
     """Return a certificate's title on pages."""
@@ -51,7 +53,12 @@ def build_host_page_url(owner: str, name: str) -> str:
 
 
 def build_page_url(page: str, **query: Any) -> str:
-    """Return a page's URL, without empty parameters. All pages are in one folder, so no link needs a path."""
+    """Return a page's URL, without empty parameters. All pages are in one folder, so no link needs a path.
+
+    `flash=` is the key of the message that the page shows as the result of an action. It becomes the last parameter.
+    """
+    if "flash" in query:
+        query[FLASH_PARAMETER] = query.pop("flash")
     values_by_name = ((name, value if isinstance(value, list | tuple) else [value]) for name, value in query.items())
     parameters = [(name, value) for name, values in values_by_name for value in values if value not in {"", None}]
     return f"{page}?{urlencode(parameters)}" if parameters else page

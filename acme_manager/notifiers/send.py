@@ -118,7 +118,7 @@ async def send_via_apprise(
         "url": normalize_apprise_url(url),
         "title": f"ACME Manager: {message.title}",
         "text": message.text,
-        "type": _APPRISE_TYPES[message.tone],
+        "type": _APPRISE_TYPES[message.severity],
         "greeting": helo_name,
         "only": only_target,
         "but": [*skipped_targets],

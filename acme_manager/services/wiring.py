@@ -171,7 +171,7 @@ class Services:
     acme_clients: AcmeClientQueries
     audit: AuditLog
     tlsa: TlsaMonitor
-    witness: ComplianceReporter
+    compliance: ComplianceReporter
     operations: BulkOperations
     emergencies: KeyCompromiseActions
     host_access: HostAccessInspector
@@ -328,7 +328,7 @@ def make_services(
         acme_clients=acme_clients,
         audit=audit,
         tlsa=tlsa,
-        witness=ComplianceReporter(
+        compliance=ComplianceReporter(
             deps=deps,
             store=issuing.store,
             catalogue=catalogue.catalogue,

@@ -56,21 +56,21 @@ async def submit_approve_acme_client(_viewer: Viewer, form: Form) -> Response:
     if not form["token"]:
         raise InvalidRequest("select the token whose permissions the ACME client should get", "token")
     await approve_pending_account(form["account"], form["token"])
-    return redirect_to("acme-clients", said="client-approved")
+    return redirect_to("acme-clients", flash="client-approved")
 
 
 @form_handler(routes, "acme-client-refuse", "acme_account.refuse", admin=True)
 async def submit_deny_acme_client(_viewer: Viewer, form: Form) -> Response:
     """Deny a pending client."""
     deny_pending_account(form["account"])
-    return redirect_to("acme-clients", said="client-refused")
+    return redirect_to("acme-clients", flash="client-refused")
 
 
 @form_handler(routes, "acme-clients-clear", "acme_account.clear", admin=True)
 async def submit_clear_pending_acme_clients(_viewer: Viewer, _form: Form) -> Response:
     """Remove all pending clients from the list."""
     remove_all_pending_accounts()
-    return redirect_to("acme-clients", said="clients-cleared")
+    return redirect_to("acme-clients", flash="clients-cleared")
 
 
 def _list_tokens_with_eab() -> Sequence[Token]:

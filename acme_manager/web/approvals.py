@@ -80,7 +80,7 @@ async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
         current_services().approvals.approve, form["id"], to_approval_participant(viewer)
     )
     return redirect_to(
-        "approvals", said="approved" if request.status is ApprovalStatus.APPROVED else "approved-in-part"
+        "approvals", flash="approved" if request.status is ApprovalStatus.APPROVED else "approved-in-part"
     )
 
 
@@ -91,7 +91,7 @@ async def submit_deny_request(viewer: Viewer, form: Form) -> Response:
     await perform_audited_approval_action(
         current_services().approvals.deny, form["id"], to_approval_participant(viewer)
     )
-    return redirect_to("approvals", said="denied")
+    return redirect_to("approvals", flash="denied")
 
 
 @form_handler(routes, "approval-withdraw", "approval.withdraw")
@@ -102,14 +102,14 @@ async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
     await perform_audited_approval_action(
         current_services().approvals.withdraw, form["id"], to_approval_participant(viewer)
     )
-    return redirect_to("approvals", said="withdrawn")
+    return redirect_to("approvals", flash="withdrawn")
 
 
 @form_handler(routes, "approval-dismiss", "certificate.dismiss")
 async def submit_dismiss_queued_request(viewer: Viewer, form: Form) -> Response:
     """Remove a queued certificate request. Its approval requests stay."""
     await dismiss_queued_request(viewer, CertificateId.from_key(form.sent.get("key", "")))
-    return redirect_to("approvals", said="dismissed")
+    return redirect_to("approvals", flash="dismissed")
 
 
 def parse_approval_purpose(form: Form) -> str:
@@ -131,10 +131,10 @@ async def queue_for_approval(
     """Keep a certificate form's request until it is approved, and go to the page that shows its state."""
     queued = await queue_request_until_approved(viewer, caller, params, pending, purpose=purpose, edited=edited)
     if queued is None:
-        return redirect_to("approvals", said="approval-requested")
+        return redirect_to("approvals", flash="approval-requested")
     if edited is not None:
-        return redirect_to("approvals", said="approval-queued")
-    return redirect_to(build_certificate_page_url(queued.certificate_id, said="approval-queued"))
+        return redirect_to("approvals", flash="approval-queued")
+    return redirect_to(build_certificate_page_url(queued.certificate_id, flash="approval-queued"))
 
 
 def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest) -> Sequence[ApprovalRow]:

@@ -312,7 +312,7 @@ async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
             _CONFIRMATION_FIELD,
         )
     started, _ = await start_bulk_operation_with_audit(draft.chosen, draft.params)
-    return redirect_to("operation", id=started.id, said="started")
+    return redirect_to("operation", id=started.id, flash="started")
 
 
 @form_handler(routes, "operation-pause", "operation.pause", admin=True)
@@ -360,7 +360,7 @@ def group_failures_by_cause(
 async def _change_operation_state(form: Form, state: BulkOperationState, flash_key: str) -> Response:
     current_request().audit_object = form["id"]
     await current_services().operations.change_state(form["id"], state)
-    return redirect_to("operation", id=form["id"], said=flash_key)
+    return redirect_to("operation", id=form["id"], flash=flash_key)
 
 
 async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:

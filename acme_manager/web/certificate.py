@@ -47,7 +47,7 @@ from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp, to_unix_milliseconds
-from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.titles import FLASH_PARAMETER, build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
     ApprovalPending,
@@ -328,7 +328,7 @@ async def _render_requested_or_deleted_certificate(
 
 def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     """Return the template context that reports the result of the user's last action, once its attempt has ended."""
-    flash_key = current_request().args.get("said", "")
+    flash_key = current_request().args.get(FLASH_PARAMETER, "")
     if flash_key not in _PENDING_ISSUANCE_FLASH_KEYS or not attempts or attempts[0]["running"]:
         return {"renewal_just_failed": False}
     failed = attempts[0]["failed"]
@@ -354,7 +354,7 @@ async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response
     await current_services().removal.revoke_replaced_versions(
         certificate.id, None if viewer.admin else viewer.get_acting_token(certificate.owner)
     )
-    return redirect_to(build_certificate_page_url(certificate.id, tab="history", said="earlier-revoked"))
+    return redirect_to(build_certificate_page_url(certificate.id, tab="history", flash="earlier-revoked"))
 
 
 @form_handler(routes, "certificate-renew", "certificate.renew")
@@ -364,7 +364,7 @@ async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
     return redirect_to(
         build_certificate_page_url(
-            await current_services().certificates.begin_renewal(caller, certificate_id), said="renewing"
+            await current_services().certificates.begin_renewal(caller, certificate_id), flash="renewing"
         )
     )
 
@@ -415,8 +415,8 @@ async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
         stored = await current_services().removal.restore(certificate_id, viewer.get_acting_token(certificate_id.owner))
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending, always=True)
-        return redirect_to("approvals", said="approval-requested")
-    return redirect_to(build_certificate_page_url(stored.certificate, said="restored"))
+        return redirect_to("approvals", flash="approval-requested")
+    return redirect_to(build_certificate_page_url(stored.certificate, flash="restored"))
 
 
 @routes.get("/certificate-file")

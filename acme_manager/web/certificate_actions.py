@@ -61,6 +61,6 @@ def choose_primary_action(entry: CatalogueEntry, permitted: PermittedActions, *,
     if entry.deployment.severity.needs_attention:
         return PrimaryAction.VIEW_HOSTS
     is_unused = entry.deployment.state is DeploymentState.NOT_REPORTED
-    if is_unused and can_install and not condition.tone.needs_attention:
+    if is_unused and can_install and not condition.severity.needs_attention:
         return PrimaryAction.INSTALL
     return PrimaryAction.NONE

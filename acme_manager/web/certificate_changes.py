@@ -116,7 +116,7 @@ async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose)
     await current_services().queued_requests.dismiss(certificate_id)  # this request replaces an earlier one
     usage = form["usage"] if form["usage"] == CertificatePurpose.CLIENT else ""
-    return redirect_to(build_certificate_page_url(certificate_id, usage=usage, said="requested"))
+    return redirect_to(build_certificate_page_url(certificate_id, usage=usage, flash="requested"))
 
 
 @form_handler(routes, "certificate-dismiss", "certificate.dismiss")
@@ -125,7 +125,7 @@ async def submit_dismiss_failed_request(viewer: Viewer, form: Form) -> Response:
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
     await current_services().removal.dismiss_failed_request(certificate_id, viewer.write_access)
-    return redirect_to("./", said="dismissed")
+    return redirect_to("./", flash="dismissed")
 
 
 @show_certificate_request_form.on_submit(address="certificate-check", any_node=True)
@@ -223,7 +223,7 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
         caller=viewer.get_acting_token(certificate.owner),
         wait=False,
     )
-    return redirect_to("certificates", said="deleting" if revoking else f"deleted {certificate.key}")
+    return redirect_to("certificates", flash="deleting" if revoking else f"deleted {certificate.key}")
 
 
 async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:
@@ -301,7 +301,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
         )
     except ApprovalPending as pending:
         return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
-    return redirect_to(build_certificate_page_url(certificate_id, said="changing" if reissue_fields else "changed"))
+    return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 
 @show_update_certificate_form.on_submit(address="certificate-update-check", any_node=True)

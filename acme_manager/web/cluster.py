@@ -103,7 +103,7 @@ async def submit_remove_node(_viewer: Viewer, form: Form) -> Response:
     current_request().audit_object = form["name"]
     form.require_typed_confirmation(form["name"])
     current_services().cluster.forget_member(form["name"])
-    return redirect_to("cluster", said="forgotten")
+    return redirect_to("cluster", flash="forgotten")
 
 
 @form_handler(routes, "cluster-resync", "storage.resync", admin=True)

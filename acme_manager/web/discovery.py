@@ -124,7 +124,7 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
 async def submit_ignore_discovered_certificate(viewer: Viewer, form: Form) -> Response:
     """Mark a discovered certificate as ignored until a date."""
     await ignore_discovered_certificate(viewer, form["id"], form["why"], form["until"])
-    return redirect_to("findings", said="left-alone")
+    return redirect_to("findings", flash="left-alone")
 
 
 @form_page(routes, "findings-add")
@@ -138,4 +138,4 @@ async def show_discovery_import_form(viewer: Viewer, form: Form, error: BaseExce
 async def submit_discovery_import(viewer: Viewer, form: Form) -> Response:
     """Import the certificates in the submitted text as discovered certificates."""
     await import_discovered_certificates(viewer, form["text"].encode(), reporter=WEB_UI_REPORTER)
-    return redirect_to("findings", said="found")
+    return redirect_to("findings", flash="found")

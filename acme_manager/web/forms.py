@@ -23,7 +23,7 @@ from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.sanitize import remove_private_keys
-from acme_manager.domain.titles import build_page_url
+from acme_manager.domain.titles import FLASH_PARAMETER, build_page_url
 from acme_manager.errors import (
     AcmeManagerError,
     AdministratorsOnly,
@@ -157,7 +157,7 @@ class form_page:  # noqa: N801 it is used as a decorator
         self.routes = routes
         self.address = address
         self.admin = admin
-        self.kept = restorable
+        self.restorable = restorable
 
     def __call__(self, render: FormRenderer) -> form_page:
         """Register the function that renders the form."""
@@ -176,7 +176,7 @@ class form_page:  # noqa: N801 it is used as a decorator
     ) -> Callable[[FormHandler], View]:
         """Register a handler for submissions to the page, or from it to another `address`. See `form_handler`."""
         render_on_error = None if any_node else self.show
-        restore_page = self.address if self.kept else ""
+        restore_page = self.address if self.restorable else ""
         address = address or self.address
         return form_handler(
             self.routes,
@@ -231,7 +231,7 @@ def form_handler(
                 for name, values in form.fields.items():
                     current_services().tokens.reject_embedded_credentials(values, name)
                 response = await serve_on_leader(run_handler)
-                flash_key = response.headers.get("Location", "").rpartition("said=")[2]
+                flash_key = response.headers.get("Location", "").rpartition(f"{FLASH_PARAMETER}=")[2]
                 current_request().continues_after_response |= flash_key in IN_PROGRESS_FLASH_KEYS
                 return response
             except (AcmeManagerError, trio.TooSlowError) as error:

@@ -67,7 +67,7 @@ async def serve_heatmap_image() -> Response:
     for row in rows:
         cells.append(
             _PALETTE_SEVERITIES.index(
-                _project_severity(row, now + days_ahead * _SECONDS_PER_DAY) if days_ahead else row.tone
+                _project_severity(row, now + days_ahead * _SECONDS_PER_DAY) if days_ahead else row.severity
             )
         )
         await checkpoints.yield_if_due()
@@ -122,8 +122,8 @@ def encode_heatmap_png(cells: bytes | bytearray, layout: HeatmapLayout) -> bytes
 
 def _project_severity(row: CatalogueRow, timestamp: float) -> Severity:
     """Return a certificate's severity at a future time if nothing changes. It is BUSY on the day of a renewal."""
-    if row.tone.needs_attention:
-        return Severity.BAD if row.expires <= timestamp else row.tone
+    if row.severity.needs_attention:
+        return Severity.BAD if row.expires <= timestamp else row.severity
     renewal_interval = max(_SECONDS_PER_DAY, (row.due - row.issued))
     if timestamp >= row.due and (timestamp - row.due) % renewal_interval < _SECONDS_PER_DAY:
         return Severity.BUSY

@@ -66,7 +66,7 @@ def _list_status_badges(host: HostStatus) -> Sequence[Badge]:
     problems = sorted(dict.fromkeys(_iter_problem_badges(host)), key=lambda badge: badge[0].rank)
     if problems:
         return problems
-    if host.tone is Severity.BUSY:
+    if host.severity is Severity.BUSY:
         return [(Severity.BUSY, HOST_USE_LABELS[HostDeploymentStatus.ARRIVING])]
     return [(Severity.GOOD, "Healthy")]
 
@@ -78,8 +78,8 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
         yield Severity.WARN, "Offline"
         return
     for deployment in host.certificates:
-        if deployment.tone.needs_attention:
-            yield deployment.tone, _get_deployment_label(deployment)
+        if deployment.severity.needs_attention:
+            yield deployment.severity, _get_deployment_label(deployment)
     if host.unverifiable_certificates:
         yield Severity.WARN, HOST_USE_LABELS[HostDeploymentStatus.UNSEEN]
     if host.doubled:
@@ -90,6 +90,6 @@ def _iter_problem_badges(host: HostStatus) -> Iterator[Badge]:
 
 def _get_deployment_label(deployment: HostDeployment) -> str:
     state = deployment.display_state
-    if deployment.tone is Severity.BAD and (state.is_outdated or state is HostDeploymentStatus.CURRENT):
+    if deployment.severity is Severity.BAD and (state.is_outdated or state is HostDeploymentStatus.CURRENT):
         return "Expired on host"
     return HOST_USE_LABELS[state]

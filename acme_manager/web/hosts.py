@@ -144,14 +144,14 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
 async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
     """Remove one offline host from the list, or all offline hosts if the form names none."""
     await dismiss_offline_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
-    return redirect_to("hosts", said="dismissed-host")
+    return redirect_to("hosts", flash="dismissed-host")
 
 
 @form_handler(routes, "hosts-redeliver", "host.redeliver")
 async def submit_redeploy_certificates(viewer: Viewer, form: Form) -> Response:
     """Make the agent redeploy a deployment target's certificates, regardless of any backoff."""
     request_redeployment(viewer, form["owner"], form["host"])
-    return redirect_to("hosts", said="redelivering")
+    return redirect_to("hosts", flash="redelivering")
 
 
 class EnrolledMachine:
@@ -210,7 +210,7 @@ async def submit_remove_host(viewer: Viewer, form: Form) -> Response:
     form.require_typed_confirmation(tokens[0].username)
     await revoke_tokens_with_audit(tokens, expected_versions=versions_by_token_id)
     request.audit_action = None  # each revoked token already has its own audit entry
-    return redirect_to("hosts", said="host-removed")
+    return redirect_to("hosts", flash="host-removed")
 
 
 _MAX_CERTIFICATE_CHOICES = 500

@@ -66,7 +66,7 @@ async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
     await start_key_replacement(
         certificate, parse_permanent_revocation_reason(form["reason"]), end_tokens, is_rate_limited=not viewer.admin
     )
-    return redirect_to(build_certificate_page_url(certificate, said="replacing-key"))
+    return redirect_to(build_certificate_page_url(certificate, flash="replacing-key"))
 
 
 @form_page(routes, "host-lock-out")
@@ -95,7 +95,7 @@ async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
         )
     form.require_typed_confirmation(plan.report.report.host)
     await execute_host_lock_out(plan, reason)
-    return redirect_to("hosts", said="locked-out")
+    return redirect_to("hosts", flash="locked-out")
 
 
 def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:

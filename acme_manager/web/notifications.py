@@ -126,7 +126,7 @@ async def submit_save_receiver(_viewer: Viewer, form: Form) -> Response:
         return parse_receiver_form(form, is_new=current is None)
 
     await save_receiver_with_audit(name, read_params)
-    return redirect_to("notifications", said="receiver-saved")
+    return redirect_to("notifications", flash="receiver-saved")
 
 
 @form_page(routes, "receiver-delete", admin=True)
@@ -147,7 +147,7 @@ async def show_delete_receiver_form(viewer: Viewer, form: Form, error: BaseExcep
 async def submit_delete_receiver(_viewer: Viewer, form: Form) -> Response:
     """Delete a receiver."""
     await delete_receiver_with_audit(form["name"])
-    return redirect_to("notifications", said="receiver-deleted")
+    return redirect_to("notifications", flash="receiver-deleted")
 
 
 async def _find_stored_receiver(name: str) -> StoredReceiver:

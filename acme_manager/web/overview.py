@@ -221,7 +221,7 @@ async def submit_retry_failed_certificates(viewer: Viewer, form: Form) -> Respon
     audit_and_require_scope(viewer, parse_certificate_id(form.sent), Scope.UPDATE)
     cases = await _find_cases_with_same_cause(viewer, parse_certificate_id(form.sent))
     await retry_failed_certificates(viewer, cases)
-    return redirect_to("./", said="retrying")
+    return redirect_to("./", flash="retrying")
 
 
 @form_handler(routes, "certificates-dismiss", "certificate.dismiss")
@@ -230,7 +230,7 @@ async def submit_dismiss_failed_requests(viewer: Viewer, form: Form) -> Response
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, Scope.CREATE)
     await dismiss_failed_requests(viewer, await _find_cases_with_same_cause(viewer, certificate_id))
-    return redirect_to("./", said="dismissed")
+    return redirect_to("./", flash="dismissed")
 
 
 async def _find_cases_with_same_cause(viewer: Viewer, certificate_id: CertificateId) -> Sequence[CertificateProblem]:
@@ -252,7 +252,7 @@ async def _build_overview_json(
         "counts": overview.counts,
         "outage": vars(outage) if outage else None,
         "troubles": visible.alerts,
-        "wrong_total": overview.wrong_total,
+        "wrong_total": overview.problem_count,
         "wrong": [
             {"certificates": [case.id for case in group.cases], "condition": group.condition}
             for group in visible.groups

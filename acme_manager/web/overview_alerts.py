@@ -70,7 +70,7 @@ def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRo
     """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
     rows = [_build_alert_row(viewer, alert) for alert in visible.alerts]
     groups = [(find_group_outage_time(group, visible.forecast), group) for group in visible.groups]
-    groups.sort(key=lambda entry: rank_alert_urgency(entry[0], entry[1].condition.tone))
+    groups.sort(key=lambda entry: rank_alert_urgency(entry[0], entry[1].condition.severity))
     rows += [_build_group_row(viewer, group, outage_at) for outage_at, group in groups[:MAX_LISTED_GROUPS]]
     return sorted(rows, key=lambda row: rank_alert_urgency(row.outage_at, row.severity))
 
@@ -87,7 +87,7 @@ def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:
     if alert.runbook_link:
         actions.append(AlertAction("Troubleshooting", alert.runbook_link))
     return AlertRow(
-        key=alert.key, severity=alert.tone, outage_at=alert.by, link=alert.page, actions=actions, alert=alert
+        key=alert.key, severity=alert.severity, outage_at=alert.by, link=alert.page, actions=actions, alert=alert
     )
 
 
@@ -108,7 +108,7 @@ def _build_group_row(viewer: Viewer, group: CertificateProblemGroup, outage_at: 
         actions.append(AlertAction("Troubleshooting", group.condition.runbook_link))
     return AlertRow(
         key=group.first.id.key,
-        severity=group.condition.tone,
+        severity=group.condition.severity,
         outage_at=outage_at,
         link=link,
         actions=actions,
@@ -121,7 +121,7 @@ def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) ->
     certificate_id = group.first.id
     condition = group.condition
     fields = build_certificate_query_params(certificate_id)
-    if not group.first.kept:
+    if not group.first.has_certificate:
         if _may_change(viewer, Scope.CREATE, certificate_id):
             text = "Edit the request" if condition.code is ConditionCode.REQUEST_FAILED else "Request again"
             yield AlertAction(text, build_retry_request_url(certificate_id))
@@ -139,9 +139,9 @@ def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_lin
     fields = build_certificate_query_params(group.first.id)
     if group.retryable_cases and _may_change(viewer, Scope.UPDATE, group.first.id):
         yield AlertAction(f"Retry all {len(group.retryable_cases):,}", "certificates-retry", fields)
-    if len(group.kept) > 1:
-        yield AlertAction(f"View all {len(group.kept):,}", list_link)
-    if not group.kept and _may_change(viewer, Scope.CREATE, group.first.id):
+    if len(group.certificate_cases) > 1:
+        yield AlertAction(f"View all {len(group.certificate_cases):,}", list_link)
+    if not group.certificate_cases and _may_change(viewer, Scope.CREATE, group.first.id):
         yield AlertAction(f"Dismiss all {group.count:,}", "certificates-dismiss", fields)
 
 

@@ -20,7 +20,7 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.domain.calendar import parse_time_zone
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import format_approximate_duration
-from acme_manager.domain.titles import build_page_url
+from acme_manager.domain.titles import FLASH_PARAMETER, build_page_url
 from acme_manager.errors import (
     AcmeManagerError,
     EditConflict,
@@ -83,7 +83,7 @@ async def render_page(
     """
     request = current_request()
     theme = current_request().cookies.get("acme_manager_theme", "")
-    flash_key, _, certificate_key = request.args.get("said", "").partition(" ")
+    flash_key, _, certificate_key = request.args.get(FLASH_PARAMETER, "").partition(" ")
     common_context = {
         "viewer": viewer,
         "here": request.path.rpartition("/")[2],
@@ -215,7 +215,7 @@ async def wait_for_replication(is_present: Callable[[], object]) -> None:
     The callback returns a true value once it has, and may raise NotFound until then. After the timeout, the page itself
     reports that the object was not found.
     """
-    if "said" not in current_request().args:
+    if FLASH_PARAMETER not in current_request().args:
         return
     signals = current_services().signals
     with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):

@@ -55,7 +55,7 @@ async def submit_revoke_private_certificate(_viewer: Viewer, form: Form) -> Resp
     )
     revoked = await revoke_private_ca_certificate(form["issuer"], params)
     flash_key = "serial-already-revoked" if revoked.already_revoked else "serial-revoked"
-    return redirect_to("private-ca", issuer=form["issuer"], said=flash_key)
+    return redirect_to("private-ca", issuer=form["issuer"], flash=flash_key)
 
 
 @form_page(routes, "root-add", admin=True)
@@ -70,7 +70,7 @@ async def submit_add_ca_root(_viewer: Viewer, form: Form) -> Response:
     """Create a new root for the built-in CA."""
     current_request().audit_object = form["issuer"]
     await current_services().private_cas.add_root(form["issuer"])
-    return redirect_to("private-ca", issuer=form["issuer"], said="root-added")
+    return redirect_to("private-ca", issuer=form["issuer"], flash="root-added")
 
 
 @form_page(routes, "root-retire", admin=True)
@@ -104,4 +104,4 @@ async def submit_retire_ca_root(_viewer: Viewer, form: Form) -> Response:
     await retire_root_with_audit(
         form["issuer"], RetireRootParams(fingerprint=form["fingerprint"], force=form.is_checked("force"))
     )
-    return redirect_to("private-ca", issuer=form["issuer"], said="root-retired")
+    return redirect_to("private-ca", issuer=form["issuer"], flash="root-retired")

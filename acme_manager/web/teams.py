@@ -124,7 +124,7 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
         return _parse_team_form(form)
 
     await change_team(owner, apply_form_to_team)
-    return redirect_to("teams", said="team-changed" if edited else "team-created")
+    return redirect_to("teams", flash="team-changed" if edited else "team-created")
 
 
 @form_handler(routes, "team-contact", "team.change")
@@ -137,7 +137,7 @@ async def submit_team_contact(viewer: Viewer, form: Form) -> Response:
             "on the Teams page"
         )
     await change_team(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
-    return redirect_to("team-details", owner=viewer.owner, said="contact-changed")
+    return redirect_to("team-details", owner=viewer.owner, flash="contact-changed")
 
 
 @form_page(routes, "team-remove", admin=True)
@@ -165,7 +165,7 @@ async def submit_delete_team(_viewer: Viewer, form: Form) -> Response:
     form.require_typed_confirmation(owner)
     revoke_tokens = form.is_checked("revoke_tokens")
     await delete_team(owner, revoke_tokens=revoke_tokens)
-    return redirect_to("teams", said="team-removed-with-tokens" if revoke_tokens else "team-removed")
+    return redirect_to("teams", flash="team-removed-with-tokens" if revoke_tokens else "team-removed")
 
 
 def _resolve_form_owner(form: Form) -> str:

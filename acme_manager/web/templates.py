@@ -23,7 +23,7 @@ _INVISIBLE_CHARACTERS = re.compile(
 )
 
 _MARKUP_PATTERN = r"""
-    (?<!\w)'[^'\n]*`[^'\n]*'(?!\w)  # somebody else's text, which stays as it is
+    (?<!\w)'[^'\n]*`[^'\n]*'(?!\w)  # quoted external text, which is not formatted
     | `[^`\n]+`  # code
     | \b\d{4}-\d\d-\d\d[ ]\d\d:\d\d[ ]UTC\b  # as in the reasons of plans (domain/renewal_plan.py)
 """

@@ -133,7 +133,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     )
     audit_token_change(token, old_token)
     return (
-        await _render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", said="token-changed")
+        await _render_new_secret_page(viewer, token, bearer) if bearer else redirect_to("tokens", flash="token-changed")
     )
 
 
@@ -177,7 +177,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
 async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
     """Restrict a token from the first release to reading only the certificates that it can change."""
     await current_services().tokens.restrict_read_access(_get_managed_token(viewer, form).id)
-    return redirect_to("tokens", said="token-limited")
+    return redirect_to("tokens", flash="token-limited")
 
 
 @form_handler(routes, "token-renewal", "token.allow_renewal")
@@ -188,7 +188,7 @@ async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
         await current_services().tokens.set_renewal_period(old_token.id, f"{get_max_renewal_days(old_token)}d"),
         old_token,
     )
-    return redirect_to("tokens", said="token-renewable")
+    return redirect_to("tokens", flash="token-renewable")
 
 
 @form_page(routes, "token-revoke")
@@ -224,7 +224,7 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     if form["typed"] != token.username.strip():  # the forms of earlier releases ask for the owner
         form.require_typed_confirmation(token.token_name or token.username)
     await current_services().tokens.revoke_token(token.id, expected_version=form["known"])
-    return redirect_to("tokens", said="token-revoked")
+    return redirect_to("tokens", flash="token-revoked")
 
 
 def _get_managed_token(viewer: Viewer, form: Form) -> Token:

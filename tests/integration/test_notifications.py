@@ -87,7 +87,7 @@ async def test_command_sends_a_test_notification_or_reports_the_error(tmp_path: 
 
 def message(title: str = "Issuer le is down", text: str = "Refused.", **facts: Any) -> Notification:
     return Notification(
-        **{"id": "5f1d", "title": title, "text": f"{text}\n\nNotification ID: 5f1d", "tone": Severity.BAD, **facts}
+        **{"id": "5f1d", "title": title, "text": f"{text}\n\nNotification ID: 5f1d", "severity": Severity.BAD, **facts}
     )
 
 
@@ -200,7 +200,7 @@ async def test_long_messages_arrive_and_incidents_are_resolved(tmp_path: Path) -
         too_long = len(got[-1][1].get("content") or "") > 2000
         return Reply(status=400 if too_long else 200, body=b'{"requestId": "1"}')
 
-    over = message("Resolved: Issuer le is down", id=f"5f1d{RESOLVED_ID_SUFFIX}", tone=Severity.GOOD, over=True)
+    over = message("Resolved: Issuer le is down", id=f"5f1d{RESOLVED_ID_SUFFIX}", severity=Severity.GOOD, over=True)
     async with services(tmp_path, take) as environ:
         lines = "\n".join(f"- www.shop-{number}.example.com" for number in range(200))
         await send_via_apprise(f"discord://1234567890/{'a' * 68}", message(text=lines), environ)

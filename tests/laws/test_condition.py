@@ -85,13 +85,13 @@ def test_unhealthy_condition_has_explanation_and_advice(inputs_and_time: tuple[C
         inputs_and_time[0].validity is not None and inputs_and_time[0].validity.end <= inputs_and_time[1]
     )
     assert condition.code is not ConditionCode.FINE or (
-        inputs_and_time[0].is_deployment_verified and not condition.tone.needs_attention
+        inputs_and_time[0].is_deployment_verified and not condition.severity.needs_attention
     )
 
 
 def test_urgency_is_a_total_order_with_severity_first() -> None:
     ranked = [
-        CertificateCondition(code=code, tone=severity, sentence="")
+        CertificateCondition(code=code, severity=severity, sentence="")
         for severity, code in product(SEVERITIES, CONDITION_CODES)
     ]
     assert all(first.urgency < second.urgency for first, second in pairwise(ranked))

@@ -155,8 +155,8 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     reports = [report for report in setup.reports.all_reports().values() if access.owner in {None, report.owner}]
     expected = [host for report in reports if (host := setup.evaluator.evaluate_host(report, access))]
     hosts = await setup.list_hosts(access)
-    assert {host.trouble: host for host in hosts} == {host.trouble: host for host in expected}
-    assert [host.tone.rank for host in hosts] == sorted(host.tone.rank for host in expected)
+    assert {host.alert_key: host for host in hosts} == {host.alert_key: host for host in expected}
+    assert [host.severity.rank for host in hosts] == sorted(host.severity.rank for host in expected)
 
     totals = await setup.hosts.count_hosts(access)
     assert +Counter(totals.by_state) == Counter(host.state for host in expected)

@@ -19,7 +19,7 @@ from acme_manager.domain.alerts import (
 from acme_manager.domain.severity import Severity
 
 _DELAY_SECONDS = 900.0
-_ALERTS = {"x": Alert(key="x", tone=Severity.BAD, title="It is broken")}
+_ALERTS = {"x": Alert(key="x", severity=Severity.BAD, title="It is broken")}
 _DAY = 86400.0
 
 # Seconds until the next check, whether the alert is active, whether a notification arrives, and whether it is

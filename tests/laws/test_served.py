@@ -85,8 +85,8 @@ async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
         stored = shelf.state.certificates.get(machine.installed.key)
         retired = stored is None and machine.presented is None
         if machine.fails(now) and not retired and (not machine.silent or now - machine.reported > DAY):
-            assert not (served and not overview.wrong_total), "the home page says that all are served"
-            assert hosts_by_name[name].tone is not Severity.GOOD
+            assert not (served and not overview.problem_count), "the home page says that all are served"
+            assert hosts_by_name[name].severity is not Severity.GOOD
             if stored is not None:
                 assert (await shelf.catalogue.get_entry(stored.id)).condition.code is not ConditionCode.FINE
 

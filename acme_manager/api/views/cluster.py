@@ -30,7 +30,7 @@ class ClusterMemberRow(msgspec.Struct, frozen=True, kw_only=True):
     facts: Mapping[str, Any] = {}
 
     @property
-    def tone(self) -> Severity:
+    def severity(self) -> Severity:
         """The severity of the member's state."""
         return _SEVERITIES_BY_STATE.get(self.state, Severity.BAD)
 

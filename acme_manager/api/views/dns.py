@@ -116,7 +116,7 @@ def _summarize_dns_problem(group: CertificateProblemGroup) -> dict[str, Any]:
     return {
         "sentence": group.condition.sentence,
         "advice": group.condition.advice,
-        "tone": group.condition.tone,
+        "tone": group.condition.severity,
         "next_try": group.next_try,
         "certificates": [case.id for case in group.cases],
     }

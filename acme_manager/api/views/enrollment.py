@@ -26,7 +26,8 @@ _MAX_SETUP_STATUSES = 10
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
 _CHECK_LOG_ADVICE = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
 _UNKNOWN_HOST_ADVICE = (
-    "If you don't recognise this host, somebody else has used the install command: remove it on the Hosts page."
+    "If you don't recognise this host, the install command was used without permission: "
+    "remove the host on the Hosts page."
 )
 
 
@@ -34,7 +35,7 @@ class HostSetupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a host's setup, with advice if the setup is blocked."""
 
     host: str
-    tone: Severity
+    severity: Severity
     state: str
     advice: str = ""
 
@@ -69,7 +70,9 @@ async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str)
     if enrollment_id:
         host, setup_error = await current_services().host_codes.get_enrollment_error(enrollment_id)
         if setup_error:
-            statuses.insert(0, HostSetupStatus(host=host, tone=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE))
+            statuses.insert(
+                0, HostSetupStatus(host=host, severity=Severity.WARN, state=setup_error, advice=_RERUN_ADVICE)
+            )
     return statuses
 
 
@@ -85,7 +88,7 @@ def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupSta
         if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
             advice = f"{_CHECK_LOG_ADVICE}. {_UNKNOWN_HOST_ADVICE}"
             state = "agent installed, fetching the certificate"
-            yield HostSetupStatus(host=get_token_host_name(token), tone=Severity.BUSY, state=state, advice=advice)
+            yield HostSetupStatus(host=get_token_host_name(token), severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
         status = _describe_host_setup(report.report.host, installed, certificate)
@@ -95,7 +98,7 @@ def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupSta
                 f"last seen {format_approximate_duration(report_age.total_seconds())} ago: "
                 f"{status.state.removesuffix(' ✓')}"
             )
-            status = replace(status, tone=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
+            status = replace(status, severity=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
         yield status
 
 
@@ -103,17 +106,19 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
     served = installed.served
     if installed.fingerprint != certificate.fingerprint:
         return HostSetupStatus(
-            host=host, tone=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
+            host=host, severity=Severity.BUSY, state="outdated, fetching the new certificate", advice=_CHECK_LOG_ADVICE
         )
     if served is None:
         advice = installed.unseen or "The agent has found no service on this host that uses the certificate."
-        return HostSetupStatus(host=host, tone=Severity.QUIET, state="installed", advice=advice)
+        return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
     if served.ok:
         port = installed.check.partition("/")[0].rpartition(":")[2]
-        return HostSetupStatus(host=host, tone=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓")
+        return HostSetupStatus(
+            host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓"
+        )
     advice = (
         "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
     )
     return HostSetupStatus(
-        host=host, tone=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
+        host=host, severity=Severity.WARN, state=f"installed, but not served: {served.why}", advice=advice
     )

@@ -104,14 +104,14 @@ def _build_pending_acme_client_alerts() -> list[Alert]:
     if not count:
         return []
     title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
-    return [Alert(key="ACME clients", tone=Severity.WARN, title=title, page="acme-clients", action="View")]
+    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="View")]
 
 
 def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:
     """Return the worst severity. Without alerts, it is GOOD only if all deployments are verified."""
     deployment_severity = Severity.GOOD if overview.seen == overview.total else Severity.QUIET
-    group_severities = (group.condition.tone for group in visible.groups)
-    return worst_severity([deployment_severity, *group_severities, *(alert.tone for alert in visible.alerts)])
+    group_severities = (group.condition.severity for group in visible.groups)
+    return worst_severity([deployment_severity, *group_severities, *(alert.severity for alert in visible.alerts)])
 
 
 async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation, BulkOperationProgress]]:
@@ -126,7 +126,9 @@ async def list_unfinished_operations(viewer: Viewer) -> list[tuple[BulkOperation
 async def retry_failed_certificates(viewer: Viewer, cases: Sequence[CertificateProblem]) -> int:
     """Retry the failed renewals and requests that the viewer may change, and return how many were retried."""
     request = current_request()
-    renewed = [case.id for case in cases if case.kept and viewer.can_change_certificate(Scope.UPDATE, case.id)]
+    renewed = [
+        case.id for case in cases if case.has_certificate and viewer.can_change_certificate(Scope.UPDATE, case.id)
+    ]
     current_services().certificates.retry_failed_renewals(renewed)
     if renewed:
         request.audit_object = renewed[0].key
@@ -169,7 +171,9 @@ async def dismiss_failed_requests(viewer: Viewer, cases: Sequence[CertificatePro
             return True
         return False
 
-    allowed = [case for case in cases if not case.kept and viewer.can_change_certificate(Scope.CREATE, case.id)]
+    allowed = [
+        case for case in cases if not case.has_certificate and viewer.can_change_certificate(Scope.CREATE, case.id)
+    ]
     return sum(await map_concurrently(dismiss_case, allowed))
 
 
@@ -205,7 +209,7 @@ def find_group_outage_time(group: CertificateProblemGroup, forecast: OutageForec
 
 def build_group_page_url(group: CertificateProblemGroup) -> str:
     """Return the page of a group's certificate, or the filtered list if the group has several."""
-    if len(group.kept) > 1:
+    if len(group.certificate_cases) > 1:
         return build_page_url("certificates", condition=list(group.codes), issuer=group.issuer, q=group.zone)
     return build_certificate_page_url(group.first.id)
 
@@ -214,4 +218,4 @@ def can_be_fixed_by_renewal(case: CertificateProblem) -> bool:
     """Return True if renewing the certificate now may solve its problem."""
     condition = case.condition
     is_retryable = condition.remedy in _RETRYABLE_REMEDIES and condition.code not in _NOT_RETRYABLE_CODES
-    return case.kept and is_retryable and not condition.under_way
+    return case.has_certificate and is_retryable and not condition.under_way

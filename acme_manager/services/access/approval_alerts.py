@@ -36,7 +36,7 @@ def build_approval_alerts(
             continue
         yield Alert(
             key=f"answer {_build_alert_key(request)}",
-            tone=Severity.WARN,
+            severity=Severity.WARN,
             title=_format_outcome_title(request),
             until=until,
             page=_PAGE,
@@ -49,7 +49,7 @@ def _build_pending_alert(approvals: Approvals, request: ApprovalRequest) -> Aler
         detail += f" Purpose: {request.purpose.rstrip('.')}."
     return Alert(
         key=f"question {_build_alert_key(request)}",
-        tone=Severity.WARN,
+        severity=Severity.WARN,
         title=f"{request.owner} requests approval for {request.name}",
         detail=f"{detail} Waiting for {format_truncated_name_list(request.outstanding_teams)}.",
         since=from_unix_milliseconds(request.requested_at),

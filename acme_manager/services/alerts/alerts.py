@@ -85,7 +85,7 @@ class AlertSnapshot(msgspec.Struct, frozen=True):
     @property
     def is_complete(self) -> bool:
         """Whether the snapshot contains every certificate that has a problem."""
-        return self.overview.wrong_total <= len(self.overview.wrong)
+        return self.overview.problem_count <= len(self.overview.problems)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -123,7 +123,9 @@ class AlertCollector:
         Alerts that nodes detect about themselves are not included: see `merge_node_alerts`.
         """
         problem_entries = [
-            entry for entry in snapshot.overview.wrong if owner_filter is None or owner_filter(entry.certificate.owner)
+            entry
+            for entry in snapshot.overview.problems
+            if owner_filter is None or owner_filter(entry.certificate.owner)
         ]
         alerts = [
             *_per_host_alerts(snapshot.hosts, owner_filter, snapshot.forecast),
@@ -192,7 +194,9 @@ class AlertCollector:
                 detail = (
                     f"After that date, requests with {key}{name} are rejected. {_token_expiry_advice(token, clients)}"
                 )
-                yield Alert(key=key, tone=Severity.WARN, title=title, detail=detail, until=expires_at, page="tokens")
+                yield Alert(
+                    key=key, severity=Severity.WARN, title=title, detail=detail, until=expires_at, page="tokens"
+                )
 
 
 def _long_paused_bulk_operation_alerts(operations: Iterable[BulkOperation], now: datetime) -> Iterator[Alert]:
@@ -206,7 +210,12 @@ def _long_paused_bulk_operation_alerts(operations: Iterable[BulkOperation], now:
                 "Resume or abort the operation. Until then, the certificates that it revokes or rekeys are not renewed."
             )
             yield Alert(
-                key=f"operation {operation.id}", tone=Severity.WARN, title=title, detail=detail, since=since, page=page
+                key=f"operation {operation.id}",
+                severity=Severity.WARN,
+                title=title,
+                detail=detail,
+                since=since,
+                page=page,
             )
 
 
@@ -224,7 +233,7 @@ def _grouped_certificate_alerts(problem_entries: Iterable[CatalogueEntry], forec
         is_transient = condition.cure != FailureRecovery.PERSON and (
             condition.failures < _TRANSIENT_FAILURE_THRESHOLD or condition.runbook_key in _ISSUER_ALERT_CAUSES
         )
-        if condition.cause and is_transient and condition.tone is not Severity.BAD:
+        if condition.cause and is_transient and condition.severity is not Severity.BAD:
             continue
         issuer = entry.certificate.next_issuer
         kind = "renewal" if condition.code in _RENEWAL_CODES else condition.code
@@ -256,7 +265,7 @@ def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Seque
     list_page = build_page_url("certificates", condition=first.condition.code, issuer=issuer)
     return Alert(
         key=key,
-        tone=first.condition.tone,
+        severity=first.condition.severity,
         title=f"{subject}: {_TITLES.get(first.condition.code, 'needs attention')}{others}",
         detail="\n\n".join(paragraphs),
         worse=max((expired_at for case in cases if (expired_at := case.expired) is not None), default=None),
@@ -296,7 +305,7 @@ def _per_host_alerts(
     for host in hosts:
         if owner_filter is None or owner_filter(host.owner):
             for alert in compute_host_alerts([host], forecast):
-                yield alert if alert.key.startswith(host.trouble) else replace(alert, key=host.trouble)
+                yield alert if alert.key.startswith(host.alert_key) else replace(alert, key=host.alert_key)
 
 
 def _is_replacement_token(candidate: Token, token: Token, last_used: datetime | None) -> bool:

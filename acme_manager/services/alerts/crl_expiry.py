@@ -19,7 +19,7 @@ def build_crl_expiry_alert(issuer: str, hosts: Sequence[HostStatus], host_count:
     """Return the alert for an issuer's CRL that expires soon on `host_count` hosts, the first of which are `hosts`."""
     crl = next(crl for crl in hosts[0].expiring_crls if crl.issuer == issuer)
     names = [host.name for host in hosts]
-    return _make_crl_expiry_alert(hosts[0].trouble, issuer, names, host_count, crl.expires_at, expired=crl.expired)
+    return _make_crl_expiry_alert(hosts[0].alert_key, issuer, names, host_count, crl.expires_at, expired=crl.expired)
 
 
 def explain_crl_outage(outage: PredictedOutage, active_alerts: Iterable[Alert], now: datetime) -> Alert:

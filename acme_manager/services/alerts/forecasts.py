@@ -105,13 +105,13 @@ class OutageForecaster:
             if self.state.certificates.get(outage.certificate) is None:
                 title = f"{outage.host} serves a certificate that this server no longer has"
             page = build_host_page_url(parse_host_alert_owner(key), outage.host)
-            return Alert(key=key, tone=Severity.WARN, title=title, page=page)
+            return Alert(key=key, severity=Severity.WARN, title=title, page=page)
         if key in EXPIRING_DEPENDENCIES or key.startswith(EXPIRY_ALERT_PREFIX):
             return build_runbook_alert(key, key, key.removeprefix(EXPIRY_ALERT_PREFIX), severity=Severity.GOOD)
         if key.startswith(TOKEN_ALERT_PREFIX):
             title = "A token that downloads the certificate will expire"
             detail = "Rotate the token before it expires."
-            return Alert(key=key, tone=Severity.GOOD, title=title, detail=detail, page="tokens")
+            return Alert(key=key, severity=Severity.GOOD, title=title, detail=detail, page="tokens")
         if key.startswith(RATE_LIMIT_ALERT_PREFIX):
             title = (
                 f"The rate limits of {key.removeprefix(RATE_LIMIT_ALERT_PREFIX)} don't allow all certificates to be "
@@ -120,15 +120,19 @@ class OutageForecaster:
             detail = (
                 f"Give the issuer a `fallback` CA, or higher `limits` if the CA allows them, {IN_CONFIG_FILE_HINT}."
             )
-            return Alert(key=key, tone=Severity.WARN, title=title, detail=detail, page="issuers")
+            return Alert(key=key, severity=Severity.WARN, title=title, detail=detail, page="issuers")
         if key:
             title = "This server can't renew the certificate at the moment"
             detail = "Contact your administrator, who can see the cause on the Overview page."
-            return Alert(key=key, tone=Severity.WARN, title=title, detail=detail)
+            return Alert(key=key, severity=Severity.WARN, title=title, detail=detail)
         condition = (await self.catalogue.get_entry(CertificateId.from_key(outage.certificate))).condition
         page = build_certificate_page_url(CertificateId.from_key(outage.certificate))
         return Alert(
-            key=outage.certificate, tone=condition.tone, title=condition.sentence, detail=condition.advice, page=page
+            key=outage.certificate,
+            severity=condition.severity,
+            title=condition.sentence,
+            detail=condition.advice,
+            page=page,
         )
 
     def _is_renewal_stuck(self, managed: ForecastCertificate, now: float) -> bool:

@@ -44,7 +44,7 @@ class CertificateProblem(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate with a problem, or a failed request that has left no certificate."""
 
     id: CertificateId
-    kept: bool
+    has_certificate: bool
     about: Certificate  # has no names if the request did not record them
     condition: CertificateCondition
 
@@ -130,9 +130,9 @@ class CertificateProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     @property
-    def kept(self) -> Sequence[CertificateProblem]:
+    def certificate_cases(self) -> Sequence[CertificateProblem]:
         """The cases that have a certificate."""
-        return [case for case in self.cases if case.kept]
+        return [case for case in self.cases if case.has_certificate]
 
     @property
     def codes(self) -> Mapping[ConditionCode, int]:
@@ -150,11 +150,11 @@ def group_overview_problems(overview: DashboardOverview) -> Sequence[Certificate
     """Group all problems in an overview, the most urgent group first; without those of hosts, see hosts.py."""
     cases = [
         problem_from_catalogue_entry(entry)
-        for entry in overview.wrong
+        for entry in overview.problems
         if entry.condition.code not in HOST_CONDITION_CODES
     ]
     cases += [
-        CertificateProblem(id=work.id, kept=False, about=work.about, condition=work.condition)
+        CertificateProblem(id=work.id, has_certificate=False, about=work.about, condition=work.condition)
         for work in overview.requests
         if work.condition is not None
     ]
@@ -174,7 +174,7 @@ def group_problems_by_cause(cases: Iterable[CertificateProblem]) -> Sequence[Cer
 
 def problem_from_catalogue_entry(entry: CatalogueEntry) -> CertificateProblem:
     """Return the case of a certificate with a problem."""
-    return CertificateProblem(id=entry.id, kept=True, about=entry.certificate, condition=entry.condition)
+    return CertificateProblem(id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition)
 
 
 def worst_severity(severities: Iterable[Severity]) -> Severity:
@@ -229,7 +229,7 @@ def discovered_certificate_alerts(news: DiscoveryNotifications, now: datetime) -
             listed_sources = sorted(sources.items(), key=lambda item: len(item[1]))[:_MAX_DISCOVERY_SOURCES]
             yield Alert(
                 key=f"{key} {day:%Y-%m-%d}",
-                tone=Severity.WARN,
+                severity=Severity.WARN,
                 title=(
                     f"{len(certificates):,} {title.format('certificate' if len(certificates) == 1 else 'certificates')}"
                 ),

@@ -55,7 +55,7 @@ def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Al
     elif omitted_count:
         remainder = Alert(
             key="more hosts",
-            tone=worst_severity(alert.tone for alert in first_omitted),
+            severity=worst_severity(alert.severity for alert in first_omitted),
             title=f"{omitted_count:,} more alerts about hosts",
             detail="The Hosts page lists each host that needs attention, with the fix.",
             page=build_page_url("hosts", status=HostState.ATTENTION.value),
@@ -65,7 +65,7 @@ def summarize_host_alerts(index: HostIndex, forecast: OutageForecast) -> list[Al
 
 
 def _sort_by_severity(alerts: Iterable[Alert]) -> list[Alert]:
-    return sorted(alerts, key=lambda alert: alert.tone.rank)
+    return sorted(alerts, key=lambda alert: alert.severity.rank)
 
 
 def _format_names(group: HostProblemGroup) -> str:
@@ -82,28 +82,29 @@ def _build_group_url(group: HostProblemGroup, search: str = "") -> str:
 def _build_outdated_alert(group: HostProblemGroup, forecast: OutageForecast) -> Alert:
     first = group.hosts[0]
     is_single_host = group.count == 1
-    old_count = sum(certificate.display_state.is_outdated for certificate in first.wrong)
+    old_count = sum(certificate.display_state.is_outdated for certificate in first.problem_deployments)
     if old_count:
         verb = "serves" if is_single_host else "serve"
         subject = "an old certificate" if old_count == 1 else f"{old_count} old certificates"
     else:
         verb = "does not serve" if is_single_host else "do not serve"
-        subject = "a certificate" if len(first.wrong) == 1 else f"{len(first.wrong)} certificates"
-    deployments = [certificate for host in group.hosts for certificate in host.wrong]
+        problem_count = len(first.problem_deployments)
+        subject = "a certificate" if problem_count == 1 else f"{problem_count} certificates"
+    deployments = [certificate for host in group.hosts for certificate in host.problem_deployments]
     probes = (certificate.installed.served for certificate in deployments)
     reasons = list(dict.fromkeys(served.why.rstrip(".") for served in probes if served is not None and served.why))
-    certificates = format_truncated_name_list(certificate.title for certificate in first.wrong)
+    certificates = format_truncated_name_list(certificate.title for certificate in first.problem_deployments)
     reported = f"The agent reports: {'; '.join(reasons[:MAX_REASONS_PER_ALERT])}. " if reasons else ""
-    advice = get_deployment_advice({certificate.use for certificate in first.wrong})
+    advice = get_deployment_advice({certificate.use for certificate in first.problem_deployments})
     return Alert(
-        key=first.trouble if is_single_host else f"hosts with {first.wrong[0].id.key}",
-        tone=worst_severity(certificate.tone for certificate in deployments),
+        key=first.alert_key if is_single_host else f"hosts with {first.problem_deployments[0].id.key}",
+        severity=worst_severity(certificate.severity for certificate in deployments),
         title=f"{_format_names(group)} {verb} {subject}",
         detail=f"Affected: {certificates}. {reported}{advice}",
-        by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
-        page=_build_group_url(group, first.wrong[0].title),
+        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
+        page=_build_group_url(group, first.problem_deployments[0].title),
         cause=" ".join(group.subject),
-        runbook_key=first.wrong[0].use.value,
+        runbook_key=first.problem_deployments[0].use.value,
     )
 
 
@@ -112,11 +113,11 @@ def _build_deleted_certificate_alert(group: HostProblemGroup, _forecast: OutageF
     _, certificate_key = group.subject
     certificate = next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
     return build_runbook_alert(
-        f"{host.trouble} {certificate_key}",
+        f"{host.alert_key} {certificate_key}",
         "deleted",
         host.name,
         certificate.title,
-        severity=certificate.tone,
+        severity=certificate.severity,
         by=certificate.until,
         page=build_host_page_url(host.owner, host.name),
         cause=f"deleted {certificate_key}",
@@ -130,7 +131,7 @@ def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> A
         "silent",
         _format_names(group),
         since=group.hosts[0].reported,
-        by=forecast.find_first_outage_time(host.trouble for host in group.hosts),
+        by=forecast.find_first_outage_time(host.alert_key for host in group.hosts),
         page=_build_group_url(group, OFFLINE_SEARCH_TERM),
     )
 
@@ -138,7 +139,7 @@ def _build_offline_alert(group: HostProblemGroup, forecast: OutageForecast) -> A
 def _build_duplicated_alert(group: HostProblemGroup, _forecast: OutageForecast) -> Alert:
     host = group.hosts[0]
     return build_runbook_alert(
-        f"{host.trouble} twice", "twice", host.name, page=build_host_page_url(host.owner, host.name)
+        f"{host.alert_key} twice", "twice", host.name, page=build_host_page_url(host.owner, host.name)
     )
 
 
@@ -147,7 +148,7 @@ def _build_manual_steps_alert(group: HostProblemGroup, _forecast: OutageForecast
     reason = "; ".join(group.subject)
     page = _build_group_url(group)
     return build_runbook_alert(
-        f"{first.trouble} undone", "undone", _format_names(group), reason=reason, page=page, cause=reason
+        f"{first.alert_key} undone", "undone", _format_names(group), reason=reason, page=page, cause=reason
     )
 
 

@@ -22,7 +22,7 @@ def identity_alerts(report: IdentityReport) -> Iterator[Alert]:
         )
         yield Alert(
             key=f"identities {finding.issuer} {finding.serial}",
-            tone=Severity.BAD,
+            severity=Severity.BAD,
             title=entry.format_title(finding.key),
             detail=f"{facts} {entry.alert_advice}",
             page=build_certificate_page_url(CertificateId.from_key(finding.key)),
@@ -34,7 +34,7 @@ def identity_alerts(report: IdentityReport) -> Iterator[Alert]:
         command = "journalctl -u acme-manager -g 'unrequested identities'"
         yield Alert(
             key="identities",
-            tone=Severity.BAD,
+            severity=Severity.BAD,
             title=entry.format_title(f"{unlisted:,} more certificates"),
             detail=f"The leader's log lists all affected certificates: `{command}`. {entry.alert_advice}",
             cause="identities",

@@ -97,7 +97,7 @@ def compute_system_alerts(
             *_plain_http_caller_alerts(context),
             *_log_warning_alerts(context),
         ]
-    return sorted(alerts, key=lambda alert: alert.tone.rank)
+    return sorted(alerts, key=lambda alert: alert.severity.rank)
 
 
 def issuance_blocking_alerts(context: SystemAlertContext, *, for_owner: bool = False) -> Iterator[Alert]:

@@ -245,15 +245,15 @@ EntryPosition = tuple[int, int]  # an entry's number and time: after lost writes
 class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
     """A page of entries, newest first. `cursor` leads to the next one, even if this one is short.
 
-    `back_to` is the time of the oldest entry examined, in Unix milliseconds, 0 if there was none; `trouble` says why
-    storage could not be read.
+    `back_to` is the time of the oldest entry examined, in Unix milliseconds, 0 if there was none; `storage_error` says
+    why storage could not be read.
     """
 
     entries: Sequence[AuditRecord]
     cursor: str
     complete: bool  # whether nothing is left to search
     back_to: int
-    trouble: str = ""
+    storage_error: str = msgspec.field(default="", name="trouble")
 
 
 class _AuditSearchProgress:
@@ -298,7 +298,7 @@ class _AuditSearchProgress:
         back_to = 0 if last is None else last.at
         # Entries of other nodes are numbered when they arrive here.
         entries = sorted(self.matches, key=lambda entry: (entry.at, entry.number), reverse=True)
-        return AuditPage(entries=entries, cursor=cursor, complete=complete, back_to=back_to, trouble=error)
+        return AuditPage(entries=entries, cursor=cursor, complete=complete, back_to=back_to, storage_error=error)
 
 
 async def search_audit_log(

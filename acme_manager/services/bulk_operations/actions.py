@@ -515,7 +515,7 @@ class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True):
     errors: dict[str, str]
 
     @property
-    def why(self) -> str:
+    def error_summary(self) -> str:
         """The errors in one line."""
         return "; ".join(f"{key}: {error}" for key, error in self.errors.items())
 

@@ -308,7 +308,7 @@ class CertificateCatalogue:
     async def list_forecast_inputs(self, access: CertificateAccessFilter) -> Iterator[ForecastCertificate]:
         """Return the forecast input of each visible certificate."""
         await self._rows.refresh_dirty_rows()
-        return (row.kept for row in self._rows.list_visible_rows(access))
+        return (row.forecast_input for row in self._rows.list_visible_rows(access))
 
     async def list_rows_by_expiry(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
         """Return all visible rows, sorted by expiry date, earliest first."""
@@ -366,8 +366,8 @@ class CertificateCatalogue:
             total=len(visible),
             seen=verified_count,
             counts=_fill_missing_codes_with_zero(counts),
-            wrong=[self._get_problem_entry(row, now) async for row in CooperativeIterator(urgent)],
-            wrong_total=len(problem_rows),
+            problems=[self._get_problem_entry(row, now) async for row in CooperativeIterator(urgent)],
+            problem_count=len(problem_rows),
             requests=self._list_failed_requests(access, now, max_problems),
             following=await self._build_entries(upcoming, now),
             running=self._list_running_attempts(access, now),

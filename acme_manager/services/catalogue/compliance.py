@@ -258,7 +258,7 @@ class ComplianceReporter:
                 )
                 cursor = page.cursor
                 complete = page.complete
-                error = page.trouble
+                error = page.storage_error
         return {AUDIT_ACTIONS[name].label: counts[name] for name in _MANUAL_ACTIONS}, complete
 
     async def _project_renewal_load(

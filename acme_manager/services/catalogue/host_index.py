@@ -196,6 +196,6 @@ def _place_by_problem(kind: HostProblemKind, row: HostRow) -> Mapping[tuple[str,
 
 def _place_by_problem_and_outage(row: HostRow) -> Mapping[tuple[HostProblemKind, tuple[str, ...]], object]:
     for outage in row.outages:
-        if outage.prediction.obstacle == row.status.trouble:
+        if outage.prediction.obstacle == row.status.alert_key:
             return {(problem.kind, problem.subject): (outage.sort_key, row.key) for problem in row.problems}
     return {}

@@ -34,18 +34,19 @@ class HostProblem(NamedTuple):
 def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
     """Yield the problems of a host that cause alerts."""
     if host.doubled:
-        yield HostProblem(HostProblemKind.DUPLICATED, (host.trouble,))
+        yield HostProblem(HostProblemKind.DUPLICATED, (host.alert_key,))
     for crl in host.expiring_crls:
         yield HostProblem(HostProblemKind.CRL, (crl.issuer,), crl.expires_at.timestamp())
     if host.silent:
         if host.has_managed_certificates:
             yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
         return
-    if host.wrong:
-        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in host.wrong)
-        yield HostProblem(HostProblemKind.OUTDATED, subject, min(deployment.tone.rank for deployment in host.wrong))
+    if host.problem_deployments:
+        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in host.problem_deployments)
+        worst_rank = min(deployment.severity.rank for deployment in host.problem_deployments)
+        yield HostProblem(HostProblemKind.OUTDATED, subject, worst_rank)
     for deployment in host.deleted:
-        yield HostProblem(HostProblemKind.DELETED, (host.trouble, deployment.id.key), deployment.tone.rank)
+        yield HostProblem(HostProblemKind.DELETED, (host.alert_key, deployment.id.key), deployment.severity.rank)
     if host.undone:  # hosts with one configuration have the same mistakes
         yield HostProblem(HostProblemKind.MANUAL_STEPS, tuple(host.undone[:MAX_REASONS_PER_ALERT]))
     if host.unverifiable_certificates:

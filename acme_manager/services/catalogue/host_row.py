@@ -80,7 +80,14 @@ def build_host_row(
         report=host,
         status=status,
         state=status.state,
-        urgency=(status.tone.rank, status.silent, -len(status.wrong), offline_since, status.name, status.owner),
+        urgency=(
+            status.severity.rank,
+            status.silent,
+            -len(status.problem_deployments),
+            offline_since,
+            status.name,
+            status.owner,
+        ),
         search_text=_build_search_text(status),
         problems=tuple(iter_host_problems(status)),
         outages=tuple(earliest_outages.values()),
@@ -139,7 +146,7 @@ def _build_search_text(host: HostStatus) -> str:
     if host.silent:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
     if any(
-        deployment.display_state.is_outdated and deployment.tone is Severity.BAD for deployment in host.certificates
+        deployment.display_state.is_outdated and deployment.severity is Severity.BAD for deployment in host.certificates
     ):
         labels.add("expired on host")
     titles = (deployment.title for deployment in host.certificates)

@@ -46,7 +46,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     installed: InstalledCertificate
     use: HostDeploymentStatus
-    tone: Severity
+    severity: Severity = msgspec.field(name="tone")
     until: datetime | None = None
 
     @property
@@ -75,7 +75,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     crls: Sequence[HostCrl] = ()
 
     @property
-    def trouble(self) -> str:
+    def alert_key(self) -> str:
         """The key of an alert that concerns only this host."""
         return build_host_alert_key(self.owner, self.name)
 
@@ -85,7 +85,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return {deployment.id.key: deployment for deployment in reversed(self.certificates)}
 
     @property
-    def wrong(self) -> Sequence[HostDeployment]:
+    def problem_deployments(self) -> Sequence[HostDeployment]:
         """The certificates that need attention."""
         return [deployment for deployment in self.certificates if deployment.use.needs_attention]
 
@@ -120,7 +120,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return any(
             (
                 self.silent,
-                self.wrong,
+                self.problem_deployments,
                 self.deleted,
                 self.doubled,
                 self.unverifiable_certificates,
@@ -134,7 +134,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         """The summary of the status."""
         if self.silent:
             return HostState.OFFLINE
-        return HostState.ATTENTION if self.needs_attention or self.tone.needs_attention else HostState.OK
+        return HostState.ATTENTION if self.needs_attention or self.severity.needs_attention else HostState.OK
 
     @property
     def next_step(self) -> str:
@@ -147,7 +147,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             ("twice", self.doubled),
             ("unseen", self.unverifiable_certificates),
         )
-        problems = [deployment.use.value for deployment in self.wrong]
+        problems = [deployment.use.value for deployment in self.problem_deployments]
         problems += [kind for kind, is_present in other_problems if is_present]
         if self.silent:
             return load_runbook_entries()["silent"].advice
@@ -163,7 +163,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     @property
-    def tone(self) -> Severity:
+    def severity(self) -> Severity:
         """The host's severity. An offline host's certificates don't count, because its report may be outdated."""
         if any(crl.expired for crl in self.crls):
             return Severity.BAD
@@ -171,7 +171,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return Severity.WARN
         base_severity = Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD
         return min(
-            (base_severity, *(deployment.tone for deployment in self.certificates)), key=lambda severity: severity.rank
+            (base_severity, *(deployment.severity for deployment in self.certificates)),
+            key=lambda severity: severity.rank,
         )
 
 
@@ -279,7 +280,7 @@ class HostEvaluator:
             title=format_certificate_title(certificate or certificate_id),
             installed=installed,
             use=use,
-            tone=severity,
+            severity=severity,
             until=until,
         )
 

@@ -97,12 +97,12 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
         return (self.expires - self.issued) / _SECONDS_PER_DAY
 
     @property
-    def tone(self) -> Severity:
+    def severity(self) -> Severity:
         """The severity of the certificate's condition."""
         return SEVERITIES[self.urgency // len(CONDITION_CODES)]
 
     @property
-    def kept(self) -> ForecastCertificate:
+    def forecast_input(self) -> ForecastCertificate:
         """The certificate's input for the outage forecast."""
         return ForecastCertificate(self.certificate, self.expires, self.due, self.overdue_at, self.is_verified)
 
@@ -114,7 +114,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
         if facts.predecessor_end is not None:
             self.expires_in_use = min(self.expires, facts.predecessor_end.timestamp())
         self.code = condition.code
-        self.has_problem = condition.tone.needs_attention
+        self.has_problem = condition.severity.needs_attention
         self.urgency = condition.urgency
         self.due = NEVER if plan is None else plan.due.timestamp()
         self.overdue_at = 0.0 if late is None else late.timestamp()

@@ -178,17 +178,17 @@ class RenewalCalendarDay(msgspec.Struct, frozen=True):
 class DashboardOverview(msgspec.Struct, frozen=True, kw_only=True):
     """The data of the home page.
 
-    `wrong` has the most urgent of the `wrong_total` certificates with problems. `following` has the certificates that
-    are due next, without problems or a bulk operation. `requests` are failed requests that left no certificate, newest
-    first. `seen` is the number of certificates that were verified as served within the last day.
+    `problems` has the most urgent of the `problem_count` certificates with problems. `following` has the certificates
+    that are due next, without problems or a bulk operation. `requests` are failed requests that left no certificate,
+    newest first. `seen` is the number of certificates that were verified as served within the last day.
     """
 
     at: datetime
     total: int
     seen: int
     counts: Mapping[ConditionCode, int]  # has all codes
-    wrong: Sequence[CatalogueEntry]
-    wrong_total: int
+    problems: Sequence[CatalogueEntry] = msgspec.field(name="wrong")
+    problem_count: int = msgspec.field(name="wrong_total")
     requests: Sequence[IssuanceAttemptEntry]
     following: Sequence[CatalogueEntry]
     running: Sequence[IssuanceAttemptEntry]  # oldest first

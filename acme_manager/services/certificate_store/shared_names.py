@@ -77,7 +77,7 @@ class SharedNameMonitor:
                     SharedName(name=name, existing_key=entry.object, new_key=new),
                     Alert(
                         key=f"name {name} of {entry.object} in {new}",
-                        tone=Severity.WARN,
+                        severity=Severity.WARN,
                         title=f"{CertificateId.from_key(new).owner} also obtained a certificate for {name}",
                         detail=(
                             "Another owner now has a certificate for a name that you use. If that is not intended, "

@@ -266,7 +266,9 @@ class DiscoveryInventory:
                 "period of one of them expires",
                 "why",
             )
-        self._ignore_rules.entries.put(certificate.about.subject, DiscoveryIgnoreRule(why=reason, by=by, until=until))
+        self._ignore_rules.entries.put(
+            certificate.about.subject, DiscoveryIgnoreRule(reason=reason, by=by, until=until)
+        )
         self._dirty_certificates.add(certificate.about.certificate)
 
     async def remove_expired_entries(self) -> None:

@@ -338,7 +338,7 @@ def _select_alerts_by_severity(
     if receiver.min_severity != CRITICAL_ONLY:
         return alerts
     sent_keys = {key for key, tracked in state.problems.items() if tracked.tried and not tracked.over}
-    return {key: alert for key, alert in alerts.items() if alert.tone is Severity.BAD or key in sent_keys}
+    return {key: alert for key, alert in alerts.items() if alert.severity is Severity.BAD or key in sent_keys}
 
 
 def _decode_notification_states(text: str | bytes) -> StatesByReceiver:

@@ -230,7 +230,7 @@ class Notifier:
         with suppress(NotificationFailed):  # `send` reports the error
             await self._resolve_url_and_signing_secret(receiver)
         if self.is_incident_receiver(receiver):  # open an incident, then close it immediately
-            await self.send(receiver, replace(message, tone=Severity.WARN))
+            await self.send(receiver, replace(message, severity=Severity.WARN))
             message = replace(message, id=message.id + RESOLVED_ID_SUFFIX)
         if (await self.send(receiver, message)).reached:
             self.tested.add(receiver_name)

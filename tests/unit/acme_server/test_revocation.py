@@ -277,7 +277,7 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             "object": "alice/" + (record.get("name") or f"test/{WWW}"),
         }
         with services.catalogue.watch_state():
-            (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).wrong
+            (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).problems
             assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
             (alert,) = services.alerts.compute_alerts(

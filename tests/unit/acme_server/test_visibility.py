@@ -143,7 +143,7 @@ async def test_a_client_that_is_late_is_reported() -> None:
             assert (await catalogue.get_entry(certificate.id)).condition.code is ConditionCode.DUE
             assert await client_late_metric(server) == [0]
             clock.at += timedelta(hours=1)
-            condition = (await catalogue.build_overview(ALL_CERTIFICATES)).wrong[0].condition
+            condition = (await catalogue.build_overview(ALL_CERTIFICATES)).problems[0].condition
             assert condition.code is ConditionCode.LATE
             assert "the ACME client has not renewed" in condition.sentence
             assert await client_late_metric(server) == [1]

@@ -31,7 +31,7 @@ DELAY_SECONDS = 900.0
 
 
 def make_alert(key: str = "issuer le", **facts: object) -> Alert:
-    return Alert(**{"key": key, "tone": Severity.WARN, "title": "Issuer le is down", "detail": "Refused.", **facts})  # type: ignore[arg-type]
+    return Alert(**{"key": key, "severity": Severity.WARN, "title": "Issuer le is down", "detail": "Refused.", **facts})  # type: ignore[arg-type]
 
 
 def simulate_notifications(
@@ -186,14 +186,14 @@ def test_resolved_or_dismissed_notification_states_active_period(dismissed: bool
 def test_alerts_with_same_cause_share_a_notification() -> None:
     severities = {"a": Severity.GOOD, "b": Severity.WARN, "c": Severity.WARN}
     alerts = {
-        key: make_alert(key, title=f"{key} fails", cause="a typo", tone=severity)
+        key: make_alert(key, title=f"{key} fails", cause="a typo", severity=severity)
         for key, severity in severities.items()
     }
     alerts["d"] = make_alert("d")
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     notification, other = list_due_notifications(state, alerts, START, 0.0)
     assert (notification.title, notification.about) == ("a fails, and 2 more with the same cause", ["a", "b", "c"])
-    assert notification.tone is Severity.WARN
+    assert notification.severity is Severity.WARN
     assert "\n\nAlerts with the same cause:\n- b fails\n- c fails\n\nNotification ID: " in notification.text
     assert other.about == ("d",)
     assert list_due_notifications(mark_notification_delivered(state, notification, START), alerts, START, 0.0) == [
@@ -203,10 +203,10 @@ def test_alerts_with_same_cause_share_a_notification() -> None:
 
 def test_many_simultaneous_alerts_share_a_notification() -> None:
     alerts = {str(number): make_alert(str(number), title=f"Problem {number}") for number in range(200)}
-    alerts["7"] = replace(alerts["7"], tone=Severity.GOOD)
+    alerts["7"] = replace(alerts["7"], severity=Severity.GOOD)
     state = track_active_alerts(NotificationState(), alerts, START, 0.0)
     (notification,) = list_due_notifications(state, alerts, START, 0.0)
-    assert (notification.title, notification.tone) == ("200 new alerts", Severity.WARN)
+    assert (notification.title, notification.severity) == ("200 new alerts", Severity.WARN)
     assert "- Problem 49\n- and 150 more\n" in notification.text
     some = dict(list(alerts.items())[:50])
     assert (
@@ -224,7 +224,7 @@ def test_many_simultaneous_alerts_share_a_notification() -> None:
 
 def test_state_tracks_a_stable_set_of_the_200_most_severe_alerts() -> None:
     many = {
-        str(number): make_alert(str(number), tone=Severity.BAD if number > 900 else Severity.WARN)
+        str(number): make_alert(str(number), severity=Severity.BAD if number > 900 else Severity.WARN)
         for number in range(1000)
     }
     state = track_active_alerts(NotificationState(), many, START, 0.0)

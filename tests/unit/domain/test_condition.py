@@ -241,7 +241,7 @@ def test_most_urgent_condition_wins(
     changes: dict[str, Any], now: datetime, code: ConditionCode, severity: Severity, remedy: ConditionRemedy
 ) -> None:
     condition = evaluate_condition(replace(HEALTHY, **changes), now)
-    assert (condition.code, condition.tone, condition.remedy) == (code, severity, remedy)
+    assert (condition.code, condition.severity, condition.remedy) == (code, severity, remedy)
     assert bool(condition.advice) == (remedy is not ConditionRemedy.NONE or code is ConditionCode.UNSEEN)
 
 
@@ -347,12 +347,14 @@ def test_severity_follows_renewal_window_rather_than_days_left() -> None:
     short = ValidityPeriod(ISSUED, ISSUED + 6 * DAY)
     plan = replace(PLAN, start=ISSUED + 4 * DAY, due=ISSUED + 4.5 * DAY, end=ISSUED + 5 * DAY)
     assert (
-        evaluate_condition(ConditionInputs(validity=short, plan=plan, hosts=DEPLOYED_HOSTS), ISSUED + 3.9 * DAY).tone
+        evaluate_condition(
+            ConditionInputs(validity=short, plan=plan, hosts=DEPLOYED_HOSTS), ISSUED + 3.9 * DAY
+        ).severity
         is Severity.GOOD
     )
     long = ValidityPeriod(ISSUED, ISSUED + 398 * DAY)
     plan = replace(PLAN, start=ISSUED + 300 * DAY, due=ISSUED + 310 * DAY, end=ISSUED + 340 * DAY)
-    assert evaluate_condition(ConditionInputs(validity=long, plan=plan), ISSUED + 348 * DAY).tone is Severity.BAD
+    assert evaluate_condition(ConditionInputs(validity=long, plan=plan), ISSUED + 348 * DAY).severity is Severity.BAD
 
 
 def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> None:

@@ -44,7 +44,7 @@ class Receiver:
     ) -> list[tuple[str, str]]:
         """Advance the clock, and send due notifications to Ann (reachable if `ann`) and Joe (with result `joe`)."""
         self.now += later
-        alerts = {key: Alert(key=key, tone=Severity.BAD, title=key) for key in alert_keys}
+        alerts = {key: Alert(key=key, severity=Severity.BAD, title=key) for key in alert_keys}
         self.state = prune_lagging_targets(track_active_alerts(self.state, alerts, self.now, 0.0))
         before = len(self.received)
         for target, state in {"": self.state, **self.state.apart}.items():

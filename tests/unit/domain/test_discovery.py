@@ -49,8 +49,8 @@ RENEWED = make_managed("99", NOW - 2 * DAY_SECONDS)
     ("where", "same", "newer", "ignore_rule", "verdict"),
     [
         (ON_PORT, None, None, None, "unknown"),
-        (ON_PORT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW + 1), "known"),
-        (ON_PORT, None, None, DiscoveryIgnoreRule(why="x", by="y", until=NOW - 1), "unknown"),
+        (ON_PORT, None, None, DiscoveryIgnoreRule(reason="x", by="y", until=NOW + 1), "known"),
+        (ON_PORT, None, None, DiscoveryIgnoreRule(reason="x", by="y", until=NOW - 1), "unknown"),
         (ON_PORT, CURRENT, None, None, "ours"),
         (ON_PORT, RENEWED, None, None, "old"),
         (IN_CT_LOG, RENEWED, None, None, "ours"),

@@ -140,10 +140,10 @@ async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_iss
             findings.record_check(issuer, error)
             (for_owner,) = compute_system_alerts(api.services.surroundings, {}, sees_all=False, is_admin=False)
             assert for_owner.detail == f"{str(error)[0].upper()}{str(error)[1:]}. {get_runbook_entry(key).user_advice}"
-            async with view.told(key, issuer):
+            async with view.expect_alert(key, issuer):
                 findings.record_check(issuer, None)
         findings.record_check("test", None, own_end=NOW)
-        async with view.told("CA expiry", "test"):
+        async with view.expect_alert("CA expiry", "test"):
             findings.record_check("test", None)
 
 
@@ -181,15 +181,15 @@ class AdminView:
     admin: Browser
 
     @asynccontextmanager
-    async def told(self, trouble: str, *names: str) -> AsyncIterator[None]:
+    async def expect_alert(self, runbook_key: str, *names: str) -> AsyncIterator[None]:
         """Assert that the overview shows an alert and its remedy before the block, which fixes the cause, but not
         after.
         """
-        runbook_entry = get_runbook_entry(trouble)
+        runbook_entry = get_runbook_entry(runbook_key)
         (home,) = (await self.admin.json()).json["troubles"]
         assert home["title"] == runbook_entry.format_title(*names)
         assert home["detail"].endswith(runbook_entry.alert_advice)
-        assert (await self.admin.get()).root.all("a", href=build_runbook_link(trouble))
+        assert (await self.admin.get()).root.all("a", href=build_runbook_link(runbook_key))
         yield
         assert (await self.admin.json()).json["troubles"] == []
 
@@ -257,13 +257,13 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
             ("joining", errors.ClusterNotReady("it has found nobody yet")),
         ):
             node.why = reason
-            async with view.told(known):
+            async with view.expect_alert(known):
                 node.why = None
         node.others = [{"name": "node-2", "state": "Unhealthy", "address": "10.0.0.2:7946"}]
-        async with view.told("node", "node-2"):
+        async with view.expect_alert("node", "node-2"):
             node.others[0]["state"] = "ACTIVE"
         node.others[0]["trouble"] = "its storage is another one"
-        async with view.told("wrong storage", "Node node-2"):
+        async with view.expect_alert("wrong storage", "Node node-2"):
             del node.others[0]["trouble"]
         for known, figures, look in (
             ("encryption", {"unencrypted_and_reachable": True}, partial(check_gossip_encryption, node)),
@@ -271,11 +271,11 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
         ):
             node.figures = figures
             await view.look(look)
-            async with view.told(known):
+            async with view.expect_alert(known):
                 node.figures = {}
                 await view.look(look)
         node.figures = {"leader_elsewhere": "node-2"}
-        async with view.told("forwarding"):
+        async with view.expect_alert("forwarding"):
             node.figures = {}
 
 
@@ -293,47 +293,47 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
 
                 await view.look(look)
                 assert get_runbook_entry(part).alert_advice in services.dependencies.errors_with_advice()[part]
-                async with view.told(part, part.partition(" ")[2]):
+                async with view.expect_alert(part, part.partition(" ")[2]):
                     found.clear()
                     await view.look(look)
             for alert, latest in (("storage", "Vault is sealed"), ("restored", "older: a. Shown until tomorrow")):
                 services.health.latest = {alert: latest}
-                async with view.told(alert):
+                async with view.expect_alert(alert):
                     services.health.latest = {}
             services.surroundings.backup.record = LastBackupRecord(NOW - timedelta(days=3), 3600)
-            async with view.told("backup"):
+            async with view.expect_alert("backup"):
                 services.surroundings.backup.record = LastBackupRecord(NOW, 3600)
 
         with case("CAs"):
             findings.record_check("test", None, withdrawn={"classic": 2})
-            async with view.told("profile", "test"):
+            async with view.expect_alert("profile", "test"):
                 findings.record_check("test", None)
             findings.record_check("test", None, from_before=2, new_ca_since=NOW)
-            async with view.told("other CA", "2 certificates", "test"):
+            async with view.expect_alert("other CA", "2 certificates", "test"):
                 findings.record_check("test", None)
             windows = MovedRenewalWindows(number=10, latest=(NOW.timestamp(),), many_since=NOW.timestamp())
             moved_window_entries(api.world.cluster).put("test", windows)
-            async with view.told("windows", "test"):
+            async with view.expect_alert("windows", "test"):
                 moved_window_entries(api.world.cluster).remove("test")
             api.world.budgets.record_failure("test", [], errors.IssuerRateLimited("too many", retry_after=60))
-            async with view.told("rate_limit", "test"):
+            async with view.expect_alert("rate_limit", "test"):
                 clock.at += timedelta(minutes=2)
 
         with case("what a node does by itself"):
             noted = partial(services.worker_runs.record_run, "renewal", 60, leader_only=True)
             with pytest.raises(errors.IssuerUnavailable), noted():
                 raise errors.IssuerUnavailable("no")
-            async with view.told("worker", "renewal", "alone"):
+            async with view.expect_alert("worker", "renewal", "alone"):
                 with noted():
                     pass
 
         with case("how it is reached"):
             services.plain.exposed = True
-            async with view.told("plain http"):
+            async with view.expect_alert("plain http"):
                 services.plain.exposed = False
             services.plain.set_serves_plain_with_tls(True)
             services.plain.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
-            async with view.told("plain callers"):
+            async with view.expect_alert("plain callers"):
                 services.plain.set_serves_plain_with_tls(False)
 
 

@@ -119,7 +119,7 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
 
         clock.at += timedelta(days=8)  # the state of an offline host is unknown
         api.services.reports.mark_offline_hosts()
-        assert (await api.services.witness.build_report()).automation["renewed"] == 5
+        assert (await api.services.compliance.build_report()).automation["renewed"] == 5
 
 
 async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
@@ -129,7 +129,7 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         browser = await administrator(api)
         for action, actor in (("certificate.renew", "API key"), ("certificate.renew", "system"), ("login", "API key")):
             api.services.audit.record_action(action=action, actor=actor, object="alice/test/0.example", status=200)
-        report = await api.services.witness.build_report()
+        report = await api.services.compliance.build_report()
         assert report.by_hand["Renewed a certificate"] == 1
         today, hundred, shorter = report.paces
         assert (today.days, hundred.days, shorter.days) == (0, 100, 47)
@@ -158,11 +158,13 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
         assert moving.values["serials"].split() == [made[0].serial, made[2].serial]
         (config,) = (issuer for issuer in api.services.settings.issuers.values() if issuer.name == "test")
         private = attrs.evolve(config, ca_bundle=Path("/root.pem"))
-        assert not (await api.services.witness.build_report()).list_certificates_losing_client_auth({"test": private})
+        assert not (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
+            {"test": private}
+        )
         api.world.state.publish_certificate(made[0].with_renewal_issuer("private"))
         assert [
             one.domain
-            for one in (await api.services.witness.build_report()).list_certificates_losing_client_auth(
+            for one in (await api.services.compliance.build_report()).list_certificates_losing_client_auth(
                 {"test": config}
             )
         ] == ["2.example"]
@@ -171,7 +173,7 @@ async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move()
 async def test_report_includes_unreadable_and_discovered_certificates() -> None:
     async with open_api() as api:
         await create_sample_certificates(api)
-        witness, sightings = api.services.witness, api.services.discovery
+        witness, sightings = api.services.compliance, api.services.discovery
         gone = api.world.state.certificates.get("alice/test/4.example")
         assert gone is not None
         path = next(one for one in await api.world.storage.list("certificates") if one.endswith("4.example"))

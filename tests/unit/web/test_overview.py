@@ -66,7 +66,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
         seed(api, 3)
         admin = await administrator(api)
         known = api.world.state.certificates.records()
-        for number, (title, tone) in enumerate(
+        for number, (title, severity) in enumerate(
             (
                 ("3 certificates are not verified on any host", "quiet"),
                 ("1 certificate is deployed; 2 certificates are not verified on any host", "quiet"),
@@ -83,7 +83,7 @@ async def test_healthy_overview_shows_next_renewals() -> None:
                 )
             page = await admin.get()
             assert page.id("status").text == f"No active alerts {title}."
-            assert tone in page.id("status")["class"]
+            assert severity in page.id("status")["class"]
         assert "3 certificates. Next renewal in" in page.id("expiry").text
         assert not page.id("alerts").all("li")
         assert "Cluster Leader: alone 1 node Storage Available" in page.id("system").text
@@ -153,7 +153,7 @@ async def test_deleted_certificate_on_a_host_shows_expiry_and_restore_link() -> 
 async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -> None:
     async with open_api() as api:
         admin = await administrator(api)
-        for days, troubles in ((60, 0), (13, 1)):
+        for days, alert_count in ((60, 0), (13, 1)):
             served = ServedCertificateProbe(
                 ok=True, serial=str(days), not_after=format_rfc3339(NOW + timedelta(days=days))
             )
@@ -162,8 +162,8 @@ async def test_imported_certificate_raises_no_alert_until_request_is_overdue() -
             )
             api.services.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(has,)))
             page = await admin.get()
-            assert len(page.id("alerts").all("li")) == troubles, page.id("alerts").text
-            assert ("Outage expected in 13 days" in page.text) == bool(troubles)
+            assert len(page.id("alerts").all("li")) == alert_count, page.id("alerts").text
+            assert ("Outage expected in 13 days" in page.text) == bool(alert_count)
 
 
 async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:

@@ -110,7 +110,7 @@ async def test_bulk_operations_respect_team_limits() -> None:
         moved = await world.services.quick_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
-        assert "may not request b.example" in moved.why
+        assert "may not request b.example" in moved.error_summary
 
 
 async def test_token_chains_cannot_widen_team_limits() -> None:

@@ -52,7 +52,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
 
     clock.at = NOW + 10 * DAY
     [alert] = await crl_alerts(api)
-    assert (alert.tone, alert.by) == (Severity.WARN, NOW + 14 * DAY)
+    assert (alert.severity, alert.by) == (Severity.WARN, NOW + 14 * DAY)
     assert alert.detail.endswith(get_runbook_entry("host CRL").advice)
     assert alert.page == "host?owner=alice&host=gate"
     assert await crl_alerts(api, "alice") == [alert]
@@ -67,7 +67,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
 
     clock.at = NOW + 15 * DAY
     [expired] = await crl_alerts(api)
-    assert (expired.key, expired.tone, expired.worse) == (alert.key, Severity.BAD, NOW + 14 * DAY)
+    assert (expired.key, expired.severity, expired.worse) == (alert.key, Severity.BAD, NOW + 14 * DAY)
     report(api, crl(since=clock.at))
     assert await crl_alerts(api) == []
     assert "until" not in await forecast(api)

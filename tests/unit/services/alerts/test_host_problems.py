@@ -55,7 +55,7 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Catalogue
     )
     assert db.title == "db-1 does not serve a certificate"
     assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
-    assert {alert.tone for alert in (lb, db, web)} == {Severity.WARN}
+    assert {alert.severity for alert in (lb, db, web)} == {Severity.WARN}
     assert (
         compute_host_alerts(host_list[2:3])[0].cause
         == compute_host_alerts(host_list[3:4])[0].cause
@@ -81,8 +81,8 @@ async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: C
     [host] = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
     titles = {alert.title: alert.key for alert in compute_host_alerts([host])}
     assert titles == {
-        "web-4 serves an old certificate": host.trouble,
-        get_runbook_entry("twice").format_title("web-4"): f"{host.trouble} twice",
+        "web-4 serves an old certificate": host.alert_key,
+        get_runbook_entry("twice").format_title("web-4"): f"{host.alert_key} twice",
     }
 
 
@@ -92,10 +92,10 @@ async def test_deployment_has_a_grace_period_and_expiry_on_host_raises_severity(
     (host,) = await shelf.list_hosts()
     assert (host.certificates[0].use, compute_host_alerts([host])) == (HostDeploymentStatus.ARRIVING, [])
     shelf.clock.at += timedelta(hours=2)
-    assert [alert.tone for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.WARN]
+    assert [alert.severity for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.WARN]
     shelf.clock.at += 31 * DAY
     shelf.report("alice", "web-1", has("a.example", "before"))
-    assert [alert.tone for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.BAD]
+    assert [alert.severity for alert in compute_host_alerts(await shelf.list_hosts())] == [Severity.BAD]
 
 
 async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_never_healthy(
@@ -113,7 +113,7 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     ]
     failed, blind = compute_host_alerts([fw])
     assert "The agent reports: the import was refused. Fix the deployment error" in failed.detail
-    assert (condition.tone, condition.advice in failed.detail) == (Severity.WARN, True)
+    assert (condition.severity, condition.advice in failed.detail) == (Severity.WARN, True)
     assert blind.title == get_runbook_entry("unseen").format_title("fw")
     behind = {
         certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES
@@ -140,11 +140,11 @@ async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expire
     shelf.report("alice", "lb-1", has("a.example", "before", served))
     with shelf.catalogue.watch_state():
         assert await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES) == []
-        assert (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition.tone is Severity.BUSY
+        assert (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition.severity is Severity.BUSY
         shelf.clock.at += DAY / 96
         (host,) = await shelf.hosts.list_hosts_needing_attention(ALL_CERTIFICATES)
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert (host.tone, condition.tone) == (Severity.BAD, Severity.BAD)
+    assert (host.severity, condition.severity) == (Severity.BAD, Severity.BAD)
     assert "expired on" in condition.sentence
 
 

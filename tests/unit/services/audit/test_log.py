@@ -486,7 +486,7 @@ async def test_pages_lead_from_the_map_back_through_storage_without_gap_or_repet
 
         node_under_test.storage.down = StorageUnavailable("sealed")
         page = await node_under_test.audit.search(AuditSearchCriteria(owner="o3"), limit=1000)
-        assert (len(page.entries), page.complete, page.trouble) == (143, False, "sealed")
+        assert (len(page.entries), page.complete, page.storage_error) == (143, False, "sealed")
         node_under_test.storage.down = None
         rest = await node_under_test.audit.search(AuditSearchCriteria(owner="o3"), limit=1000, before=page.cursor)
         assert rest.entries[0].number < page.entries[-1].number

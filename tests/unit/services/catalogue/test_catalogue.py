@@ -128,7 +128,7 @@ async def test_owner_never_sees_certificates_of_other_owners() -> None:
                 await shelf.catalogue.build_overview(CertificateAccessFilter(owner)),
                 await shelf.catalogue.build_crypto_inventory(CertificateAccessFilter(owner)),
             )
-            seen = [*page.rows, *overview.wrong, *overview.following]
+            seen = [*page.rows, *overview.problems, *overview.following]
             assert {entry.certificate.owner for entry in seen} == {owner}
             assert [work.id.owner for work in (*overview.requests, *overview.running)] == [owner] * 2
             assert page.facets.owners == inventory.owners == {owner: 2}
@@ -166,13 +166,13 @@ async def test_overview_lists_failures_upcoming_renewals_and_running_orders() ->
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         shelf.clock.at = NOW + 2 * DAY
         later = await shelf.catalogue.build_overview(ALL_CERTIFICATES, max_problems=1, upcoming_count=1, days=20)
-    assert [entry.certificate.domain for entry in overview.wrong] == ["gone.example", "fine.example"]
+    assert [entry.certificate.domain for entry in overview.problems] == ["gone.example", "fine.example"]
     assert [entry.certificate.domain for entry in overview.following] == ["late.example", "next.example"]
     (running,) = overview.running
     assert (running.certificate, running.attempt.steps[0][0]) == (late, "ordered")
     assert later.running == []
     assert [work.id for work in later.requests] == [CertificateId("alice", name="called")]
-    assert (len(later.wrong), later.wrong_total) == (1, 3)
+    assert (len(later.problems), later.problem_count) == (1, 3)
     assert [work.id for work in overview.requests] == [CertificateId("alice", "le", "new.example")]
     assert sum(overview.counts.values()) == overview.total == 4
     assert sum(day.renewals for day in overview.days) == 3
@@ -246,7 +246,7 @@ async def test_a_certificate_that_is_removed_takes_its_failed_attempt_with_it(*,
     with open_catalogue(FINE) as shelf:
         shelf.attempt(FINE.id.key, "failed", error="an update that the CA refuses")
         if seen:
-            failing = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).wrong
+            failing = (await shelf.catalogue.build_overview(ALL_CERTIFICATES)).problems
             assert [entry.condition.code for entry in failing] == [ConditionCode.REQUEST_FAILED]
         shelf.state.unpublish_certificate(FINE.id.key)
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
@@ -264,7 +264,7 @@ async def test_record_written_by_another_program_is_displayed() -> None:
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         inventory = await shelf.catalogue.build_crypto_inventory(ALL_CERTIFICATES)
     assert {entry.condition.code for entry in page.rows} == {ConditionCode.UNKNOWN}
-    assert (overview.wrong_total, inventory.lifetimes) == (3, {"unknown": 3})
+    assert (overview.problem_count, inventory.lifetimes) == (3, {"unknown": 3})
 
 
 async def test_certificate_that_cannot_be_evaluated_is_skipped_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
