@@ -21,6 +21,7 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference, format_optional_time
 from acme_manager.api.views.acme_accounts import AcmeAccountUsage, list_acme_accounts_using_token
+from acme_manager.domain.approval import parse_decision_reason
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
@@ -145,19 +146,25 @@ class PendingAccountResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class RefusalParams:
-    """The body of POST `/api/v1/acme-account/refuse`: `account` is the ID of the ACME account to deny."""
+    """The body of POST `/api/v1/acme-account/refuse`.
+
+    `account` is the ID of the ACME account to deny. `reason` (optional, up to 200 characters) is recorded in the audit
+    log. The client does not see the reason.
+    """
 
     account: str = ""
+    reason: str = ""
 
 
 @attrs.frozen(kw_only=True)
-class ApprovalParams(RefusalParams):
+class ApprovalParams:
     """The body of POST `/api/v1/acme-account/approve`.
 
     `account` is the ID of the ACME account to approve. `token` is the ID of the token whose permissions the account
     gets.
     """
 
+    account: str = ""
     token: str = ""
 
 
@@ -202,7 +209,8 @@ async def refuse_account() -> Response:
 
     The client's requests are refused for 30 days. You can still approve the client during that time.
     """
-    deny_pending_account((await read_json_body(RefusalParams)).account)
+    params = await read_json_body(RefusalParams)
+    deny_pending_account(params.account, params.reason)
     return Response(b"", 204)
 
 
@@ -245,14 +253,15 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     await AcmeAccountActions(acme).approve_account(account_id, token)
 
 
-def deny_pending_account(account_id: str) -> None:
-    """Deny a pending account, and record that for the audit log. Raises NotFound, NotLeader, NoQuorum."""
+def deny_pending_account(account_id: str, reason: str) -> None:
+    """Deny a pending account, and audit the reason. Raises InvalidRequest, NotFound, NotLeader, NoQuorum."""
     request = current_request()
     request.audit_object = account_id
+    reason = parse_decision_reason(reason)
     denied_account = current_acme_server().accounts.pending.deny_account(account_id)
-    request.set_audit_detail(
-        describe_field_changes(None, {"from": denied_account.source_description, "client": denied_account.client})
-    )
+    # The reason comes first, so that a long client name can't push it out of the entry.
+    fields = {"reason": reason, "from": denied_account.source_description, "client": denied_account.client}
+    request.set_audit_detail(describe_field_changes(None, fields))
 
 
 def remove_all_pending_accounts() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Annotated
 
 import attrs
@@ -10,13 +10,20 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import require_scope, require_token, require_token_or_api_key
-from acme_manager.api.bodies import read_json_body
+from acme_manager.api.bodies import read_json_body, read_optional_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
-from acme_manager.domain.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
+from acme_manager.domain.approval import (
+    ALL_ISSUERS,
+    ApprovalParticipant,
+    ApprovalRequest,
+    ApprovalStatus,
+    parse_decision_reason,
+)
+from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import clean_pasted_name, clean_pasted_names
 from acme_manager.domain.sizes import (
@@ -35,20 +42,19 @@ question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question"
 
 _DECISION_PROBLEMS = (401, 403, 404, 409, 503, 504)
 
-ApprovalAction = Callable[[str, ApprovalParticipant], Awaitable[ApprovalRequest]]
-
 
 class ApprovalDecisionResponse(msgspec.Struct, frozen=True, kw_only=True):
     """One team's decision on an approval request.
 
     `by` (who decided) and `at` (when) are empty if an administrator has put the name in the requesting team's
-    `approved_names`.
+    `approved_names`. `reason` explains a denial or withdrawal, and is empty if the team gave none.
     """
 
     team: str
     status: ApprovalStatus
     by: str
     at: str
+    reason: str
 
 
 class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,6 +95,16 @@ class ApprovalRequestParams:
     domain: str = attrs.field(default="", converter=clean_pasted_name)
     san: str = limited_text_field(MAX_NAMES_BYTES, MAX_NAMES_PER_CERTIFICATE, converter=clean_pasted_names)
     purpose: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class DecisionReasonParams:
+    """The optional body of a denial or withdrawal.
+
+    `reason` (up to 200 characters) is shown to the requester, and recorded in the audit log.
+    """
+
+    reason: str = ""
 
 
 @routes.get("")
@@ -157,15 +173,17 @@ async def approve_request(id: str) -> Response:
     Nobody can approve their own request.
     """
     participant = _authenticate_participant(Scope.UPDATE)
-    return json_response(
-        build_approval_response(
-            await perform_audited_approval_action(current_services().approvals.approve, id, participant)
-        )
-    )
+    return json_response(build_approval_response(await approve_with_audit(id, participant)))
 
 
 @routes.post("/<id>/deny")
-@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=_DECISION_PROBLEMS)
+@describe_route(
+    {200: ApprovalResponse},
+    body=DecisionReasonParams,
+    is_body_required=False,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, *_DECISION_PROBLEMS),
+)
 @runs_on_leader("approval.deny")
 async def deny_request(id: str) -> Response:
     """Deny an approval request.
@@ -174,15 +192,18 @@ async def deny_request(id: str) -> Response:
     still be approved.
     """
     participant = _authenticate_participant(Scope.UPDATE)
-    return json_response(
-        build_approval_response(
-            await perform_audited_approval_action(current_services().approvals.deny, id, participant)
-        )
-    )
+    params = await read_optional_json_body(DecisionReasonParams)
+    return json_response(build_approval_response(await deny_with_audit(id, participant, params.reason)))
 
 
 @routes.post("/<id>/withdraw")
-@describe_route({200: ApprovalResponse}, security=ANY_CALLER, problems=_DECISION_PROBLEMS)
+@describe_route(
+    {200: ApprovalResponse},
+    body=DecisionReasonParams,
+    is_body_required=False,
+    security=ANY_CALLER,
+    problems=(*WRITE_PROBLEMS, *_DECISION_PROBLEMS),
+)
 @runs_on_leader("approval.withdraw")
 async def withdraw_request(id: str) -> Response:
     """Withdraw a pending approval request, or an approval.
@@ -194,11 +215,8 @@ async def withdraw_request(id: str) -> Response:
     participant = _authenticate_participant(None)
     if participant.token is not None and not Scope.CREATE.is_granted_by(participant.token.scope):
         require_scope(participant.token, Scope.UPDATE)
-    return json_response(
-        build_approval_response(
-            await perform_audited_approval_action(current_services().approvals.withdraw, id, participant)
-        )
-    )
+    params = await read_optional_json_body(DecisionReasonParams)
+    return json_response(build_approval_response(await withdraw_with_audit(id, participant, params.reason)))
 
 
 class LegacyApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -306,16 +324,33 @@ def _find_decidable_requests(
     return sorted(requests, key=lambda request: request.status is not ApprovalStatus.PENDING)
 
 
-async def perform_audited_approval_action(
-    action: ApprovalAction, request_id: str, participant: ApprovalParticipant
-) -> ApprovalRequest:
-    """Approve, deny or withdraw, and describe the request in the audit log. Raises what the action raises."""
+async def approve_with_audit(request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+    """Approve a request, and describe it in the audit log. Raises as `Approvals.approve` does."""
+    _describe_decision_for_audit(request_id, participant)
+    return await current_services().approvals.approve(request_id, participant)
+
+
+async def deny_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
+    """Deny a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.deny` does."""
+    reason = parse_decision_reason(reason)
+    _describe_decision_for_audit(request_id, participant, reason)
+    return await current_services().approvals.deny(request_id, participant, reason)
+
+
+async def withdraw_with_audit(request_id: str, participant: ApprovalParticipant, reason: str) -> ApprovalRequest:
+    """Withdraw a request, and describe it in the audit log. Raises InvalidRequest, and as `Approvals.withdraw` does."""
+    reason = parse_decision_reason(reason)
+    _describe_decision_for_audit(request_id, participant, reason)
+    return await current_services().approvals.withdraw(request_id, participant, reason)
+
+
+def _describe_decision_for_audit(request_id: str, participant: ApprovalParticipant, reason: str = "") -> None:
     request = current_services().approvals.get_request(request_id, participant)
     current_request().audit_object = f"{request.owner}/{request.name}"
     if participant.is_admin:
         current_request().owner = request.owner
-    current_request().set_audit_detail(f"issuer: {request.issuer or 'all'}; status before: {request.status}")
-    return await action(request_id, participant)
+    fields = {"issuer": request.issuer or "all", "status before": request.status, "reason": reason}
+    current_request().set_audit_detail(describe_field_changes(None, fields))
 
 
 def build_approval_response(request: ApprovalRequest) -> ApprovalResponse:

@@ -68,6 +68,16 @@ async def read_json_body(params_class: type[P], *, strict: bool = False) -> P:
     return params
 
 
+async def read_optional_json_body(params_class: type[P]) -> P:
+    """Like `read_json_body`, but return the defaults if the body is empty or contains no JSON object.
+
+    For routes that took no body in earlier releases, and ignored whatever a client sent.
+    """
+    if b"{" not in await current_request().read_body_bytes():
+        return params_class()
+    return await read_json_body(params_class)
+
+
 async def read_sent_field_names() -> frozenset[str]:
     """Return the lower-case keys of the request body whose value is not `null`. Call `read_json_body` first."""
     body = await current_request().read_body_bytes()

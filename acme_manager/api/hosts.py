@@ -38,7 +38,7 @@ from acme_manager.api.responses import (
 )
 from acme_manager.api.viewer import authenticate_api_caller
 from acme_manager.build import format_install_command
-from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.audit import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.discovery import DiscoveryReport
 from acme_manager.domain.go_json import encode_go_json
@@ -56,6 +56,7 @@ from acme_manager.domain.service_snippets import build_agent_config_entry
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NodeBusy, NotFound, RateLimited, Unavailable
+from acme_manager.services.access.enrollment import build_host_token_purpose
 from acme_manager.services.access.invitations import Invitation
 from acme_manager.services.access.tokens import get_token_audit_fields
 from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReport
@@ -348,7 +349,10 @@ async def take_invitation(id: str) -> Response:
     the new node. An invitation works once, and expires after one hour.
     """
     invitation = await find_invitation(id)
-    current_request().audit_object = invitation.node
+    request = current_request()
+    request.actor = INVITATION_ACTOR
+    request.purpose = f"node {invitation.node}" if invitation.node else ""
+    request.audit_object = invitation.node
     sealed = await current_services().invitations.redeem_invitation(invitation, by=describe_client_address())
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
@@ -372,10 +376,14 @@ async def admit_host() -> Response:
     codes = current_services().host_codes
     existing_token = require_token() if has_bearer_authorization() else None
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
+    if params.host:
+        validate_host_name(params.host)
+    if existing_token is None:
+        request.actor = ENROLLMENT_ACTOR
+        request.purpose = build_host_token_purpose(params.host) if params.host else ""
     certificate = codes.get_invited_certificate(invitation)
     bearer = ""
     if params.host:
-        validate_host_name(params.host)
         request.audit_object = f"{certificate.owner}/{params.host}"
     if params.host and params.trouble:
         request.failure = await codes.record_enrollment_error(invitation, params.host, params.trouble)

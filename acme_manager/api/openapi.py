@@ -168,6 +168,7 @@ class describe_route:  # noqa: N801 used as a decorator
         problems: tuple[int, ...] = (),
         security: str | tuple[str, ...] = BEARER_SCHEME,
         body: type[attrs.AttrsInstance] | None = None,
+        is_body_required: bool = True,
         form: type[msgspec.Struct] | None = None,
         query: type[msgspec.Struct] | None = None,
         deprecated: bool = False,
@@ -175,6 +176,7 @@ class describe_route:  # noqa: N801 used as a decorator
         self.deprecated = deprecated
         self.responses = responses
         self.body = body
+        self.is_body_required = is_body_required
         self.form = form
         self.query = query
         self.security = (security,) if isinstance(security, str) else security
@@ -308,7 +310,7 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
             media_type: {"schema": self.schemas[shape]} for media_type, shape in body_types.items() if shape is not None
         }
         if content:
-            document["requestBody"] = {"required": True, "content": content}
+            document["requestBody"] = {"required": route_description.is_body_required, "content": content}
         return document
 
     def _build_success_response(self, status: int, shape: Any) -> dict[str, Any]:

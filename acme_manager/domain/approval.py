@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from acme_manager.domain.patterns import list_unmatched_names, matches_any_pattern
 from acme_manager.domain.token import Scope, Token
+from acme_manager.errors import InvalidRequest
 
 ALL_ISSUERS = ""
 """The issuer of requests and approvals in the format of releases that did not record one."""
 
 MAX_PURPOSE_CHARACTERS = 300
+MAX_REASON_CHARACTERS = 200  # fits into the detail of an audit entry
 _ID_CHARACTERS = 24
 
 
@@ -31,12 +33,16 @@ class ApprovalStatus(enum.StrEnum):
 
 
 class TeamDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One team's decision. `by` is empty and `at` (Unix milliseconds) is 0 if they were not recorded."""
+    """One team's decision. `by` is empty and `at` (Unix milliseconds) is 0 if they were not recorded.
+
+    `reason` explains a denial or withdrawal. Release 0.1.0 ignores it, and drops it when it rewrites the request.
+    """
 
     team: str
     status: ApprovalStatus
     by: str = ""
     at: int = 0
+    reason: str = ""
 
 
 class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -78,6 +84,12 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         """The time of the request or of the latest decision, in Unix milliseconds."""
         return max([self.requested_at, *(decision.at for decision in self.decisions)])
 
+    @property
+    def reason(self) -> str:
+        """The reasons that the teams gave for the denial or withdrawal; empty if they gave none."""
+        reasons = [decision.reason for decision in self.decisions if decision.reason]
+        return "; ".join(dict.fromkeys(reasons))
+
     def is_approved_by(self, team: str) -> bool:
         """Return True if this team's approval stands."""
         return any(decision.team == team and decision.status is ApprovalStatus.APPROVED for decision in self.decisions)
@@ -93,12 +105,21 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return replace(self, teams=tuple(teams), decisions=decisions)
 
     def with_decision(
-        self, teams: Collection[str], status: ApprovalStatus, *, by: str = "", at: int = 0
+        self, teams: Collection[str], status: ApprovalStatus, *, by: str = "", at: int = 0, reason: str = ""
     ) -> ApprovalRequest:
         """Return the request with a decision that replaces the earlier decisions of these teams."""
         others = [decision for decision in self.decisions if decision.team not in teams]
-        new = [TeamDecision(team=team, status=status, by=by, at=at) for team in teams]
+        new = [TeamDecision(team=team, status=status, by=by, at=at, reason=reason) for team in teams]
         return replace(self, decisions=(*others, *new))
+
+
+def parse_decision_reason(text: str) -> str:
+    """Return the reason for a denial or withdrawal as one printable line. Raises InvalidRequest if it is too long."""
+    reason = " ".join(text.split())
+    if len(reason) > MAX_REASON_CHARACTERS:
+        message = f"'reason' has {len(reason)} characters; at most {MAX_REASON_CHARACTERS} are allowed"
+        raise InvalidRequest(message, "reason")
+    return "".join(filter(str.isprintable, reason))
 
 
 def derive_approval_id(owner: str, issuer: str, name: str) -> str:

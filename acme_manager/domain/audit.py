@@ -19,6 +19,8 @@ from acme_manager.domain.sanitize import remove_private_keys
 from acme_manager.domain.sizes import truncate_text
 
 SYSTEM_ACTOR = "system"  # the actor of actions that no user requested
+ENROLLMENT_ACTOR = "enrollment token"  # a host that has no API token yet
+INVITATION_ACTOR = "invitation code"  # a node that joins the cluster
 MAX_AUDIT_TEXT_CHARACTERS = 256
 
 _PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
@@ -245,7 +247,7 @@ _TOKEN = "ID of the token"  # noqa: S105 a description, not a secret
 _OPERATION = "ID of the bulk operation"
 _ACCOUNT = "ID of the account"
 _APPROVAL = "the requesting owner and the name"
-_APPROVAL_DETAIL = "the issuer and the previous status"
+_DECISION_DETAIL = "the issuer, the previous status and the reason"
 _SELECTION = "the action and the number of certificates"
 
 AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
@@ -290,16 +292,18 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "team.remove": AuditActionDescription("Deleted a team", _OWNER, "the team's settings"),
     "team.answer": AuditActionDescription("Answered an approval request", _APPROVAL, "yes or no"),
     "approval.request": AuditActionDescription("Requested approval", _CERTIFICATE, "the protected names"),
-    "approval.approve": AuditActionDescription("Approved a request", _APPROVAL, _APPROVAL_DETAIL),
-    "approval.deny": AuditActionDescription("Denied a request", _APPROVAL, _APPROVAL_DETAIL),
-    "approval.withdraw": AuditActionDescription("Withdrew a request or an approval", _APPROVAL, _APPROVAL_DETAIL),
+    "approval.approve": AuditActionDescription("Approved a request", _APPROVAL, "the issuer and the previous status"),
+    "approval.deny": AuditActionDescription("Denied a request", _APPROVAL, _DECISION_DETAIL),
+    "approval.withdraw": AuditActionDescription("Withdrew a request or an approval", _APPROVAL, _DECISION_DETAIL),
     "acme_account.create": AuditActionDescription(
         "Registered an ACME client", "`token` and its ID; ID of the account if it waits for approval"
     ),
     "acme_account.approve": AuditActionDescription(
         "Approved an ACME client", _ACCOUNT, "the token, its names and issuers, the client and its IP address"
     ),
-    "acme_account.refuse": AuditActionDescription("Denied an ACME client", _ACCOUNT, "the client and its IP address"),
+    "acme_account.refuse": AuditActionDescription(
+        "Denied an ACME client", _ACCOUNT, "the client, its IP address and the reason"
+    ),
     "acme_account.clear": AuditActionDescription(
         "Cleared the list of pending ACME clients", "", "the number of clients"
     ),

@@ -62,7 +62,7 @@ async def submit_approve_acme_client(_viewer: Viewer, form: Form) -> Response:
 @form_handler(routes, "acme-client-refuse", "acme_account.refuse", admin=True)
 async def submit_deny_acme_client(_viewer: Viewer, form: Form) -> Response:
     """Deny a pending client."""
-    deny_pending_account(form["account"])
+    deny_pending_account(form["account"], form["reason"])
     return redirect_to("acme-clients", flash="client-refused")
 
 

@@ -9,7 +9,7 @@ from datetime import datetime
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.approvals import build_approval_response, perform_audited_approval_action
+from acme_manager.api.approvals import approve_with_audit, build_approval_response, deny_with_audit, withdraw_with_audit
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import (
@@ -76,9 +76,7 @@ async def show_approvals_page() -> Response:
 async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
     """Approve a request."""
     viewer.require_scope(Scope.UPDATE, viewer.owner, "")
-    request = await perform_audited_approval_action(
-        current_services().approvals.approve, form["id"], to_approval_participant(viewer)
-    )
+    request = await approve_with_audit(form["id"], to_approval_participant(viewer))
     return redirect_to(
         "approvals", flash="approved" if request.status is ApprovalStatus.APPROVED else "approved-in-part"
     )
@@ -88,9 +86,7 @@ async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
 async def submit_deny_request(viewer: Viewer, form: Form) -> Response:
     """Deny a request."""
     viewer.require_scope(Scope.UPDATE, viewer.owner, "")
-    await perform_audited_approval_action(
-        current_services().approvals.deny, form["id"], to_approval_participant(viewer)
-    )
+    await deny_with_audit(form["id"], to_approval_participant(viewer), form["reason"])
     return redirect_to("approvals", flash="denied")
 
 
@@ -99,9 +95,7 @@ async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
     """Withdraw a pending request, or an approval."""
     if not viewer.has_scope(Scope.CREATE):
         viewer.require_scope(Scope.UPDATE, viewer.owner, "")
-    await perform_audited_approval_action(
-        current_services().approvals.withdraw, form["id"], to_approval_participant(viewer)
-    )
+    await withdraw_with_audit(form["id"], to_approval_participant(viewer), form["reason"])
     return redirect_to("approvals", flash="withdrawn")
 
 

@@ -97,10 +97,11 @@ def approve_account(session: Session, account: str, token: str) -> None:
 
 @group.command("deny", examples="acme-manager acme-client deny 5d41402abc4b")
 @_account_argument
+@click.option("--reason", help="An explanation for the audit log. The client does not see it.")
 @yes_option
 @click.pass_obj
-def deny_account(session: Session, account: str, yes: bool) -> None:
+def deny_account(session: Session, account: str, reason: str | None, yes: bool) -> None:
     """Deny a waiting ACME client."""
     confirm(f"Refuse the requests of the ACME account {account} for 30 days?", yes=yes)
-    session.admin_client.post("/acme-account/refuse", {"account": account})
+    session.admin_client.post("/acme-account/refuse", {"account": account, "reason": reason})
     session.print_result({"account": account}, f"Denied the ACME account {account}.")

@@ -34,6 +34,7 @@ group = Group(
     """,
 )
 _ids_argument = click.argument("request_ids", nargs=-1, required=True, metavar="ID...")
+_reason_option = click.option("--reason", help="An explanation for the requester and the audit log.")
 
 
 @group.command("list", examples="acme-manager approval list --status pending")
@@ -71,7 +72,13 @@ def show_request(session: Session, request_id: str) -> None:
             ("Approvers", request["teams"]),
         ]
     )
-    columns: Columns = {"Team": "team", "Status": "status", "By": "by", "At": lambda entry: format_time(entry["at"])}
+    columns: Columns = {
+        "Team": "team",
+        "Status": "status",
+        "By": "by",
+        "At": lambda entry: format_time(entry["at"]),
+        "Reason": lambda entry: entry.get("reason", ""),
+    }
     print_section("Decisions", request["decisions"], columns)
 
 
@@ -83,28 +90,31 @@ def approve(session: Session, request_ids: tuple[str, ...]) -> None:
     _decide(session, request_ids, "approve")
 
 
-@group.command("deny", examples="acme-manager approval deny 9b2f61c07a4d")
+@group.command("deny", examples="acme-manager approval deny 9b2f61c07a4d --reason 'Use checkout.example.com'")
 @_ids_argument
+@_reason_option
 @yes_option
 @click.pass_obj
-def deny(session: Session, request_ids: tuple[str, ...], yes: bool) -> None:
+def deny(session: Session, request_ids: tuple[str, ...], reason: str | None, yes: bool) -> None:
     """Deny requests."""
     confirm(f"Deny {', '.join(request_ids)}? The requester can't ask again for 30 days.", yes=yes)
-    _decide(session, request_ids, "deny")
+    _decide(session, request_ids, "deny", reason)
 
 
 @group.command("withdraw", examples="acme-manager approval withdraw 9b2f61c07a4d")
 @_ids_argument
+@_reason_option
 @yes_option
 @click.pass_obj
-def withdraw(session: Session, request_ids: tuple[str, ...], yes: bool) -> None:
+def withdraw(session: Session, request_ids: tuple[str, ...], reason: str | None, yes: bool) -> None:
     """Withdraw your own pending request, or your team's approval. Issued certificates stay valid."""
     confirm(f"Withdraw {', '.join(request_ids)}?", yes=yes)
-    _decide(session, request_ids, "withdraw")
+    _decide(session, request_ids, "withdraw", reason)
 
 
-def _decide(session: Session, request_ids: tuple[str, ...], action: str) -> None:
-    requests = [session.client.post(build_path("approvals", request_id, action)) for request_id in request_ids]
+def _decide(session: Session, request_ids: tuple[str, ...], action: str, reason: str | None = None) -> None:
+    body = {"reason": reason} if reason else None
+    requests = [session.client.post(build_path("approvals", request_id, action), body) for request_id in request_ids]
     lines = [
         f"The request of '{request['owner']}' for {request['name']} is {request['status']}." for request in requests
     ]

@@ -38,6 +38,7 @@ def build_approval_alerts(
             key=f"answer {_build_alert_key(request)}",
             severity=Severity.WARN,
             title=_format_outcome_title(request),
+            detail=f"Reason: {request.reason}" if request.reason else "",
             until=until,
             page=_PAGE,
         )

@@ -7,7 +7,9 @@ in the old format, so approvals keep working while a cluster has nodes of an ear
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 
 import attrs
 import msgspec
@@ -24,6 +26,7 @@ from acme_manager.storage import keys
 
 APPROVAL_PREFIX = "approval/"
 LEGACY_APPROVAL_PREFIX = "asked/"
+_MAX_CACHED_NAMES = 4096
 
 
 class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -50,13 +53,14 @@ class ApprovalStore:
         self._teams = teams
         self._current = ReplicatedRecordStore(deps, keys.APPROVAL, APPROVAL_PREFIX, ApprovalRequest, _build_request_key)
         self._legacy = SharedMapRecords(deps.ring, LEGACY_APPROVAL_PREFIX, LegacyApprovalEntry)
+        self._match_teams_cached = functools.lru_cache(_MAX_CACHED_NAMES)(self._match_teams)
+        deps.state.teams.add_listener(lambda _owner: self._match_teams_cached.cache_clear())
 
     def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
         """Return the other teams that protect a name. The server's own certificates need no approval."""
         if owner == SERVER_OWNER:
             return []
-        teams = self._state.teams.items()
-        return sorted(other for other, team in teams if other != owner and team.guards and team.protects_name(name))
+        return [team for team in self._match_teams_cached(name) if team != owner]
 
     def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
         """Return the request for exactly this issuer, as it was last written."""
@@ -76,9 +80,12 @@ class ApprovalStore:
             if request is not None:
                 yield request
 
-    def iter_possibly_pending_requests(self) -> Iterator[ApprovalRequest]:
-        """Yield the requests of all owners, without the approved names that are only in a team's record."""
-        yield from self._current.iter_records()
+    def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the key and value of each existing or changed request in the current format."""
+        return self._current.watch_changes(listener)
+
+    def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
+        """Yield the requests in the old format, without the approved names that are only in a team's record."""
         for key, _ in self._legacy.items(""):
             request = self._read_legacy_request(*key.split("/", 1))
             if request is not None:
@@ -117,6 +124,9 @@ class ApprovalStore:
     async def load_requests(self) -> None:
         """As a new leader, read the requests from storage."""
         await self._current.load_from_storage(_is_unsaved_request)
+
+    def _match_teams(self, name: str) -> Sequence[str]:
+        return sorted(owner for owner, team in self._state.teams.items() if team.guards and team.protects_name(name))
 
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.get(f"{owner}/{name}")

@@ -7,6 +7,7 @@ that issuer need none, so renewals are never blocked.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
 
 import trio
@@ -36,6 +37,7 @@ from acme_manager.errors import (
     NotFound,
 )
 from acme_manager.services.access.approval_store import ApprovalStore
+from acme_manager.services.access.pending_approvals import PendingApprovalIndex
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import WakeupEvent
@@ -56,6 +58,12 @@ class Approvals:
         self._store = ApprovalStore(deps, teams)
         self._lock = trio.Lock()
         self.changed = WakeupEvent()  # rings when there is a request to store, or a decision to act on
+        self._pending_index = PendingApprovalIndex(self._with_current_teams)
+        deps.state.teams.add_listener(self._pending_index.on_team_changed)
+
+    def subscribed(self) -> AbstractContextManager[None]:
+        """Keep the index for `count_pending_requests` up to date while the block runs."""
+        return self._store.watch_requests(self._pending_index.on_request_changed)
 
     def find_unapproved_names(self, owner: str, issuer: str, names: Iterable[str]) -> Mapping[str, Sequence[str]]:
         """Return the names that still need approval for an owner and issuer, each with the teams that must approve."""
@@ -129,8 +137,9 @@ class Approvals:
     def count_pending_requests(self, participant: ApprovalParticipant) -> int:
         """Count the pending requests that the participant may view. Raises StillStarting."""
         self._deps.state.require_loaded()
-        requests = map(self._with_current_teams, self._store.iter_possibly_pending_requests())
-        return sum(request.status is ApprovalStatus.PENDING and participant.may_view(request) for request in requests)
+        legacy_requests = map(self._with_current_teams, self._store.iter_legacy_requests())
+        legacy_pending = [request for request in legacy_requests if request.status is ApprovalStatus.PENDING]
+        return sum(map(participant.may_view, [*self._pending_index.list_pending(), *legacy_pending]))
 
     def get_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request. Raises NotFound, also if the participant has nothing to do with the request."""
@@ -184,16 +193,16 @@ class Approvals:
                 )
             return await self._record_decision(request, teams, ApprovalStatus.APPROVED, participant)
 
-    async def deny(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+    async def deny(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
         """Deny a request, which blocks the same request for `RETENTION`. Raises NotFound, Denied, Conflict."""
         async with self._lock:
             request = self.get_request(request_id, participant)
             _check_status_allows_action(request, "denied", {ApprovalStatus.PENDING, ApprovalStatus.DENIED})
             return await self._record_decision(
-                request, _require_deciding_teams(request, participant), ApprovalStatus.DENIED, participant
+                request, _require_deciding_teams(request, participant), ApprovalStatus.DENIED, participant, reason
             )
 
-    async def withdraw(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+    async def withdraw(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
         """Withdraw a pending request as its requester, or an approval as a team that gave it.
 
         Certificates that were issued stay. Raises NotFound, Denied, Conflict.
@@ -203,7 +212,11 @@ class Approvals:
             _check_status_allows_action(request, "withdrawn", {ApprovalStatus.PENDING, ApprovalStatus.APPROVED})
             if request.status is ApprovalStatus.APPROVED:
                 return await self._record_decision(
-                    request, _require_deciding_teams(request, participant), ApprovalStatus.WITHDRAWN, participant
+                    request,
+                    _require_deciding_teams(request, participant),
+                    ApprovalStatus.WITHDRAWN,
+                    participant,
+                    reason,
                 )
             if not participant.may_cancel(request):
                 raise AccessDenied(
@@ -213,7 +226,7 @@ class Approvals:
             await self._store.remove(request)
             self.changed.notify()
             return request.with_decision(
-                request.teams, ApprovalStatus.WITHDRAWN, by=self._get_display_name(participant.name)
+                request.teams, ApprovalStatus.WITHDRAWN, by=self._get_display_name(participant.name), reason=reason
             )
 
     async def remove_owner_requests(self, owner: str) -> None:
@@ -266,9 +279,10 @@ class Approvals:
             request = None if stored is None else self._with_current_teams(stored)
             if request is not None and request.status is ApprovalStatus.DENIED:
                 teams = [decision.team for decision in request.decisions if decision.status is ApprovalStatus.DENIED]
+                reason = f" (reason: {request.reason})" if request.reason else ""
                 raise NameNotAllowed(
                     f"the approval request of '{owner}' for {name} was denied by "
-                    f"{format_truncated_name_list(request.list_deciders(ApprovalStatus.DENIED))}. Ask "
+                    f"{format_truncated_name_list(request.list_deciders(ApprovalStatus.DENIED))}{reason}. Ask "
                     f"{self._describe_teams(teams)} to reconsider: a denied request can still be approved on the "
                     "Approvals page",
                     name,
@@ -318,10 +332,17 @@ class Approvals:
         return request
 
     async def _record_decision(
-        self, request: ApprovalRequest, teams: Sequence[str], status: ApprovalStatus, participant: ApprovalParticipant
+        self,
+        request: ApprovalRequest,
+        teams: Sequence[str],
+        status: ApprovalStatus,
+        participant: ApprovalParticipant,
+        reason: str = "",
     ) -> ApprovalRequest:
         now = to_unix_milliseconds(self._deps.clock.now())
-        decided = request.with_decision(teams, status, by=self._get_display_name(participant.name), at=now)
+        decided = request.with_decision(
+            teams, status, by=self._get_display_name(participant.name), at=now, reason=reason
+        )
         await self._store.put(decided)
         self.changed.notify()
         return decided

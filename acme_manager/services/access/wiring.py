@@ -59,7 +59,7 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     host_token_binder = HostTokenBinder(deps=deps, tokens=tokens)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
-    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts)
+    tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(sessions.run_key_refresh_loop))
     tasks.on_every_node.add_periodic_worker(
         context.flags.check_token_interval, "token expiry", token_cleaner.report_and_remove_expired

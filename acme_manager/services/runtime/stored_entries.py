@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -44,6 +45,10 @@ class ReplicatedRecordStore(Generic[T]):
         """Yield the records of an owner, or of all owners, in no particular order."""
         for _, record in self._shared.items(f"{owner}/" if owner else ""):
             yield record
+
+    def watch_changes(self, listener: Callable[[str, T | None], None]) -> AbstractContextManager[None]:
+        """Call `listener` with every existing or changed record, and with None for a removal, while the block runs."""
+        return self._shared.watch_changes(listener)
 
     async def put(self, record: T) -> None:
         """Store a record, then share it."""

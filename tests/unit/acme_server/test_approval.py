@@ -132,7 +132,7 @@ def test_acme_problems_map_to_status_400_outside_the_acme_server(type: str) -> N
 async def test_denied_client_gets_error_and_can_still_be_approved() -> None:
     async with open_audited(approval=True) as server:
         client = await register_pending(server, **{"User-Agent": "unknown/2"})
-        assert (await decide(server, "refuse", account=id_of(client))).status_code == 204
+        assert (await decide(server, "refuse", account=id_of(client), reason="Not ours")).status_code == 204
         assert (await decide(server, "refuse", account="nobody")).status_code == 404
         assert await list_pending(server) == []
         for path, payload, kid in (("new-account", {}, ""), ("new-order", {}, client.account)):
@@ -140,7 +140,7 @@ async def test_denied_client_gets_error_and_can_still_be_approved() -> None:
             assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
             assert "an administrator has denied this ACME client" in problem["detail"]
         (entry, _) = await entries(server, action="acme_account.refuse")
-        assert (entry.object, entry.detail) == (id_of(client), "client: unknown/2")
+        assert (entry.object, entry.detail) == (id_of(client), "reason: Not ours; client: unknown/2")
         await decide(server, "approve", account=id_of(client), token=(await server.token()).id)
         assert (await client.order("www.example.com"))[0].status_code == 201
 

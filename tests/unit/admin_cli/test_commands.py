@@ -183,7 +183,8 @@ async def test_tokens_teams_and_approvals(tmp_path):
             assert "checkout" in await cli.text(f"approval show {request['id']}", SHOP)
             assert request["id"] in await cli.text("approval queue", BLOG)
             await cli.confirm(f"approval cancel blog/test/{PROTECTED_DOMAIN}", BLOG)
-            assert "is denied" in await cli.confirm(f"approval deny {request['id']}", SHOP)
+            assert "is denied" in await cli.confirm(f"approval deny {request['id']} --reason reserved", SHOP)
+            assert "reserved" in await cli.text(f"approval show {request['id']}", BLOG)
             await cli.run(approve, BLOG, expect=1)
             assert "is approved" in await cli.text(approve, SHOP)
             assert "Issued blog/test/" in await cli.text(line, BLOG)
@@ -230,7 +231,7 @@ async def test_status_hosts_discovery_and_audit(tmp_path):
         with case("ACME clients and nodes"):
             await scenes.given_pending_account(cli.scene)
             (account,) = await cli.json("acme-client pending")
-            await cli.confirm(f"acme-client deny -- {account['id']}")
+            await cli.confirm(f"acme-client deny --reason unknown -- {account['id']}")
             await cli.run(f"acme-client approve --token {cli.scene.values['token']} -- {account['id']}")
             assert await cli.json("acme-client pending") == []
             await cli.confirm(f"cluster remove-node {cli.scene.values['dead_node']}")

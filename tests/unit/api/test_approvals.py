@@ -44,6 +44,40 @@ async def test_request_is_pending_until_it_is_approved():
         ]
 
 
+async def test_reason_reaches_the_requester_and_the_audit_log():
+    async with open_api() as api, audited(api):
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
+        (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
+        url = f"{APPROVALS}/{request['id']}"
+        for invalid in ("x" * 201, 5):
+            assert (await api.client.post(f"{url}/deny", json={"reason": invalid}, headers=pay)).status_code == 400
+        assert (await (await api.client.get(url, headers=shop)).get_json())["status"] == "pending"
+
+        await api.client.post(f"{url}/deny", json={"reason": " Use\nshop.example\x1b "}, headers=pay)
+        denied = await (await api.client.get(url, headers=shop)).get_json()
+        assert denied["decisions"][0]["reason"] == "Use shop.example"
+        problem = await (await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)).get_json()
+        assert "(reason: Use shop.example)" in problem["detail"]
+        approved = await (await api.client.post(f"{url}/approve", headers=pay)).get_json()
+        assert approved["decisions"][0]["reason"] == ""
+        withdrawn = await (await api.client.post(f"{url}/withdraw", json={"reason": "Moved"}, headers=pay)).get_json()
+        assert withdrawn["decisions"][0]["reason"] == "Moved"
+        details = {entry["action"]: entry.get("detail") for entry in await entries(api) if entry["status"] == 200}
+        assert details["approval.deny"] == "issuer: test; status before: pending; reason: Use shop.example"
+        assert details["approval.withdraw"] == "issuer: test; status before: approved; reason: Moved"
+
+
+async def test_denial_accepts_the_bodies_that_earlier_releases_ignored():
+    async with open_api() as api:
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        shop = api.token(*Scope, username="shop")
+        (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
+        for body in ("", "null", "a=b", "{}", '{"ticket": 7}'):
+            response = await api.client.post(f"{APPROVALS}/{request['id']}/deny", data=body, headers=ADMIN)
+            assert response.status_code == 200
+
+
 async def test_invalid_and_unauthorized_requests_are_not_sent():
     async with open_api() as api:
         await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))

@@ -13,6 +13,7 @@ from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.services.access.enrollment import get_token_host_name
+from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
@@ -39,6 +40,24 @@ def tokens_of(api: Api, host: str) -> list[Token]:
 async def list_visible_domains(api: Api, bearer: str) -> set[str]:
     response = await api.client.get("/api/v1/certificate/metadata", headers={"Authorization": f"Bearer {bearer}"})
     return {certificate["domain"] for certificate in await response.get_json()}
+
+
+async def test_audit_log_names_the_enrolling_host() -> None:
+    async with open_api() as api, audited(api):
+        await api.world.certificates.request(ALICE, certificate_params(domain="example.com"))
+        code = await create_enrollment_code(api)
+        await api.client.post(HOST, json={"code": code, "host": "web-0", "trouble": "no nginx"})
+        _, enrolled = await join(api, code)
+        await join(api, code, host="web-2")
+        await join(api, await create_enrollment_code(api), bearer=enrolled["token"])
+        (token,) = tokens_of(api, "web-1")
+        joins = [entry for entry in await entries(api) if entry["action"] == "host.join"]
+        assert sorted((entry["actor"], entry["purpose"], entry["status"]) for entry in joins) == [
+            ("enrollment token", "host web-0", 502),
+            ("enrollment token", "host web-1", 200),
+            ("enrollment token", "host web-2", 409),
+            (f"token {token.id}", "host web-1", 200),
+        ]
 
 
 async def test_each_code_grants_host_one_more_certificate() -> None:

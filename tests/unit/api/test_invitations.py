@@ -5,10 +5,20 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.storage.keys import INVITATION
+from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
 from tests.unit.services.world import MovableClock
 
 ID, OTHER = "1" * 32, "2" * 32
+
+
+async def test_audit_log_names_the_invited_node_only_for_a_known_code() -> None:
+    async with open_api() as api, audited(api):
+        await api.services.invitations.create_invitation(ID, "sealed", node="192.0.2.7")
+        for id in (ID, OTHER):
+            await api.client.post(f"/api/v1/invitation/{id}")
+        actors = {entry["status"]: (entry.get("actor"), entry.get("purpose")) for entry in await entries(api)}
+        assert actors == {200: ("invitation code", "node 192.0.2.7"), 404: (None, None)}
 
 
 async def test_an_invitation_works_once_and_for_an_hour() -> None:

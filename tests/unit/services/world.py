@@ -241,6 +241,7 @@ async def open_world(
     )
     with (
         state.subscribed(),
+        services.approvals.subscribed(),
         services.budgets.subscribed(),
         services.attempts.subscribed(),
         services.counters.subscribed(),

@@ -6,6 +6,7 @@ import json
 from datetime import timedelta
 
 import attrs
+import msgspec
 import pytest
 import trio
 
@@ -82,6 +83,64 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
         assert approvals.get_request(request_id, ADMIN).outstanding_teams == ["late"]
         await approvals.approve(request_id, ADMIN)
         await world.certificates.request(ALICE, certificate_params(domain=NAME))
+
+
+async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0():
+    class EarlierDecision(msgspec.Struct):
+        team: str
+        status: ApprovalStatus
+        by: str = ""
+        at: int = 0
+
+    async with open_world() as world:
+        approvals = world.services.approvals
+        await world.services.teams.save_team("pay", PROTECTING)
+        denied = await approvals.deny(await ask(world), member_of("pay"), "Use shop.example")
+        (alert,) = build_approval_alerts(
+            approvals, approvals.list_requests(), "alice".__eq__, world.services.clock.now()
+        )
+        assert alert.detail == "Reason: Use shop.example"
+        (decision,) = denied.decisions
+        earlier = msgspec.json.decode(msgspec.json.encode(decision), type=EarlierDecision)
+        rewritten = msgspec.json.decode(msgspec.json.encode(earlier), type=type(decision))
+        assert rewritten == msgspec.structs.replace(decision, reason="")
+
+
+async def test_pending_count_follows_requests_and_teams():
+    async with open_world() as world:
+        teams, approvals = world.services.teams, world.services.approvals
+
+        def count_pending():
+            count = approvals.count_pending_requests(ADMIN)
+            assert count == list(statuses(world).values()).count(ApprovalStatus.PENDING)
+            return count
+
+        await teams.save_team("pay", PROTECTING)
+        await teams.save_team("security", Team(guards=("b.pay.example",)))
+        approved, denied, withdrawn, _ = [await ask(world, f"{label}.pay.example") for label in "abcd"]
+        assert count_pending() == 4
+        assert approvals.count_pending_requests(member_of("security")) == 1
+        await approvals.approve(approved, ADMIN)
+        await approvals.deny(denied, member_of("security"))
+        await approvals.withdraw(withdrawn, REQUESTER)
+        assert count_pending() == 1
+        await teams.save_team("security", Team())  # its denial no longer counts
+        assert count_pending() == 2
+        await teams.save_team("alice", Team(agreed=("d.pay.example",)))
+        assert count_pending() == 1
+        await teams.save_team("pay", Team())
+        assert count_pending() == 0
+
+
+async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeypatch):
+    async with open_world() as world:
+        await world.services.teams.save_team("pay", PROTECTING)
+        await ask(world)
+        assert world.services.approvals.count_pending_requests(ADMIN) == 1
+        with monkeypatch.context() as patch:
+            patch.delattr(msgspec.json, "decode")
+            patch.delattr(Team, "protects_name")
+            assert world.services.approvals.count_pending_requests(ADMIN) == 1
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
