@@ -231,6 +231,11 @@ def get_accounts_awaiting_approval() -> Sequence[PendingAccount]:
     return current_acme_server().accounts.pending.list_awaiting_approval()
 
 
+def get_pending_account(account_id: str) -> PendingAccount:
+    """Return a pending or denied account. Raises NotFound."""
+    return current_acme_server().accounts.pending.require_account(account_id)
+
+
 async def approve_pending_account(account_id: str, token_id: str) -> None:
     """Give a pending account the permissions of a token, and record the change for the audit log.
 
@@ -239,7 +244,7 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     request = current_request()
     acme = current_acme_server()
     request.audit_object = account_id
-    pending_account = acme.accounts.pending.require_account(account_id)
+    pending_account = get_pending_account(account_id)
     token = current_services().tokens.get_token(token_id)
     permissions = {
         "token": token.id,

@@ -16,6 +16,7 @@ from acme_manager.acme_server.api import (
     deny_pending_account,
     get_accounts_awaiting_approval,
     get_eab_credentials,
+    get_pending_account,
     remove_all_pending_accounts,
 )
 from acme_manager.api.request import current_request, current_services
@@ -25,7 +26,7 @@ from acme_manager.domain.client_guides import load_acme_client_guides, suggest_e
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token, parse_token_expiry
 from acme_manager.errors import AdministratorsOnly, InvalidRequest
-from acme_manager.web.forms import Form, form_handler
+from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.page import redirect_to, render_page, render_page_or_json
 from acme_manager.web.viewer import require_admin_or_auditor
 
@@ -59,14 +60,28 @@ async def submit_approve_acme_client(_viewer: Viewer, form: Form) -> Response:
     return redirect_to("acme-clients", flash="client-approved")
 
 
-@form_handler(routes, "acme-client-refuse", "acme_account.refuse", admin=True)
+@form_page(routes, "acme-client-refuse", admin=True)
+async def show_deny_acme_client_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation and a reason before a pending client is denied."""
+    account = get_pending_account(form["account"])
+    return await render_page("acme_clients/deny.html", viewer, account=account, form=form, failure=error)
+
+
+@show_deny_acme_client_form.on_submit("acme_account.refuse")
 async def submit_deny_acme_client(_viewer: Viewer, form: Form) -> Response:
     """Deny a pending client."""
     deny_pending_account(form["account"], form["reason"])
     return redirect_to("acme-clients", flash="client-refused")
 
 
-@form_handler(routes, "acme-clients-clear", "acme_account.clear", admin=True)
+@form_page(routes, "acme-clients-clear", admin=True)
+async def show_clear_pending_acme_clients_form(viewer: Viewer, _form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before all pending clients are removed."""
+    client_count = len(get_accounts_awaiting_approval())
+    return await render_page("acme_clients/clear.html", viewer, client_count=client_count, failure=error)
+
+
+@show_clear_pending_acme_clients_form.on_submit("acme_account.clear")
 async def submit_clear_pending_acme_clients(_viewer: Viewer, _form: Form) -> Response:
     """Remove all pending clients from the list."""
     remove_all_pending_accounts()

@@ -27,8 +27,8 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.access.approvals import check_purpose_length
 from acme_manager.services.certificates.queued_requests import QueuedRequest
-from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page_or_json
+from acme_manager.web.forms import Form, form_handler, form_page
+from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
@@ -82,7 +82,16 @@ async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
     )
 
 
-@form_handler(routes, "approval-deny", "approval.deny")
+@form_page(routes, "approval-deny")
+async def show_deny_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation and a reason before a request is denied."""
+    viewer.require_scope(Scope.UPDATE, viewer.owner, "")
+    request = current_services().approvals.get_deniable_request(form["id"], to_approval_participant(viewer))
+    row = _build_approval_row(viewer, request)
+    return await render_page("approvals/deny.html", viewer, row=row, form=form, failure=error)
+
+
+@show_deny_request_form.on_submit("approval.deny")
 async def submit_deny_request(viewer: Viewer, form: Form) -> Response:
     """Deny a request."""
     viewer.require_scope(Scope.UPDATE, viewer.owner, "")
@@ -90,11 +99,19 @@ async def submit_deny_request(viewer: Viewer, form: Form) -> Response:
     return redirect_to("approvals", flash="denied")
 
 
-@form_handler(routes, "approval-withdraw", "approval.withdraw")
+@form_page(routes, "approval-withdraw")
+async def show_withdraw_request_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation and a reason before a pending request or an approval is withdrawn."""
+    _require_withdrawal_scope(viewer)
+    request = current_services().approvals.get_withdrawable_request(form["id"], to_approval_participant(viewer))
+    row = _build_approval_row(viewer, request)
+    return await render_page("approvals/withdraw.html", viewer, row=row, form=form, failure=error)
+
+
+@show_withdraw_request_form.on_submit("approval.withdraw")
 async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
     """Withdraw a pending request, or an approval."""
-    if not viewer.has_scope(Scope.CREATE):
-        viewer.require_scope(Scope.UPDATE, viewer.owner, "")
+    _require_withdrawal_scope(viewer)
     await withdraw_with_audit(form["id"], to_approval_participant(viewer), form["reason"])
     return redirect_to("approvals", flash="withdrawn")
 
@@ -138,6 +155,11 @@ def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest
         for request in list_visible_approval_requests(viewer)
         if request.id in queued.approval_ids
     ]
+
+
+def _require_withdrawal_scope(viewer: Viewer) -> None:
+    if not viewer.has_scope(Scope.CREATE):
+        viewer.require_scope(Scope.UPDATE, viewer.owner, "")
 
 
 def _approval_sort_key(request: ApprovalRequest) -> tuple[int, int]:

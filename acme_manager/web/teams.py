@@ -21,6 +21,7 @@ from acme_manager.domain.team import Team
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
 from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.web.team_choices import list_team_form_choices
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
@@ -99,6 +100,7 @@ async def show_team_form(viewer: Viewer, form: Form, error: BaseException | None
         owners_without_team=sorted(
             current_services().owners.list_owners() - current_services().teams.list_teams().keys()
         ),
+        choices=list_team_form_choices(edited or owner, team),
         issuer_options=[
             (issuer, issuer, _describe_issuer_choice(issuer)) for issuer in _list_issuer_choices(team.issuers)
         ],
@@ -196,14 +198,19 @@ def _team_to_form(team: Team) -> Form:
 
 def _parse_team_form(form: Form) -> Team:
     """Return the settings in a submitted form."""
+    typed_groups = tuple(filter(None, map(str.strip, form["groups"].splitlines())))
     return Team(
-        names=form.get_words("names"),
+        names=_add_checked_values(form.get_words("names"), form.get_values("add_names")),
         issuers=form.get_values("issuers"),
         most_certificates=form.get_int("most_certificates"),
         orders_a_week=form.get_int("orders_a_week"),
         max_token_days=form.get_int("max_token_days"),
-        groups=tuple(filter(None, map(str.strip, form["groups"].splitlines()))),
+        groups=_add_checked_values(typed_groups, form.get_values("add_groups")),
         contact=form["contact"],
-        guards=form.get_words("guards"),
+        guards=_add_checked_values(form.get_words("guards"), form.get_values("add_guards")),
         agreed=form.get_words("agreed"),
     )
+
+
+def _add_checked_values(typed: tuple[str, ...], checked: tuple[str, ...]) -> tuple[str, ...]:
+    return (*typed, *(value for value in checked if value not in typed))

@@ -173,7 +173,15 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     return await _render_new_secret_page(viewer, token, bearer)
 
 
-@form_handler(routes, "token-limit", "token.limit")
+@form_page(routes, "token-limit")
+async def show_limit_token_reading_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before a token's read access is restricted."""
+    token = _get_managed_token(viewer, form)
+    hosts = current_services().host_access.list_hosts_using_token(token)
+    return await render_page("tokens/restrict.html", viewer, token=token, hosts=hosts, failure=error)
+
+
+@show_limit_token_reading_form.on_submit("token.limit")
 async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
     """Restrict a token from the first release to reading only the certificates that it can change."""
     await current_services().tokens.restrict_read_access(_get_managed_token(viewer, form).id)

@@ -27,5 +27,11 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
     assert violations(alice.page) == []
 
     admin.go("approvals")
+    admin.page.get_by_role("row", name="New checkout service").get_by_role("link", name="Deny").click()
+    admin.page.get_by_label("Reason").fill("Not before the security review")
+    assert violations(admin.page) == []
+    admin.page.get_by_role("button", name="Deny request").click()
+    expect(alice.page.get_by_text("Reason: Not before the security review")).to_be_visible()
+
     admin.page.get_by_role("row", name="New checkout service").get_by_role("button", name="Approve").click()
     expect(alice.page.locator("h1 .status")).to_have_text("Valid")

@@ -193,14 +193,32 @@ class Approvals:
                 )
             return await self._record_decision(request, teams, ApprovalStatus.APPROVED, participant)
 
+    def get_deniable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+        """Return a request that the participant can deny now. Raises NotFound, Denied, Conflict."""
+        request = self.get_request(request_id, participant)
+        _check_status_allows_action(request, "denied", {ApprovalStatus.PENDING, ApprovalStatus.DENIED})
+        _require_deciding_teams(request, participant)
+        return request
+
     async def deny(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
         """Deny a request, which blocks the same request for `RETENTION`. Raises NotFound, Denied, Conflict."""
         async with self._lock:
-            request = self.get_request(request_id, participant)
-            _check_status_allows_action(request, "denied", {ApprovalStatus.PENDING, ApprovalStatus.DENIED})
-            return await self._record_decision(
-                request, _require_deciding_teams(request, participant), ApprovalStatus.DENIED, participant, reason
+            request = self.get_deniable_request(request_id, participant)
+            teams = participant.list_represented_teams(request)
+            return await self._record_decision(request, teams, ApprovalStatus.DENIED, participant, reason)
+
+    def get_withdrawable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
+        """Return a request or approval that the participant can withdraw now. Raises NotFound, Denied, Conflict."""
+        request = self.get_request(request_id, participant)
+        _check_status_allows_action(request, "withdrawn", {ApprovalStatus.PENDING, ApprovalStatus.APPROVED})
+        if request.status is ApprovalStatus.APPROVED:
+            _require_deciding_teams(request, participant)
+        elif not participant.may_cancel(request):
+            raise AccessDenied(
+                f"only '{request.owner}' can withdraw its pending request for {request.name} (required scope: "
+                "'create' or 'update'). If you are an approver, you can deny the request instead"
             )
+        return request
 
     async def withdraw(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
         """Withdraw a pending request as its requester, or an approval as a team that gave it.
@@ -208,21 +226,10 @@ class Approvals:
         Certificates that were issued stay. Raises NotFound, Denied, Conflict.
         """
         async with self._lock:
-            request = self.get_request(request_id, participant)
-            _check_status_allows_action(request, "withdrawn", {ApprovalStatus.PENDING, ApprovalStatus.APPROVED})
+            request = self.get_withdrawable_request(request_id, participant)
             if request.status is ApprovalStatus.APPROVED:
-                return await self._record_decision(
-                    request,
-                    _require_deciding_teams(request, participant),
-                    ApprovalStatus.WITHDRAWN,
-                    participant,
-                    reason,
-                )
-            if not participant.may_cancel(request):
-                raise AccessDenied(
-                    f"only '{request.owner}' can withdraw its pending request for {request.name} (required scope: "
-                    "'create' or 'update'). If you are an approver, you can deny the request instead"
-                )
+                teams = participant.list_represented_teams(request)
+                return await self._record_decision(request, teams, ApprovalStatus.WITHDRAWN, participant, reason)
             await self._store.remove(request)
             self.changed.notify()
             return request.with_decision(

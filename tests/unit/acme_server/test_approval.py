@@ -223,7 +223,7 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         assert (await client.order("www.example.com"))[0].status_code == 201
         for action in ("acme-client-refuse", "acme-clients-clear"):
             await register_pending(server)
-            done = await admin.submit((await admin.get("acme-clients")).form(action))
+            done = await admin.submit(await admin.open_confirmation(await admin.get("acme-clients"), action))
             assert "No clients are waiting" in (await admin.get(done.goes_to)).text
 
 

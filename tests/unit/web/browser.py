@@ -194,6 +194,11 @@ class Browser:
         assert isinstance(content, bytes)
         return content
 
+    async def open_confirmation(self, page: Page, action: str) -> Form:
+        """Follow the page's only link to a confirmation page, and return the form there."""
+        (link,) = {link["href"] for link in page.root.all("a") if link["href"].partition("?")[0] == action}
+        return (await self.get(link)).form(action)
+
     async def follow(self, page: Page) -> Page:
         """Follow a redirect."""
         return await self.get(page.goes_to)

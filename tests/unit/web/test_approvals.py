@@ -57,7 +57,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         await process_queue(api)
         pending = await shop.follow(sent)
         assert "Pending approval" in pending.root.one("h1").text
-        assert (pending.has_form("approval-withdraw"), pending.has_form("approval-approve")) == (True, False)
+        assert ("Withdraw request…" in pending.text, pending.has_form("approval-approve")) == (True, False)
         assert "1 certificate pending approval" in (await shop.get("certificates")).text
         stranger = await owner(api, *Scope, username="blog")
         assert NAME not in (await stranger.get("approvals")).text
@@ -69,7 +69,7 @@ async def test_certificate_is_issued_once_it_is_approved():
         page = await pay.get("approvals")
         for fact in (NAME, "<b>Checkout</b>", "test", "alice"):
             assert fact in page.id("approval-list").text
-        await pay.submit(page.form("approval-deny"))
+        await pay.submit(await pay.open_confirmation(page, "approval-deny"))
         await process_queue(api)
         assert "Denied" in (await shop.follow(sent)).root.one("h1").text
         assert "No certificate has been issued. Denied" in (await shop.get("approvals")).id("queued").text
@@ -80,8 +80,38 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert not api.services.queued_requests.list_all()
         by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
-        await pay.submit((await pay.get("approvals")).form("approval-withdraw"))
+        await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
         assert "was withdrawn" in (await shop.get()).text
+
+
+async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
+    reason = "Use <b>shop.example</b>"
+    async with member() as site, audited(site.api):
+        api, shop = site.api, site.browser
+        await api.services.teams.save_team("pay", PROTECTING)
+        sent = await request_certificate(shop)
+        pay = await owner(api, *Scope, username="pay")
+        form = await pay.open_confirmation(await pay.get("approvals"), "approval-deny")
+        too_long = await pay.submit(form, reason="x" * 201)
+        assert "at most 200" in too_long.wrong()["reason"]
+        assert too_long.form("approval-deny").values["reason"] == "x" * 201
+        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
+
+        await pay.submit(form, reason=reason)
+        for page in (await shop.follow(sent), await shop.get("approvals"), await shop.get(), await pay.get("audit")):
+            assert reason in page.text
+        await approve_all(api)
+        assert reason not in (await shop.get("approvals")).text
+        assert (await pay.get(f"approval-deny?id={form.values['id']}")).status == 409
+
+
+async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
+    async with member() as site:
+        await site.api.services.teams.save_team("pay", PROTECTING)
+        await request_certificate(site.browser)
+        admin = await administrator(site.api)
+        await admin.post("approval-deny", (await admin.get("approvals")).form("approval-approve").values)
+        assert [request.status for request in site.api.services.approvals.list_requests()] == ["denied"]
 
 
 @pytest.mark.parametrize(
@@ -117,7 +147,7 @@ async def test_nothing_is_issued_after(event):
             await api.services.tokens.revoke_token(token.id)
             await approve_all(api)
         elif event == "request withdrawn":
-            await shop.submit(pending.form("approval-withdraw"))
+            await shop.submit(await shop.open_confirmation(pending, "approval-withdraw"))
         else:
             await api.services.teams.remove_team("pay")
         await process_queue(api)
@@ -164,7 +194,8 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
         await request_certificate(anna, owner="shop")
         own = await anna.get("approvals")
         assert not own.has_form("approval-approve")
-        assert (await anna.post("approval-approve", own.form("approval-withdraw").values)).status == 409
+        withdrawal = await anna.open_confirmation(own, "approval-withdraw")
+        assert (await anna.post("approval-approve", withdrawal.values)).status == 409
         await ben.submit((await ben.get("approvals")).form("approval-approve"))
         await process_queue(api)
         assert issued_names(api) == [NAME]

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 
-from acme_manager.config.model import NotificationReceiver
+from acme_manager.config.model import DnsCredentials, NotificationReceiver
 from acme_manager.domain.team import Team
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import open_api
@@ -50,6 +50,33 @@ async def test_team_members_are_self_sufficient_without_an_admin() -> None:
         assert (await site.browser.submit(revoke, confirm="shop", typed="shop")).goes_to == "tokens?said=token-revoked"
         noted = {(entry["action"], entry["actor"]) for entry in await entries(site.api)}
         assert {("token.create", "oidc alice"), ("token.revoke", "oidc alice")} <= noted
+
+
+async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() -> None:
+    async with open_sso_site(OIDC) as site:
+        api, settings = site.api, site.api.services.settings
+        credentials = DnsCredentials(name="dns", provider="route53", owners=("blog",), zones=("zone.example",))
+        settings.apply_config(attrs.evolve(settings.config, dns_credentials={"dns": credentials}))
+        await api.services.teams.save_team("pay", Team(groups=("Pay Team",), guards=("*.pay.example",)))
+        await api.services.teams.save_team("shop", Team(groups=("shop-staff",), names=("shop.example",)))
+        for domain in ("www.shop.example", "192.0.2.1"):
+            api.world.state.publish_certificate(certificate(domain, "shop"))
+        admin = await administrator(api)
+        page = await admin.get("team?owner=shop")
+
+        def list_choices(field: str) -> list[str]:
+            return [box["value"] for box in page.id(f"known-{field}").all("input")]
+
+        assert set(list_choices("groups")) == {"Pay Team", *OIDC.admin_groups, *(entry.group for entry in OIDC.owners)}
+        assert list_choices("names") == ["*.shop.example", "zone.example", "*.zone.example", "*.pay.example"]
+        assert not any(" " in box["id"] for box in page.id("known-groups").all("input"))
+
+        checked = {"add_groups": ("Pay Team",), "add_names": ("*.shop.example",), "add_guards": ("shop.example",)}
+        rejected = await admin.submit(page.form("team"), most_certificates="many", **checked)
+        await admin.submit(rejected.form("team"), most_certificates="", guards="shop.example")
+        assert api.services.teams.get_team("shop") == Team(
+            groups=("shop-staff", "Pay Team"), names=("shop.example", "*.shop.example"), guards=("shop.example",)
+        )
 
 
 async def test_members_cannot_access_tokens_of_other_teams() -> None:

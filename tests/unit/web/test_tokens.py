@@ -213,7 +213,7 @@ async def test_restricted_token_shows_its_restrictions() -> None:
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
-async def test_legacy_token_gets_read_restriction_with_one_click() -> None:
+async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
     async with open_api() as api:
         old = Token(id="old", token_hash=hash_secret("s"), username="web", scope=(Scope.READ,), domains=("a.*", "b/"))
         await api.world.storage.put("tokens/web/old", token_to_storage_record(old), expected=0)
@@ -224,9 +224,9 @@ async def test_legacy_token_gets_read_restriction_with_one_click() -> None:
         assert "and download their private keys" in (await admin.get("token?id=old")).said
         assert "b/ never matches" in page.text
         assert "can still read them" in (await admin.get("token-replace?id=old")).text
-        done = await admin.submit(page.form("token-limit"))
+        done = await admin.submit(await admin.open_confirmation(page, "token-limit"))
         assert "can now read only" in (await admin.follow(done)).said
-        assert not (await admin.get("tokens")).has_form("token-limit")
+        assert "token-limit" not in (await admin.get("tokens")).body
         await api.world.reconciler.resync()
         assert api.services.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
 
