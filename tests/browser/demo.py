@@ -82,7 +82,7 @@ async def _prepare(directories: Mapping[str, str], cluster: Cluster) -> None:
             "public-http": http,
             **{name: {**public, "ca_dir_url": url} for name, url in directories.items()},
         }
-        config["acme_server"]["issuer"] = "public"
+        config["acme_server"] |= {"issuer": "public", "approval": True}
         key = {"hash": config["common"].pop("api_key_hash"), "purpose": "Anna, laptop"}
         config["common"]["api_keys"] = [key]
         config["common"]["rootpath_certificate"] = "certificates"  # the same file on every node

@@ -1,6 +1,7 @@
-"""`scripts/screenshots`: takes the manual's screenshots of the demo server (demo.py).
+"""`scripts/screenshots`: takes the manual's screenshots of the demo cluster (demo.py).
 
-`scripts/screenshots FOLDER` captures the main pages, also in dark mode and on a phone.
+`scripts/screenshots FOLDER [PATTERN]` instead captures every scene of the tour, or the scenes whose names match a
+regular expression, on a desktop and a phone, in light and dark mode.
 """
 
 from __future__ import annotations
@@ -10,136 +11,80 @@ import logging
 import sys
 import tempfile
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 from urllib.parse import urlencode
 
 import structlog
 from PIL import Image
-from playwright.sync_api import Browser, ViewportSize, sync_playwright
+from playwright.sync_api import Browser, Page, ViewportSize, sync_playwright
 
 from tests.bench.figures import say
 from tests.browser.backstage import backstage
 from tests.browser.demo import SHOP, open_demo
-from tests.browser.person import PHONE, Person, start_chromium
-from tests.browser.stage import Stage
+from tests.browser.person import start_chromium
+from tests.browser.tour import visit_scenes
+from tests.browser.tour.scene import Scene, Visitors, show_variants
 from tests.parts.node import API_KEY
 
 _MANUAL_FOLDER = Path(__file__).parents[2] / "docs" / "images"
-_DESKTOP: ViewportSize = {"width": 1440, "height": 900}
-_MAX_HEIGHT_PIXELS = 1600
+_MAX_MANUAL_HEIGHT_PIXELS = 1600
+_MAX_TOUR_HEIGHT_PIXELS = 8000
 _SMOOTH_TEXT_FLAGS = ("--font-render-hinting=none", "--disable-lcd-text")
-_SHOP_QUERY = urlencode(SHOP)
-_PAGES: Mapping[str, str] = {
-    # The bulk operation comes first, while it is still running.
-    "operation": "operation?id=1",
-    "operations": "operations",
-    "operation-abort": "operation-abort?id=1",
+_MANUAL_PAGES: Mapping[str, str] = {
+    "operation": "operation?id=1",  # first, while the bulk operation is still running
     "home": "",
     "certificates": "certificates",
-    "certificate": f"certificate?{_SHOP_QUERY}",
-    "certificate-deployments": f"certificate?{_SHOP_QUERY}&tab=deployments",
-    "certificate-history": f"certificate?{_SHOP_QUERY}&tab=history",
-    "certificate-installation": f"certificate?{_SHOP_QUERY}&tab=installation",
+    "certificate": f"certificate?{urlencode(SHOP)}",
     "certificate-request": "certificate-request?owner=web&issuer=public&domain=blog.example.test",
-    "certificate-update": f"certificate-update?{_SHOP_QUERY}",
-    "certificate-revoke": f"certificate-revoke?{_SHOP_QUERY}",
-    "certificate-delete": f"certificate-delete?{_SHOP_QUERY}",
     "hosts": "hosts",
-    "host": "host?owner=web&host=lb-1.example.test",
-    "host-add": "host-add",
-    "approvals": "approvals",
-    "inventory": "inventory",
-    "issuers": "issuers",
-    "issuer": "issuer?name=public",
-    "dns": "dns",
-    "ratelimits": "ratelimits",
-    "cluster": "cluster",
-    "operation-new": "operation-new?owners=web&kind=replace",
-    "tokens": "tokens",
-    "token-create": "token-create",
-    "audit": "audit",
-    "audit-verify": "audit-verify",
-    "findings": "findings",
-    "findings-add": "findings-add",
-    "readiness": "readiness",
-    "teams": "teams",
-    "team": "team",
-    "notifications": "notifications",
-    "receiver-edit": "receiver-edit",
-    "acme-clients": "acme-clients",
-    "find": "find?q=example",
-}
-_FORM_RESULTS: Mapping[str, tuple[str, str]] = {  # the form's URL, and the button that submits it
-    "operation-preview": ("operation-new?owners=web&kind=replace", "Preview"),
-    "install": (f"token-create?certificate={SHOP['owner']}/{SHOP['issuer']}/{SHOP['domain']}", "Create token"),
 }
 
 
-def main(arguments: list[str]) -> int:
-    """Take the screenshots, and return the exit code: 1 if a page had errors."""
-    folder = Path(arguments[0]) if arguments else _MANUAL_FOLDER
-    folder.mkdir(parents=True, exist_ok=True)
+def main(arguments: list[str]) -> None:
+    """Take the screenshots. Raises AssertionError if a page had errors."""
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     with tempfile.TemporaryDirectory(prefix="screenshots-") as name, sync_playwright() as playwright:
         say("starting the demo cluster …")
-        with backstage(lambda: open_demo(Path(name))) as opened:
-            browser = start_chromium(playwright, Path(name), *_SMOOTH_TEXT_FLAGS)
-            faults = _capture_all(browser, opened.value, folder)
-            browser.close()
-    say("\n".join(faults))
-    return 1 if faults else 0
+        browser = start_chromium(playwright, Path(name), *_SMOOTH_TEXT_FLAGS)
+        if arguments:
+            _capture_tour(browser, Path(name), Path(arguments[0]), *arguments[1:])
+        else:
+            _capture_manual_pages(browser, Path(name))
+        browser.close()
 
 
-def _capture_all(browser: Browser, stage: Stage, folder: Path) -> list[str]:
-    """Save the screenshots, and return the errors that the browser reported."""
-    desktop = _new_person(browser, stage)
-    desktop.log_in(API_KEY)
-    if folder == _MANUAL_FOLDER:
-        for name, address in _PAGES.items():
-            if (folder / f"{name}.png").exists():  # the manual shows this page
-                desktop.go(address)
-                _capture(desktop, folder / f"{name}.png")
-        return desktop.faults
-
-    dark = _new_person(browser, stage, color_scheme="dark")
-    phone = _new_person(browser, stage, viewport=PHONE, device_scale_factor=2)
-    dark.log_in(API_KEY)
-    phone.log_in(API_KEY)
-    for name, address in _PAGES.items():
-        for person, suffix in ((desktop, ""), (dark, "-dark"), (phone, "-phone")):
-            person.go(address)
-            _capture(person, folder / f"{name}{suffix}.png")
-    for name, (address, button) in _FORM_RESULTS.items():
-        desktop.go(address)
-        desktop.page.get_by_role("button", name=button).click()
-        _capture(desktop, folder / f"{name}.png")
-    owner = _new_person(browser, stage)
-    owner.go("login")
-    _capture(owner, folder / "login.png")
-    owner.log_in(stage.node.token)
-    _capture(owner, folder / "home-empty.png")
-    return desktop.faults + dark.faults + phone.faults + owner.faults
+def _capture_manual_pages(browser: Browser, work_folder: Path) -> None:
+    with backstage(lambda: open_demo(work_folder)) as demo, ExitStack() as stack:
+        admin = Visitors(browser, stack).add(demo.value.url, API_KEY)
+        for name, address in _MANUAL_PAGES.items():
+            path = _MANUAL_FOLDER / f"{name}.png"
+            with Scene(name, admin, address).open():
+                screenshot = _take_screenshot(admin.page, _MAX_MANUAL_HEIGHT_PIXELS)
+            _reduce_palette(Image.open(io.BytesIO(screenshot)).convert("RGB")).save(path, optimize=True)
+            say(f"{path.name}: {path.stat().st_size / 1000:.0f} kB")
+        admin.check()
 
 
-def _new_person(browser: Browser, stage: Stage, **options: Any) -> Person:
-    defaults = {"viewport": _DESKTOP, "locale": "en-GB", "timezone_id": "UTC", "reduced_motion": "reduce"}
-    return Person.at(browser.new_context(**{**defaults, **options}), stage.url)
+def _capture_tour(browser: Browser, work_folder: Path, output_folder: Path, pattern: str = "") -> None:
+    output_folder.mkdir(parents=True, exist_ok=True)
+    for name, person in visit_scenes(browser, work_folder, pattern):
+        for variant in show_variants(person):
+            screenshot = _take_screenshot(person.page, _MAX_TOUR_HEIGHT_PIXELS)
+            (output_folder / f"{name}.{variant}.png").write_bytes(screenshot)
+        say(name)
 
 
-def _capture(person: Person, path: Path) -> None:
-    """Save a screenshot of the open page."""
-    page = person.page
-    page.wait_for_load_state()
-    page.locator("[aria-busy=true]").wait_for(state="detached")
+def _take_screenshot(page: Page, max_height: int) -> bytes:
+    """Return the whole page as a PNG image."""
     # A taller window, unlike a full-page screenshot, extends the sidebar to the bottom of the image.
     window: ViewportSize = page.evaluate("({width: innerWidth, height: innerHeight})")
-    height = min(_MAX_HEIGHT_PIXELS, page.evaluate("document.documentElement.scrollHeight"))
+    height = min(max_height, page.evaluate("document.documentElement.scrollHeight"))
     page.set_viewport_size({"width": window["width"], "height": height})
-    screenshot = Image.open(io.BytesIO(page.screenshot())).convert("RGB")
+    screenshot = page.screenshot()
     page.set_viewport_size(window)
-    _reduce_palette(screenshot).save(path, optimize=True)
-    say(f"{path.name}: {path.stat().st_size / 1000:.0f} kB")
+    return screenshot
 
 
 def _reduce_palette(picture: Image.Image) -> Image.Image:
@@ -156,4 +101,4 @@ def _reduce_palette(picture: Image.Image) -> Image.Image:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    main(sys.argv[1:])

@@ -1,0 +1,191 @@
+"""The scenes of the demo cluster, which has data on every page. In the last scenes, its nodes fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from urllib.parse import urlencode
+
+from tests.browser.backstage import Backstage
+from tests.browser.demo import SHOP
+from tests.browser.person import Person
+from tests.browser.stage import Stage
+from tests.browser.test_below_a_path import at_provider
+from tests.browser.tour.sample_data import SampleData, add_sample_data
+from tests.browser.tour.scene import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
+from tests.parts.node import API_KEY
+
+_SHOP = urlencode(SHOP)
+_HOST = "owner=web&host=lb-1.example.test"
+_SELECT_CERTIFICATE = check("[name=serials]")
+
+
+def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
+    """Yield the scenes in order."""
+    stage = site.value
+    admin = visitors.add(stage.url, API_KEY)
+    yield from _bulk_operation_scenes(admin)  # first, while the demo's operation is running
+    data = site.call(add_sample_data, stage)
+    owner = visitors.add(stage.url, data.web_token)
+    yield from _overview_scenes(admin)
+    yield from _certificate_scenes(admin)
+    yield from _certificate_form_scenes(owner)
+    yield from _discovery_scenes(admin, owner, data)
+    yield from _host_scenes(admin, data)
+    yield from _approval_scenes(admin, owner)
+    yield from _issuer_and_report_scenes(admin)
+    yield from _token_scenes(admin, data)
+    yield from _team_and_receiver_scenes(admin)
+    yield from _role_scenes(stage, visitors, owner, data)
+    yield from _cluster_scenes(site, admin)
+
+
+def _bulk_operation_scenes(admin: Person) -> Iterator[Scene]:
+    yield Scene("operation", admin, "operation?id=1")
+    yield Scene("operations", admin, "operations")
+    yield Scene("operation-abort", admin, "operation-abort?id=1")
+    form = "operation-new?owners=web&kind=replace"
+    yield Scene("operation-new", admin, form, expand)
+    yield Scene("operation-new-error", admin, form, fill("days", "-1"), submit("Preview"), status=400)
+    yield Scene("operation-preview", admin, form, submit("Preview"))
+    yield Scene("operation-labels", admin, "certificates", _SELECT_CERTIFICATE, submit("Edit labels"))
+    yield Scene("operation-transfer", admin, "certificates", _SELECT_CERTIFICATE, submit("Change owner"))
+
+
+def _overview_scenes(admin: Person) -> Iterator[Scene]:
+    yield Scene("home", admin, "")
+    yield Scene("home-expanded", admin, "", expand)
+    yield Scene("home-account-menu", admin, "", click("#account-menu summary"))
+    yield Scene("find", admin, "find?q=example")
+    yield Scene("find-nothing", admin, "find?q=zzzz")
+    search = click("[data-open-search]"), lambda page: page.keyboard.type("shop"), wait_for("shop.example.test")
+    yield Scene("find-dialog", admin, "teams", *search)
+    yield Scene("not-found", admin, "certificate?owner=web&issuer=public&domain=none.example.test", status=404)
+
+
+def _certificate_scenes(admin: Person) -> Iterator[Scene]:
+    yield Scene("certificates", admin, "certificates")
+    yield Scene("certificates-selected", admin, "certificates?owner=db", _SELECT_CERTIFICATE)
+    yield Scene("certificates-no-match", admin, "certificates?q=zzzz")
+    yield Scene("certificate", admin, f"certificate?{_SHOP}", expand)
+    yield Scene("certificate-menu", admin, f"certificate?{_SHOP}", click("#more-menu summary"))
+    for tab in ("deployments", "history", "installation"):
+        yield Scene(f"certificate-{tab}", admin, f"certificate?{_SHOP}&tab={tab}")
+    for name, query in {
+        "expired-on-host": "owner=web&issuer=public&domain=api.example.test",
+        "renewal-failed": "owner=mail&issuer=public&domain=old.nowhere.example",
+        "request-failed": "owner=web&issuer=public&domain=new.nowhere.example",
+        "deleted": "owner=web&issuer=public&domain=staging.example.test",
+        "of-acme-client": "owner=web&name=wiki.example.test-4b1f09ce27",
+    }.items():
+        yield Scene(f"certificate-{name}", admin, f"certificate?{query}")
+
+
+def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
+    yield Scene("form-request-empty", owner, "certificate-request")
+    yield Scene("form-request", owner, "certificate-request?issuer=public&domain=*.blog.example.test", expand)
+    yield Scene("form-request-protected", owner, "certificate-request?issuer=public&domain=new.pay.example.test")
+    invalid_name = fill("domain", "not_a..name"), submit("Request")
+    yield Scene("form-request-error", owner, "certificate-request?issuer=public", *invalid_name, status=400)
+    for action in ("update", "revoke", "revoke-earlier", "replace-key", "delete", "pkcs12"):
+        yield Scene(f"form-{action}", owner, f"certificate-{action}?{_SHOP}")
+    yield Scene("form-revoke-error", owner, f"certificate-revoke?{_SHOP}", submit("Revoke"), status=400)
+    yield Scene("form-pkcs12-error", owner, f"certificate-pkcs12?{_SHOP}", submit("Download"), status=400)
+
+
+def _discovery_scenes(admin: Person, owner: Person, data: SampleData) -> Iterator[Scene]:
+    yield Scene("discovery", admin, "findings")
+    yield Scene("discovery-certificate", admin, f"finding?id={data.discovered_id}", expand)
+    yield Scene("discovery-import", owner, "findings-add")
+    yield Scene("discovery-import-error", owner, "findings-add", fill("text", "hello"), submit("Import"), status=400)
+
+
+def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
+    yield Scene("hosts", admin, "hosts")
+    yield Scene("hosts-no-match", admin, "hosts?q=zzzz")
+    yield Scene("host", admin, f"host?{_HOST}")
+    yield Scene("host-add", admin, "host-add")
+    install = f"host-add?certificate={'/'.join(SHOP.values())}"
+    yield Scene("host-install-command", admin, install, submit("Get the install command"))
+    yield Scene("host-lock-out", admin, f"host-lock-out?{_HOST}")
+    yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")
+
+
+def _approval_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
+    yield Scene("approvals", admin, "approvals")
+    yield Scene("approvals-of-requester", owner, "approvals")
+    yield Scene("approvals-queued-certificate", owner, "certificate?owner=web&issuer=public&domain=pay.example.test")
+    yield Scene("approvals-acme-clients", admin, "acme-clients")
+
+
+def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
+    yield Scene("issuers", admin, "issuers")
+    yield Scene("issuer", admin, "issuer?name=public", expand)
+    yield Scene("issuer-rate-limits", admin, "ratelimits")
+    yield Scene("dns", admin, "dns")
+    yield Scene("dns-propagation", admin, "dns?tab=propagation")
+    yield Scene("dns-supported", admin, "dns?tab=supported&q=cloud")
+    test_zone = click(".dns-test-form button")
+    yield Scene("dns-test", admin, "dns", fill("domain", "example.test"), test_zone, wait_for("The DNS test"))
+    yield Scene("report-inventory", admin, "inventory")
+    yield Scene("report-compliance", admin, "readiness")
+    yield Scene("audit", admin, "audit")
+    yield Scene("audit-no-match", admin, "audit?q=zzzz")
+    yield Scene("audit-verify", admin, "audit-verify")
+
+
+def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
+    token = f"id={data.token_id}"
+    yield Scene("tokens", admin, "tokens")
+    yield Scene("token", admin, f"token?{token}")
+    yield Scene("token-eab", admin, f"token?{token}", click("#more-menu summary"), submit("EAB credentials"))
+    yield Scene("token-create", admin, "token-create", expand)
+    yield Scene("token-create-error", admin, "token-create", submit("Create token"), status=400)
+    prefilled = f"token-create?certificate={'/'.join(SHOP.values())}"
+    yield Scene("token-created", admin, prefilled, submit("Create token"))
+    for action in ("replace", "rotate", "revoke"):
+        yield Scene(f"token-{action}", admin, f"token-{action}?{token}")
+    yield Scene("token-revoke-error", admin, f"token-revoke?{token}", submit("Revoke token"), status=400)
+
+
+def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
+    yield Scene("teams", admin, "teams")
+    yield Scene("team", admin, "team-details?owner=pay")
+    yield Scene("team-new", admin, "team")
+    yield Scene("team-new-error", admin, "team", fill("owner", "anna@example.test"), submit("Create team"), status=400)
+    yield Scene("team-edit", admin, "team?owner=pay")
+    yield Scene("team-delete", admin, "team-remove?owner=pay")
+    yield Scene("receivers", admin, "notifications")
+    yield Scene("receivers-test-failed", admin, "notifications", submit("Send test"))
+    yield Scene("receiver-new-slack", admin, "receiver-edit?type=slack")
+    yield Scene("receiver-new-email", admin, "receiver-edit?type=email")
+    yield Scene("receiver-new-error", admin, "receiver-edit?type=slack", submit("Add receiver"), status=400)
+    yield Scene("receiver-edit", admin, "receiver-edit?edited=pay-on-call")
+    yield Scene("receiver-delete", admin, "receiver-delete?name=pay-on-call")
+
+
+def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleData) -> Iterator[Scene]:
+    stranger = visitors.add(stage.url)
+    yield Scene("login", stranger, "login")
+    wrong_secret = lambda page: page.get_by_label("API key or token").fill("wrong")  # noqa: E731
+    yield Scene("login-error", stranger, "login", wrong_secret, submit("Log in"), status=401)
+    yield Scene("role-owner-home", owner, "")
+    yield Scene("role-owner-tokens", owner, "tokens")
+    yield Scene("role-owner-forbidden", owner, "teams", status=403)
+    reader = visitors.add(stage.url, data.read_token)
+    yield Scene("role-reader-certificate", reader, f"certificate?{_SHOP}")
+    yield Scene("role-reader-hosts", reader, "hosts")
+    member = at_provider(visitors.add(stage.below), "alice")
+    yield Scene("role-member-home", member, "", click("#account-menu summary"))
+    yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
+
+
+def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:
+    stage = site.value
+    yield Scene("cluster", admin, "cluster", expand)
+    yield Scene("cluster-resync", admin, "cluster", expand, submit("Resync with storage"))
+    [follower] = stage.cluster.others(stage.leader, stage.node)
+    site.run(follower.program.kill)
+    yield Scene("cluster-node-down", admin, "cluster", wait_for("Remove…"))
+    yield Scene("cluster-remove-node", admin, "cluster", wait_for("Remove…"), follow("Remove"))
+    site.run(stage.leader.program.kill)
+    yield Scene("cluster-read-only", admin, "", wait_for("read-only"))

@@ -1,0 +1,85 @@
+"""The scenes of a newly installed server: empty lists, no single sign-on, and then a private CA in use."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from tests.browser.backstage import Backstage
+from tests.browser.tour.scene import Scene, Visitors, click, expand, fill, submit
+from tests.integration.site import eventually
+from tests.parts.embedded import open_embedded_cluster
+from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
+from tests.parts.node import API_KEY, AS_ADMINISTRATOR, Node
+
+_EMPTY_PAGES = (
+    "certificates",
+    "findings",
+    "hosts",
+    "host-add",
+    "approvals",
+    "issuers",
+    "dns",
+    "ratelimits",
+    "inventory",
+    "readiness",
+    "operations",
+    "tokens",
+    "teams",
+    "notifications",
+    "acme-clients",
+    "audit",
+    "cluster",
+    "find",
+)
+_CLIENT_CERTIFICATE = f"certificate?owner=billing&issuer={CLIENT_ISSUER}&domain=worker-1"
+
+
+@asynccontextmanager
+async def open_new_server(folder: Path) -> AsyncIterator[Node]:
+    """Start one node with embedded storage, and wait until its private CA exists."""
+    async with open_embedded_cluster(folder, count=1, issuers=ISSUERS) as cluster:
+        [node] = cluster.nodes
+        await node.start()
+        async with node.anonymous(**AS_ADMINISTRATOR) as client:
+
+            async def issuers_are_healthy() -> bool:
+                issuers = (await client.get("/api/v1/issuers")).raise_for_status().json()
+                return all(issuer.get("health", {}).get("ok") for issuer in issuers)
+
+            await eventually(issuers_are_healthy, within=120)
+        yield node
+
+
+def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
+    """Yield the scenes in order."""
+    node = site.value
+    admin = visitors.add(node.url, API_KEY)
+    yield Scene("new-login", visitors.add(node.url), "login")
+    yield Scene("new-home", admin, "")
+    for address in _EMPTY_PAGES:
+        yield Scene(f"new-{address}", admin, address)
+    yield Scene("new-dns-propagation", admin, "dns?tab=propagation")
+
+    owner = visitors.add(node.url, site.call(node.new_token, "billing"))
+    yield Scene("new-owner-home", owner, "")
+    yield Scene("private-request", owner, "certificate-request", click("[name=usage][value=client]"), expand)
+    site.call(_issue_client_certificate, node)
+    yield Scene("private-certificate", owner, _CLIENT_CERTIFICATE, expand)
+    yield Scene("private-certificate-deployments", owner, f"{_CLIENT_CERTIFICATE}&tab=deployments")
+    yield Scene("private-certificate-installation", owner, f"{_CLIENT_CERTIFICATE}&tab=installation")
+    yield Scene("private-issuer", admin, f"issuer?name={CLIENT_ISSUER}")
+    yield Scene("private-roots", admin, f"private-ca?issuer={CLIENT_ISSUER}")
+    revoke_form = f"private-ca-revoke?issuer={CLIENT_ISSUER}"
+    yield Scene("private-revoke", admin, revoke_form)
+    yield Scene("private-revoke-error", admin, revoke_form, fill("serial", "xyz"), submit("Revoke"), status=400)
+    yield Scene("private-root-add", admin, f"root-add?issuer={CLIENT_ISSUER}")
+    yield Scene("private-root-added", admin, f"root-add?issuer={CLIENT_ISSUER}", submit("Create root"))
+    yield Scene("private-root-retire", admin, f"private-ca?issuer={CLIENT_ISSUER}", click("a[href^=root-retire]"))
+
+
+async def _issue_client_certificate(node: Node) -> None:
+    async with node.client(await node.new_token("billing")) as client:
+        request_body = {"issuer": CLIENT_ISSUER, "domain": "worker-1", "san": "spiffe://example.test/billing/worker"}
+        (await client.post("/api/v1/certificate", json=request_body)).raise_for_status()
