@@ -67,7 +67,9 @@ SELECTIONS = {
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
-_COMPUTING = (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL)
+# Only runs that share the machine with waiting runs have low priority. Among runs that all compute, such a run would
+# do most of its work alone at the end, while the other core is idle.
+_LOW_PRIORITY = {"python": SELECTIONS["python"], "all": SELECTIONS["python"]}
 _WITH_VAULT = ("all", "programs")
 # The storage contract through a standby, logins, and the manual. Nodes use Vault only through that contract, so
 # clusters with agents run on Vault only in long runs.
@@ -134,7 +136,8 @@ def main() -> int:
     selection, *options = sys.argv[1:] or ["usual"]
     vault = shutil.which("vault") if selection in _WITH_VAULT else None
     try:
-        runs.extend(start([*part, *options], nice=part in _COMPUTING) for part in SELECTIONS[selection])
+        low_priority = _LOW_PRIORITY.get(selection, ())
+        runs.extend(start([*part, *options], nice=part in low_priority) for part in SELECTIONS[selection])
         if vault:
             more = _ON_VAULT_TOO if "--long" in options else ()
             runs.append(start([*_ON_VAULT, *more, *options], vault=vault))
