@@ -36,6 +36,7 @@ plugin_routes = Blueprint("plugins", __name__)
 worker_routes = Blueprint("workers", __name__, url_prefix="/api/v1/workers")
 swagger_routes = Blueprint("swagger", __name__, url_prefix="/swagger")
 
+_OPENAPI_EXTENSION = "acme_manager.openapi"
 _SWAGGER_DIRECTORY = trio.Path(flask_swagger_ui.__file__).with_name("dist")
 
 # An allow-list, so that no path from a request reaches the file system.
@@ -349,9 +350,10 @@ async def openapi() -> Response:
     """Return the OpenAPI document."""
     # Without `servers`, routes are relative to the host. Not all clients resolve a relative URL in `servers`.
     may_have_prefix = current_request().may_have_proxy_path_prefix(current_services().settings.config.ui.external_url)
-    return json_response(
-        build_openapi_document(current_app) | ({"servers": [{"url": ".."}]} if may_have_prefix else {})
-    )
+    extensions = current_app.extensions
+    if _OPENAPI_EXTENSION not in extensions:  # building it blocks the event loop, and anyone may request it
+        extensions[_OPENAPI_EXTENSION] = build_openapi_document(current_app)
+    return json_response(extensions[_OPENAPI_EXTENSION] | ({"servers": [{"url": ".."}]} if may_have_prefix else {}))
 
 
 @swagger_routes.get("/<file>")

@@ -165,6 +165,14 @@ async def test_head_responds_like_get() -> None:
         assert (await api.client.head("/api/v1/certificate/metadata")).status_code == 401
 
 
+async def test_the_openapi_document_is_built_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = iter([{"openapi": "first"}, {"openapi": "second"}])
+    monkeypatch.setattr("acme_manager.api.system.build_openapi_document", lambda _app: next(documents))
+    async with open_api() as api:
+        for _ in range(2):
+            assert (await (await api.client.get("/swagger/doc.json")).get_json())["openapi"] == "first"
+
+
 async def test_the_openapi_document_is_valid_and_has_every_route() -> None:
     async with open_api() as api:
         response = await api.client.get("/swagger/doc.json")
