@@ -13,6 +13,7 @@ import httpx
 import trio
 
 from tests.parts.openbao import OpenBao, call, initialized, prepare_store, product
+from tests.parts.place import trusting
 from tests.parts.program import LOOPBACK, Program, free_ports, new_folder, on_free_ports
 
 T = TypeVar("T")
@@ -128,7 +129,7 @@ async def _all_vote(server: OpenBao) -> bool:
 async def _health(server: OpenBao) -> int:
     """Return the status of a server's health endpoint, or 0 if the server does not respond."""
     try:
-        async with httpx.AsyncClient(trust_env=False, timeout=1) as client:
+        async with httpx.AsyncClient(verify=trusting(), trust_env=False, timeout=1) as client:
             return (await client.get(f"{server.url}/v1/sys/health")).status_code
     except httpx.TransportError:
         return 0
