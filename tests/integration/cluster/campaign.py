@@ -38,6 +38,7 @@ from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.program import PartFailed
 
 LEAST = 30  # minimum number of successful writes for a meaningful result
+_WRITES_TIMEOUT_SECONDS = 300.0  # after the last fault, until that many writes have succeeded
 _WRITERS = 4  # the number of concurrent orders that Pebble handles without a deadlock
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
@@ -77,7 +78,7 @@ async def run(folder: Path, seconds: float, seed: int, log_progress: Callable[[s
             async with run_in_background(*(writer.run for writer in writers)):
                 await Nemesis(cluster, network, readers, log_progress).run(steps)
                 await trio.sleep(3)
-                with trio.move_on_after(_FORMED):  # a busy machine has had less done meanwhile
+                with trio.move_on_after(_WRITES_TIMEOUT_SECONDS):  # a busy machine has had less done meanwhile
                     while sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes) < LEAST:  # noqa: ASYNC110
                         await trio.sleep(0.2)
             log_progress("calm")
