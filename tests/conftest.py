@@ -25,7 +25,7 @@ from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
 from tests.parts.private_network import enter_private_network
 from tests.parts.program import PACKAGES, PATH, NotInstalled
-from tests.parts.zygote import forked_servers
+from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 
@@ -88,8 +88,9 @@ def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[N
 
 @pytest.fixture(scope="session", autouse=True)
 def no_services_of_the_machine() -> Iterator[None]:
-    """Without a private network, which takes root, let the agent in this process discover no services at all."""
+    """Hide the machine's /etc from the agent in this process, and its services too unless the network is private."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("acme_manager.agent.verification.service_config._CONFIG_ROOT", NO_SERVICE_CONFIGS)
         if not _HAS_PRIVATE_NETWORK:
             patch.setattr("acme_manager.agent.verification.services.find_tcp_listeners", list)
         yield

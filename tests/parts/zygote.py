@@ -1,7 +1,8 @@
 """Starts our programs by forking a process that has imported them, as imports take most of the CPU time of a start.
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
-environment, and all of them have the same hash seed. `python -m tests.parts.zygote` is that process.
+environment. All of them have the same hash seed, and agents don't search the machine's /etc.
+`python -m tests.parts.zygote` is that process.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from tests.parts.program import Process, Program
 _ROOT = Path(__file__).parents[2]
 A_DAY_LATER = "TESTS_A_DAY_LATER"
 """In the environment of a forked server: it trusts its clock as one does that has run for a day."""
+NO_SERVICE_CONFIGS = Path("/none")
+"""Replaces /etc in the agent's search for references to its files, which is slow and can time out on a busy machine."""
 
 _SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl(2)
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET of setns(2)
@@ -183,12 +186,14 @@ def main(control: socket.socket) -> int:
 
     from acme_manager import app  # noqa: F401, PLC0415 the server imports it when it needs it
     from acme_manager.agent import run  # noqa: F401, PLC0415 like the app
+    from acme_manager.agent.verification import service_config  # noqa: PLC0415 like the app
     from acme_manager.cli import agent, server  # noqa: PLC0415 the test run needs none of it
     from acme_manager.config.load import load_config  # noqa: PLC0415 like the clock
     from acme_manager.dev.run import run_dev_server  # noqa: F401, PLC0415
     from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
 
     programs = {"server": server.main, "client": agent.main}
+    service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
     with suppress(ConfigInvalid):
         load_config(_ROOT / "config/example.yml", {})  # makes the functions that read each section
     gc.collect()

@@ -33,7 +33,7 @@ from tests.parts.program import PATIENCE
 from tests.parts.tracee import tracee
 from tests.unit.agent.conftest import no_services
 
-__all__ = ["no_services"]  # scanning /etc makes thousands of system calls
+__all__ = ["no_services"]  # a search for services makes many system calls
 
 NAME = "www.example.test"
 NGINX = """
