@@ -32,8 +32,9 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ASGIFramework, ConnectionState
 
 from acme_manager.api.capacity import ConnectionLimits
-from acme_manager.api.tls_handshake import TlsHandshakeFailed, accept_tls_handshake
+from acme_manager.api.tls_handshake import TlsHandshakeFailed, accept_tls_handshake, discard_tls_stream
 from acme_manager.net.h11_workaround import prevent_header_backtracking
+from acme_manager.util.concurrency import BurstLimiter
 
 prevent_header_backtracking()
 
@@ -63,6 +64,7 @@ class SharedConnectionState(WorkerContext):
         super().__init__(None)
         self.timeouts = timeouts
         self.capacity = ConnectionLimits.for_current_process()
+        self.reads = BurstLimiter()  # thousands of clients can send a request or disconnect at the same time
         self.idle_timers: dict[ConnectionIdleTimer, None] = {}  # in the order in which they became idle
         self._open_count = 0
         self._drain_deadline = inf
@@ -193,6 +195,13 @@ class HttpServerConnection(TCPServer):
             )
         finally:
             self._shared_state.idle_timers.pop(self._timer, None)
+            self._break_reference_cycles()
+
+    def _break_reference_cycles(self) -> None:
+        """Let reference counting free the closed connection, because a node with many connections rarely collects."""
+        if isinstance(self.stream, trio.SSLStream):
+            discard_tls_stream(self.stream)
+        vars(self).clear()  # Hypercorn's protocol object refers back to this object
 
     async def protocol_send(self, event: Event) -> None:
         """Handle an event from the protocol: write, close, or time how long the connection is idle."""
@@ -252,6 +261,7 @@ class HttpServerConnection(TCPServer):
                     data = bytes(await self.stream.receive_some(MAX_RECV))
             except (trio.ClosedResourceError, trio.BrokenResourceError):
                 pass
+            await self._shared_state.reads.wait_for_turn()
             if not data:
                 break
             await self.protocol.handle(RawData(data if data.isascii() else self._percent_encode_request_line(data)))

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, ClassVar, cast
 from urllib.parse import urlsplit
 
-from quart import Response, current_app
+from quart import Quart, Response, current_app
 from quart import request as proxy
 from quart_trio.wrappers import TrioRequest
 from werkzeug.local import LocalProxy
@@ -136,7 +136,8 @@ def current_request() -> ApiRequest:
 
 def current_services() -> Services:
     """Return the services of the application that is serving the request."""
-    return cast("Services", current_app.extensions["acme_manager"])
+    app = cast("LocalProxy[Quart]", current_app)._get_current_object()  # noqa: SLF001 as in `current_request`
+    return cast("Services", app.extensions["acme_manager"])
 
 
 def is_browser_request() -> bool:

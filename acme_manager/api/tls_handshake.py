@@ -119,14 +119,19 @@ async def accept_tls_handshake(stream: Any, context: ssl.SSLContext, timeout: fl
         server_side=True,
         https_compatible=True,
     )
-    failure: Exception | None = None
-    try:
+    with suppress(trio.BrokenResourceError, trio.TooSlowError):
         await tls_stream.do_handshake()
-    except (trio.BrokenResourceError, trio.TooSlowError) as error:
-        failure = error
-    if failure is not None:
-        with trio.move_on_after(timeout), suppress(trio.BrokenResourceError):
-            await stream.send_all(capturing_context.unsent.read())
-        raise TlsHandshakeFailed from failure
-    timed_stream.is_handshake_done = True
-    return tls_stream
+        timed_stream.is_handshake_done = True
+        return tls_stream
+    discard_tls_stream(tls_stream)
+    with trio.move_on_after(timeout), suppress(trio.BrokenResourceError):
+        await stream.send_all(capturing_context.unsent.read())
+    raise TlsHandshakeFailed
+
+
+def discard_tls_stream(stream: trio.SSLStream[Any]) -> None:
+    """Free the buffers of a stream that is no longer used.
+
+    Trio's stream refers to itself, so the buffers would otherwise stay until a full garbage collection.
+    """
+    vars(stream).clear()

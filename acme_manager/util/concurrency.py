@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 import trio
 
 _TIME_SLICE_SECONDS = 0.005  # how long a task may compute before it yields
+_MAX_ADMITTED_PER_LOOP_ITERATION = 8  # each starts a request or response, which takes about a millisecond
 _SORT_BATCH_SIZE = 10_000
 _CLEAR_BATCH_SIZE = 1000
 _THREAD_LIMITERS: dict[Hashable, trio.CapacityLimiter] = {}  # by folder: a hung folder blocks only its own threads
@@ -211,6 +212,22 @@ class PeriodicYielder:
         if time.perf_counter() - self._slice_started_at > _TIME_SLICE_SECONDS:
             await trio.lowlevel.checkpoint()
             self._slice_started_at = time.perf_counter()
+
+
+class BurstLimiter:
+    """Admits a few waiting tasks in each iteration of the event loop, in the order of their arrival.
+
+    Trio runs every runnable task before it checks sockets and timers again. If thousands of requests proceeded at once,
+    each iteration would take up to a second, and the leader could not renew its lease in time.
+    """
+
+    def __init__(self) -> None:
+        self._slots = trio.Semaphore(_MAX_ADMITTED_PER_LOOP_ITERATION)
+
+    async def wait_for_turn(self) -> None:
+        """Wait until the caller may proceed."""
+        await self._slots.acquire()  # always yields, so the slot is taken until the next iteration
+        self._slots.release()
 
 
 class CooperativeIterator(PeriodicYielder, Generic[T]):

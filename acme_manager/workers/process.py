@@ -5,7 +5,6 @@ While the event loop is blocked, the node answers no requests.
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 from functools import partial
@@ -21,6 +20,11 @@ from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChe
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import WakeupEvent
 from acme_manager.util.systemd import SystemdNotifier
+from acme_manager.workers.garbage_collection import (
+    collect_when_heap_has_doubled,
+    freeze_gc_periodically,
+    limit_gc_pauses,
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -101,10 +105,6 @@ def _format_failed_checks(results: HealthResults) -> str:
 _SAMPLE_INTERVAL_SECONDS = 0.1
 _DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 _DELAY_WARNING_SECONDS = 1.0  # a lease lasts 3 s, and is renewed each second
-_GC_SETTLE_SECONDS = 60.0  # after loading, until all long-lived objects for each certificate exist
-# With a much longer interval, too many records would have been replaced. With a much shorter one, too much garbage
-# would be frozen permanently.
-_GC_FREEZE_INTERVAL_SECONDS = 86400.0
 
 
 async def measure_event_loop_delay(histogram: Histogram) -> None:
@@ -121,20 +121,6 @@ async def measure_event_loop_delay(histogram: Histogram) -> None:
             )
 
 
-async def freeze_gc_periodically(loaded: trio.Event) -> None:
-    """Exclude existing objects from garbage collection: when `loaded` is set, a minute later, and daily.
-
-    Records have no reference cycles, so reference counting still frees them. Never returns.
-    """
-    await loaded.wait()
-    gc.freeze()  # includes the little start-up garbage: collecting it now would delay the first requests
-    await trio.sleep(_GC_SETTLE_SECONDS)
-    while True:
-        gc.collect(1)  # frozen garbage would never be collected
-        gc.freeze()
-        await trio.sleep(_GC_FREEZE_INTERVAL_SECONDS)
-
-
 def register_process_tasks(deps: NodeDeps) -> None:
     """Register the tasks that keep the event loop responsive and preload data that is slow to load."""
     context = deps.context
@@ -148,6 +134,8 @@ def register_process_tasks(deps: NodeDeps) -> None:
     node_tasks.add_loops(
         partial(measure_event_loop_delay, delays),
         partial(freeze_gc_periodically, deps.state.loaded),
+        limit_gc_pauses,
+        partial(collect_when_heap_has_doubled, deps.state.loaded),
         context.descriptions.refresh_descriptions_forever,
     )
     node_tasks.add_loops(partial(trio.to_thread.run_sync, load_public_suffixes))

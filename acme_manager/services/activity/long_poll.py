@@ -13,7 +13,7 @@ from acme_manager.domain.times import parse_go_time
 from acme_manager.domain.token import NEVER_EXPIRES, Token
 from acme_manager.ports.clock import Clock
 from acme_manager.services.state.state import ClusterState
-from acme_manager.util.concurrency import ChangeWaiters, CooperativeIterator
+from acme_manager.util.concurrency import BurstLimiter, ChangeWaiters, CooperativeIterator
 
 _MAX_IDLE_DIGESTS_PER_OWNER = 10_000  # beyond that, digests without a waiting agent are dropped
 _WaitKey = CertificateAccessFilter | str
@@ -68,6 +68,7 @@ class CertificateLongPoll:
         self._waits = ChangeWaiters[_WaitKey]()
         self.close_when = self._waits.close_on_shutdown
         self._preparing = trio.Lock()
+        self._wakeups = BurstLimiter()  # one renewal can end thousands of polls
 
     @contextmanager
     def subscribed(self) -> Iterator[None]:
@@ -145,6 +146,7 @@ class CertificateLongPoll:
                 and not self._waits.closed
             ):
                 await self._waits.wait_for_change(*subjects)
+        await self._wakeups.wait_for_turn()
         return self.get_digest(access, only_keys)
 
     def _seconds_until_token_expiry(self, caller: Token) -> float:

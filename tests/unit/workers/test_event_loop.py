@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import gc
 from functools import partial
 
 import pytest
@@ -10,7 +9,7 @@ from prometheus_client import CollectorRegistry, Histogram
 from structlog.testing import capture_logs
 
 from acme_manager.util.concurrency import run_in_background
-from acme_manager.workers.process import freeze_gc_periodically, measure_event_loop_delay
+from acme_manager.workers.process import measure_event_loop_delay
 from tests.bench import machine
 from tests.bench.event_loop import measure_event_loop_stalls
 
@@ -36,29 +35,6 @@ async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.te
             pytest.approx(1.95, abs=0.01),
         )
     ]
-
-
-async def test_loaded_state_is_frozen_out_of_garbage_collection(autojump_clock: trio.testing.MockClock) -> None:
-    loaded = trio.Event()
-    records = [[number] for number in range(1000)]
-
-    def count_tracked_records() -> int:
-        record_ids = set(map(id, records))
-        return sum(id(tracked) in record_ids for tracked in gc.get_objects())
-
-    try:
-        async with run_in_background(lambda: freeze_gc_periodically(loaded)):
-            await trio.sleep(3600)
-            assert count_tracked_records() == 1000
-            loaded.set()
-            await trio.sleep(3600)
-            assert count_tracked_records() == 0
-            records += [[number] for number in range(10)]
-            assert count_tracked_records() == 10
-            await trio.sleep(86400)
-            assert count_tracked_records() == 0
-    finally:
-        gc.unfreeze()
 
 
 _LIMIT = 0.05  # seconds of CPU on the machine of docs/internals/performance.md

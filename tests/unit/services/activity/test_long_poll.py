@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
@@ -19,6 +20,7 @@ from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.state.state import ClusterState
 from acme_manager.util import concurrency
 from tests.fakes.single_node import SingleNode
+from tests.parts.loop_iterations import count_loop_iterations
 from tests.unit.services.world import NOW, FixedClock
 
 ALICE = Token(id="t1", token_hash="x", username="alice", scope=())
@@ -231,3 +233,24 @@ async def test_filtered_wait_ignores_other_certificates(node: Node, autojump_clo
     assert node.changes.list_visible_certificates(ALICE.read_access, among) == (a, new)
     assert node.changes.list_visible_certificates(CertificateAccessFilter("alice", ("not-yet.*",)), among) == (new,)
     assert not node.changes._waits._events
+
+
+@pytest.mark.parametrize("cause", ["change", "timeout"])
+async def test_polls_that_end_together_are_spread_over_event_loop_iterations(
+    node: Node, cause: str, autojump_clock: MockClock
+) -> None:
+    polls_by_iteration = Counter[int]()
+
+    async def poll() -> None:
+        await node.waits([])
+        polls_by_iteration[iterations.count] += 1
+
+    with count_loop_iterations() as iterations:
+        async with trio.open_nursery() as nursery:
+            for _ in range(100):
+                nursery.start_soon(poll)
+            await wait_all_tasks_blocked()
+            if cause == "change":
+                node.keep(certificate())
+    assert polls_by_iteration.total() == 100
+    assert max(polls_by_iteration.values()) <= 8
