@@ -236,7 +236,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_past_deployment_deadline(self, now: datetime) -> bool:
         """Return True if the hosts have had enough time to install the certificate."""
-        return self.deployment_deadline is None or now >= self.deployment_deadline
+        deadline = self.deployment_deadline
+        return deadline is None or now >= deadline
 
     def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
         """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
@@ -246,11 +247,8 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def compute_outdated_host_severity(self, now: datetime) -> Severity:
         """Return the severity of a host that still has the previous certificate."""
-        return (
-            Severity.BAD
-            if self.predecessor_expires_at is not None and now >= self.predecessor_expires_at
-            else Severity.WARN
-        )
+        expires_at = self.predecessor_expires_at
+        return Severity.BAD if expires_at is not None and now >= expires_at else Severity.WARN
 
     def has_attempt_in_progress(self, now: datetime) -> bool:
         """Return whether an attempt is in progress."""

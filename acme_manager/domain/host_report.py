@@ -285,16 +285,16 @@ class HostDeploymentStatus(enum.StrEnum):
     @property
     def is_outdated(self) -> bool:
         """Whether an old certificate is in use."""
-        return self in {
-            HostDeploymentStatus.REFUSED,
-            HostDeploymentStatus.OLD_SERVED,
-            HostDeploymentStatus.NOT_INSTALLED,
-        }
+        return self in _OUTDATED_STATUSES
 
     @property
     def needs_attention(self) -> bool:
         """Whether an operator should investigate."""
-        return self.is_outdated or self is HostDeploymentStatus.NOT_SERVED
+        return self in _PROBLEM_STATUSES
+
+
+_OUTDATED_STATUSES = {HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED}
+_PROBLEM_STATUSES = {*_OUTDATED_STATUSES, HostDeploymentStatus.NOT_SERVED}
 
 
 def get_deployment_advice(statuses: Collection[HostDeploymentStatus]) -> str:

@@ -7,6 +7,7 @@ half of its lifetime, so a healthy host never reaches the warning time, however 
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 
 import attrs
 
@@ -35,8 +36,7 @@ class InstalledCrl:
     @property
     def overdue_at(self) -> datetime:
         """The time by which a healthy host has replaced the CRL."""
-        lifetime = max(self.expires_at - datetime.fromisoformat(self.this_update), timedelta())
-        return self.expires_at - lifetime * _OVERDUE_SHARE
+        return _compute_overdue_time(self.this_update, self.next_update)
 
     def compute_warning_time(self, *, agent_stopped: bool = False) -> datetime:
         """Return the time from which the expiry causes a warning.
@@ -47,6 +47,13 @@ class InstalledCrl:
         if agent_stopped:
             return full_notice
         return max(full_notice, self.overdue_at)
+
+
+@lru_cache(maxsize=256)  # all hosts have the same few CRLs
+def _compute_overdue_time(this_update: str, next_update: str) -> datetime:
+    expires_at = datetime.fromisoformat(next_update).astimezone(UTC)
+    lifetime = max(expires_at - datetime.fromisoformat(this_update), timedelta())
+    return expires_at - lifetime * _OVERDUE_SHARE
 
 
 def describe_expiry(expires_at: datetime, *, expired: bool) -> str:

@@ -22,4 +22,7 @@ class Severity(enum.StrEnum):
     @property
     def rank(self) -> int:
         """The sort position, with the worst severity first."""
-        return list(Severity).index(self)
+        return _RANKS[self]
+
+
+_RANKS = {severity: rank for rank, severity in enumerate(Severity)}

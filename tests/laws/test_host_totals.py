@@ -28,6 +28,7 @@ from acme_manager.services.alerts.host_alerts import compute_host_alerts, summar
 from acme_manager.services.catalogue.host_crl_samples import HostCrlSamples
 from acme_manager.services.catalogue.host_crls import list_most_urgent_crls
 from acme_manager.services.catalogue.host_outages import HostOutagePredictor
+from acme_manager.services.catalogue.host_problems import HostProblemKind
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from tests.unit.services.cataloguing import DAY, LE, OTHER, CatalogueSetup, certificate, open_catalogue
@@ -153,7 +154,8 @@ class Fleet:
 async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     setup = fleet.setup
     reports = [report for report in setup.reports.all_reports().values() if access.owner in {None, report.owner}]
-    expected = [host for report in reports if (host := setup.evaluator.evaluate_host(report, access))]
+    evaluator = attrs.evolve(setup.evaluator)  # with empty caches
+    expected = [host for report in reports if (host := evaluator.evaluate_host(report, access))]
     hosts = await setup.list_hosts(access)
     assert {host.alert_key: host for host in hosts} == {host.alert_key: host for host in expected}
     assert [host.severity.rank for host in hosts] == sorted(host.severity.rank for host in expected)
@@ -172,7 +174,7 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     now = setup.clock.at.timestamp()
     predictor = partial(
         HostOutagePredictor,
-        evaluator=setup.evaluator,
+        evaluator=evaluator,
         access=access,
         unavailable_issuers=fleet.unavailable_issuers,
         now=setup.clock.at,
@@ -187,6 +189,13 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     assert [at for at in earliest if at > now] == sorted(at for at in forecast.obstacles.values() if at > now)[:1]
     assert {key: index.find_outage_time(key, now) for key in forecast.obstacles} == forecast.obstacles
     assert Counter(summarize_host_alerts(index, forecast)) == Counter(compute_host_alerts(hosts, forecast))
+    rows = index.by_state.get(None)
+    problems = sorted(
+        (problem.rank, row.urgency, problem.subject, problem.kind) for row in rows for problem in row.problems
+    )
+    for kind in HostProblemKind:
+        subjects = dict.fromkeys(subject for _, _, subject, problem_kind in problems if problem_kind is kind)
+        assert [group.subject for group in index.list_problem_groups(kind, 2)] == list(subjects)[:2]
 
 
 async def check_certificates(setup: CatalogueSetup) -> None:
@@ -241,3 +250,23 @@ async def test_overview_lists_ten_alerts_of_a_kind_and_counts_all_hosts() -> Non
     assert alerts[0].title.endswith("web-08, web-09 and 15 more serve an old certificate")
     assert [bool(alert.deleted) for alert in alerts[1:-1]] == [True] * 10
     assert (alerts[-1].title, alerts[-1].page) == ("15 more alerts about hosts", "hosts?status=attention")
+
+
+def test_cached_facts_and_deadlines_follow_the_certificate_and_the_configuration() -> None:
+    original = certificate()
+    with open_catalogue(original) as setup:
+        evaluator = setup.evaluator
+        facts = evaluator.get_facts(original.key)
+        rollout = evaluator.get_rollout(facts)
+        assert evaluator.get_rollout(evaluator.get_facts(original.key)) is rollout
+
+        setup.settings.apply_config(settings_with(CommonConfig(cert_days_renewal="1-2"), LE, OTHER).config)
+        assert evaluator.get_rollout(facts).transition_times != rollout.transition_times
+
+        setup.keep(certificate(age=0.5))
+        renewed = evaluator.get_facts(original.key)
+        assert renewed.validity != facts.validity
+        assert evaluator.get_rollout(renewed).conditions.validity == renewed.validity
+
+        setup.state.certificates.entries.remove(original.key)
+        assert evaluator.get_facts(original.key) is None

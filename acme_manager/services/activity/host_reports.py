@@ -96,10 +96,16 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
             return self.at
         return self.earlier.get(installed.build_certificate_key(self.owner), self.at)
 
+    def get_oldest_report_time(self, certificates: Iterable[InstalledCertificate]) -> int:
+        """Return the earliest of the times at which these certificates were reported last."""
+        if not self.earlier:
+            return self.at
+        return min(map(self.last_reported_at, certificates), default=self.at)
+
     @property
     def oldest_report_time(self) -> int:
         """When the agent that has been silent for longest has reported, if the host has several agents."""
-        return min(self.earlier.values(), default=self.at)
+        return min(self.earlier.values()) if self.earlier else self.at
 
     def iter_transition_times(self) -> Iterator[float]:
         """Yield the Unix times at which the host can become unverified or offline, or stop counting as duplicated."""
@@ -258,15 +264,17 @@ class HostReportRegistry:
 
     def is_offline(self, host: HostReport, visible_certificates: Iterable[InstalledCertificate] = ()) -> bool:
         """Return whether a host is offline, judged only by `visible_certificates` if any are given."""
-        return min(map(host.last_reported_at, visible_certificates), default=host.at) < self._cutoff_ms(OFFLINE_AFTER)
+        return host.get_oldest_report_time(visible_certificates) < self._cutoff_ms(OFFLINE_AFTER)
 
     def is_duplicated(self, host: HostReport) -> bool:
         """Return whether two machines report alternately under this host's name, such as a clone and its original.
 
         A backup or a clock change can roll one machine back once, but not twice within a day.
         """
+        if len(host.setbacks) < 2:
+            return False
         times = (*host.setbacks, to_unix_milliseconds(self._clock.now()))
-        return len(host.setbacks) > 1 and all(abs(later - earlier) < _DAY_MS for earlier, later in pairwise(times))
+        return all(abs(later - earlier) < _DAY_MS for earlier, later in pairwise(times))
 
     def online_host_counts(self) -> Mapping[str, int]:
         """Return the number of hosts that are not offline, by owner."""
@@ -376,8 +384,9 @@ class HostReportRegistry:
         The host is reported as offline before that certificate expires.
         """
         issued = certificate.issued_at
-        now = to_unix_milliseconds(self._clock.now())
-        missed_renewal = host.last_reported_at(installed) < issued <= now - _REFRESH_INTERVAL_MS
+        if host.last_reported_at(installed) >= issued:
+            return False
+        missed_renewal = issued <= to_unix_milliseconds(self._clock.now()) - _REFRESH_INTERVAL_MS
         return missed_renewal and self._is_other_serial_valid(installed.serial, certificate, issued + 14 * _DAY_MS)
 
     def is_not_served(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
@@ -394,8 +403,9 @@ class HostReportRegistry:
 
         Hosts share an account, or have an RSA certificate beside an ECDSA one. Agents install the current one.
         """
-        now = to_unix_milliseconds(self._clock.now())
-        return bool(certificate.acme_account) and self._is_other_serial_valid(serial, certificate, now)
+        if not certificate.acme_account:
+            return False
+        return self._is_other_serial_valid(serial, certificate, to_unix_milliseconds(self._clock.now()))
 
     def _is_other_serial_valid(self, serial: str, certificate: Certificate, at: int) -> bool:
         """Return whether a serial number belongs to another certificate of this record that is valid at that time."""

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import partial
-from heapq import nsmallest
 from typing import Any
 
 import msgspec
@@ -34,6 +32,10 @@ class HostProblemGroup(msgspec.Struct, frozen=True, kw_only=True):
     count: int
 
 
+_ProblemKey = tuple[HostProblemKind, tuple[str, ...]]  # the kind and the subject
+_RankedProblem = tuple[_ProblemKey, object]  # with the sort key of its most urgent host
+
+
 class HostIndex:
     """Keeps a row for each host that `access` can see, so that totals and pages need no pass over all hosts.
 
@@ -54,9 +56,10 @@ class HostIndex:
         self.online_by_version = SortedGroups(_place_online_by_version)
         self.by_certificate = SortedGroups(_place_by_certificate)
         self.by_deployment = SortedGroups(_place_by_deployment)  # sorted by name
-        self._by_dependency = SortedGroups(_place_by_dependency)
+        self._keys_by_dependency: dict[Dependency, set[str]] = {}
         self._by_outage_phase = SortedGroups(_place_by_outage_phase)
-        self._by_problem = {kind: SortedGroups(partial(_place_by_problem, kind)) for kind in HostProblemKind}
+        self._by_problem = SortedGroups(_place_by_problem)
+        self._problems_by_kind = SortedGroups(_place_problem_by_kind)
         self._by_problem_and_outage = SortedGroups(_place_by_problem_and_outage)
         self.invalidate_hosts(evaluator.reports.all_reports())
 
@@ -70,7 +73,7 @@ class HostIndex:
 
     def invalidate_dependents(self, dependency: Dependency) -> None:
         """Mark the rows that depend on an input as outdated."""
-        self._outdated_keys.update(self._by_dependency.sort_keys.get(dependency, ()))
+        self._outdated_keys.update(self._keys_by_dependency.get(dependency, ()))
 
     def set_unavailable_issuers(self, issuers: Collection[str]) -> None:
         """Set the issuers from which agents can't get a new CRL."""
@@ -83,8 +86,11 @@ class HostIndex:
         self._outdated_keys.update(self._transitions.pop_outdated(self._evaluator.clock.now().timestamp()))
         checkpoints = PeriodicYielder()
         while self._outdated_keys:
-            self._refresh_row(self._outdated_keys.pop())
-            await checkpoints.yield_if_due()
+            for key in sorted(self._outdated_keys):  # neighbors are inserted much faster than random rows
+                if key in self._outdated_keys:  # another task may be refreshing too
+                    self._outdated_keys.remove(key)
+                    self._refresh_row(key)
+                    await checkpoints.yield_if_due()
 
     def _refresh_row(self, key: str) -> None:
         old = self._rows.pop(key, None)
@@ -98,13 +104,37 @@ class HostIndex:
             self.online_by_version,
             self.by_certificate,
             self.by_deployment,
-            self._by_dependency,
             self._by_outage_phase,
             self._by_problem_and_outage,
-            *self._by_problem.values(),
         )
         for groups in all_groups:
             groups.replace(old, new)
+        self._update_problems(old, new)
+        self._update_dependencies(key, old.dependencies if old else (), new.dependencies if new else ())
+
+    def _update_problems(self, old: HostRow | None, new: HostRow | None) -> None:
+        affected = {(problem.kind, problem.subject) for row in (old, new) if row for problem in row.problems}
+        if not affected:
+            return
+        ranked_before = {problem: self._rank_problem(problem) for problem in affected}
+        self._by_problem.replace(old, new)
+        for problem, before in ranked_before.items():
+            after = self._rank_problem(problem)
+            if after != before:
+                self._problems_by_kind.replace(before, after)
+
+    def _rank_problem(self, problem: _ProblemKey) -> _RankedProblem | None:
+        sort_keys = self._by_problem.sort_keys.get(problem)
+        return (problem, sort_keys[0]) if sort_keys else None
+
+    def _update_dependencies(self, key: str, old: Sequence[Dependency], new: Sequence[Dependency]) -> None:
+        for dependency in old:
+            keys = self._keys_by_dependency[dependency]
+            keys.remove(key)
+            if not keys:
+                del self._keys_by_dependency[dependency]
+        for dependency in new:
+            self._keys_by_dependency.setdefault(dependency, set()).add(key)
 
     def _build_row(self, key: str) -> HostRow | None:
         self._transitions.forget(key)
@@ -145,14 +175,12 @@ class HostIndex:
 
     def count_problem_groups(self) -> int:
         """Return the number of alerts about hosts."""
-        return sum(len(by_subject.groups) for by_subject in self._by_problem.values())
+        return len(self._by_problem.groups)
 
     def list_problem_groups(self, kind: HostProblemKind, limit: int) -> Iterator[HostProblemGroup]:
         """Yield the `limit` most urgent groups of hosts with one kind of problem."""
-        by_subject = self._by_problem[kind]
-        first_sort_keys = ((sort_keys[0], subject) for subject, sort_keys in by_subject.sort_keys.items())
-        for _, subject in nsmallest(limit, first_sort_keys):
-            rows = by_subject.get(subject)
+        for (_, subject), _ in self._problems_by_kind.get(kind)[:limit]:
+            rows = self._by_problem.get((kind, subject))
             first_to_fail = self._by_problem_and_outage.get((kind, subject))[:1]
             sample = dict.fromkeys((*rows[:MAX_LISTED_NAMES], *first_to_fail))
             yield HostProblemGroup(kind=kind, subject=subject, hosts=[row.status for row in sample], count=len(rows))
@@ -182,19 +210,20 @@ def _place_by_deployment(row: HostRow) -> Mapping[tuple[str, HostDeploymentStatu
     return {(key, deployment.use): row.key for key, deployment in row.status.deployments_by_key.items()}
 
 
-def _place_by_dependency(row: HostRow) -> Mapping[Dependency, str]:
-    return dict.fromkeys(row.dependencies, row.key)
-
-
 def _place_by_outage_phase(row: HostRow) -> Mapping[OutagePhase, object]:
     return {outage.phase: (outage.sort_key, row.key) for outage in reversed(row.outages)}
 
 
-def _place_by_problem(kind: HostProblemKind, row: HostRow) -> Mapping[tuple[str, ...], object]:
-    return {problem.subject: (problem.rank, row.urgency) for problem in row.problems if problem.kind is kind}
+def _place_by_problem(row: HostRow) -> Mapping[_ProblemKey, object]:
+    return {(problem.kind, problem.subject): (problem.rank, row.urgency) for problem in row.problems}
 
 
-def _place_by_problem_and_outage(row: HostRow) -> Mapping[tuple[HostProblemKind, tuple[str, ...]], object]:
+def _place_problem_by_kind(ranked: _RankedProblem) -> Mapping[HostProblemKind, object]:
+    (kind, subject), sort_key = ranked
+    return {kind: (sort_key, subject)}
+
+
+def _place_by_problem_and_outage(row: HostRow) -> Mapping[_ProblemKey, object]:
     for outage in row.outages:
         if outage.prediction.obstacle == row.status.alert_key:
             return {(problem.kind, problem.subject): (outage.sort_key, row.key) for problem in row.problems}

@@ -16,11 +16,11 @@ from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.forecast import PredictedOutage
 from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.issued import iter_previous_certificates
-from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport
 from acme_manager.services.catalogue.host_crls import is_crl_update_stuck
 from acme_manager.services.catalogue.host_status import (
+    CertificateFacts,
     HostEvaluator,
     build_host_alert_key,
     get_agent_request_deadline,
@@ -70,11 +70,11 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
 
     def _predict(self, installed: InstalledCertificate) -> Iterator[HostOutage]:
         key = installed.build_certificate_key(self.host.owner)
-        certificate = self.evaluator.state.certificates.get(key)
-        if certificate is None:
+        facts = self.evaluator.get_facts(key)
+        if facts is None:
             yield from self._predict_for_deleted_certificate(key, installed)
-        elif self.access.covers(certificate):
-            yield from self._predict_for_certificate(key, installed, certificate)
+        elif self.access.covers(facts.certificate):
+            yield from self._predict_for_certificate(installed, facts)
 
     def _predict_for_deleted_certificate(self, key: str, installed: InstalledCertificate) -> Iterator[HostOutage]:
         served = installed.served
@@ -89,25 +89,25 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             yield self._build_outage(served.end, certificate=key, obstacle_suffix=f" {key}")
 
     def _predict_for_certificate(
-        self, key: str, installed: InstalledCertificate, certificate: Certificate
+        self, installed: InstalledCertificate, facts: CertificateFacts
     ) -> Iterator[HostOutage]:
-        validity = get_validity_period(certificate)
-        if validity is None:
+        if facts.validity is None:
             return
+        key = facts.key
+        certificate = facts.certificate
         reports = self.evaluator.reports
         status = reports.deployment_state(self.host, installed, certificate)
         if status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
         elif status.is_outdated or reports.is_outdated(installed, certificate):
-            plan = self.evaluator.get_renewal_plan(certificate)
-            facts = ConditionInputs(validity=validity, plan=plan)
+            conditions = self.evaluator.get_rollout(facts).conditions
             served_expiry = installed.served.end if installed.served else None
             has_expired = served_expiry is not None and served_expiry <= self.now
-            if has_expired or self._is_report_stale(installed) or facts.is_past_deployment_deadline(self.now):
-                expiry = served_expiry or _estimate_old_certificate_expiry(installed, certificate, facts)
+            if has_expired or self._is_report_stale(installed) or conditions.is_past_deployment_deadline(self.now):
+                expiry = served_expiry or _estimate_old_certificate_expiry(installed, certificate, conditions)
                 yield self._build_outage(expiry, certificate=key)
         elif self._is_report_stale(installed):
-            yield self._build_outage(validity.end, certificate=key)
+            yield self._build_outage(facts.validity.end, certificate=key)
 
     def _predict_crl_outages(self) -> Iterator[HostOutage]:
         """Yield the expiry of each CRL that the host will not replace unless something changes."""
@@ -137,11 +137,11 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _estimate_old_certificate_expiry(
-    installed: InstalledCertificate, certificate: Certificate, facts: ConditionInputs
+    installed: InstalledCertificate, certificate: Certificate, conditions: ConditionInputs
 ) -> datetime:
     """Return when the older version of a certificate that a host uses expires, as far as that is known."""
     serial = normalize_serial((installed.served.serial if installed.served else "") or installed.serial)
     for previous in iter_previous_certificates(certificate):
         if previous.serial == serial:
             return from_unix_milliseconds(previous.expires_at)
-    return facts.predecessor_expires_at or datetime.min.replace(tzinfo=UTC)
+    return conditions.predecessor_expires_at or datetime.min.replace(tzinfo=UTC)

@@ -11,7 +11,7 @@ from acme_manager.services.catalogue.host_status import HostStatus
 MAX_REASONS_PER_ALERT = 3  # the Hosts page has all
 
 
-class HostProblemKind(enum.Enum):
+class HostProblemKind(enum.IntEnum):
     """The kinds of alerts about hosts, in the order in which alerts of equal severity are listed."""
 
     OUTDATED = enum.auto()
@@ -41,9 +41,10 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostProblem]:
         if host.has_managed_certificates:
             yield HostProblem(HostProblemKind.OFFLINE, rank=host.reported.timestamp())
         return
-    if host.problem_deployments:
-        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in host.problem_deployments)
-        worst_rank = min(deployment.severity.rank for deployment in host.problem_deployments)
+    deployments = host.problem_deployments
+    if deployments:
+        subject = tuple(f"{deployment.use} {deployment.id.key}" for deployment in deployments)
+        worst_rank = min(deployment.severity.rank for deployment in deployments)
         yield HostProblem(HostProblemKind.OUTDATED, subject, worst_rank)
     for deployment in host.deleted:
         yield HostProblem(HostProblemKind.DELETED, (host.alert_key, deployment.id.key), deployment.severity.rank)

@@ -10,13 +10,11 @@ import msgspec
 
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.domain.names import normalize_for_search
-from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.status_labels import HOST_USE_LABELS
-from acme_manager.services.activity.host_reports import HostReport, iter_deployment_transition_times
+from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor
 from acme_manager.services.catalogue.host_problems import HostProblem, iter_host_problems
@@ -25,7 +23,7 @@ from acme_manager.services.catalogue.host_status import HostEvaluator, HostState
 OFFLINE_SEARCH_TERM = "silent"
 
 
-class Input(enum.Enum):
+class Input(enum.IntEnum):
     """The kinds of inputs that a row depends on, apart from the host's report and the certificates in it."""
 
     TOKEN = enum.auto()  # by ID
@@ -91,7 +89,7 @@ def build_host_row(
         search_text=_build_search_text(status),
         problems=tuple(iter_host_problems(status)),
         outages=tuple(earliest_outages.values()),
-        dependencies=tuple(inputs.dependencies),
+        dependencies=tuple(dict.fromkeys(inputs.dependencies)),
     )
     return row, inputs.times
 
@@ -117,16 +115,15 @@ class _RowInputs:
         """Add the dependencies of one deployment, and yield its transition times."""
         key = installed.build_certificate_key(self._host.owner)
         served = installed.served
-        certificate = self._evaluator.state.certificates.get(key)
-        if certificate is None:
+        facts = self._evaluator.get_facts(key)
+        if facts is None:
             self.dependencies.append((Input.OTHER_OWNERS_CERTIFICATE, remove_owner_from_key(key)))
             self.dependencies.append((Input.OTHER_OWNERS_HOST, self._host.report.host))
             yield served.end if served else None
             yield get_agent_request_deadline(installed)
             return
-        validity = get_validity_period(certificate)
-        yield validity.end if validity else None
-        if installed.fingerprint == certificate.fingerprint and (served is None or served.ok):
+        yield facts.validity.end if facts.validity else None
+        if installed.fingerprint == facts.certificate.fingerprint and (served is None or served.ok):
             return  # the usual case: only the certificate's expiry or replacement changes anything
         self.dependencies.append((Input.RENEWAL_STATE, key))
         self.dependencies.append((Input.RENEWAL_POLICY, ""))
@@ -134,11 +131,7 @@ class _RowInputs:
         if served is not None:
             self.dependencies.append((Input.REVOCATION, normalize_serial(served.serial)))
             yield served.end
-        self.times += iter_deployment_transition_times(certificate)
-        plan = self._evaluator.get_renewal_plan(certificate)
-        facts = ConditionInputs(validity=validity, plan=plan)
-        yield facts.deployment_deadline
-        yield facts.predecessor_expires_at
+        self.times += self._evaluator.get_rollout(facts).transition_times
 
 
 def _build_search_text(host: HostStatus) -> str:

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import normalize_serial
@@ -16,13 +17,13 @@ from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.condition import ConditionInputs
 from acme_manager.domain.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
 from acme_manager.domain.issued import list_current_and_previous_serials
-from acme_manager.domain.renewal_plan import RenewalPlan, get_validity_period
+from acme_manager.domain.renewal_plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.runbook import load_runbook_entries
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.ports.clock import Clock
-from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry, iter_deployment_transition_times
 from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
@@ -169,33 +170,74 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return Severity.BAD
         if self.silent:
             return Severity.WARN
-        base_severity = Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD
-        return min(
-            (base_severity, *(deployment.severity for deployment in self.certificates)),
-            key=lambda severity: severity.rank,
-        )
+        severities = {deployment.severity for deployment in self.certificates}
+        severities.add(Severity.WARN if self.doubled or self.undone or self.expiring_crls else Severity.GOOD)
+        return min(severities, key=operator.attrgetter("rank"))
+
+
+class CertificateFacts(msgspec.Struct, frozen=True, kw_only=True, eq=False):
+    """The values of a certificate that are the same for all of its hosts."""
+
+    key: str
+    id: CertificateId
+    certificate: Certificate
+    title: str
+    validity: ValidityPeriod | None
+
+
+class Rollout(msgspec.Struct, frozen=True, kw_only=True):
+    """A certificate's deadlines for deployment, and the Unix times at which an outdated host's status can change."""
+
+    conditions: ConditionInputs
+    transition_times: Sequence[float]
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostEvaluator:
-    """Computes host statuses by comparing the hosts' reports with the current certificates."""
+    """Computes host statuses by comparing the hosts' reports with the current certificates.
+
+    Values that depend only on a certificate are cached, because many hosts need them at once.
+    """
 
     state: ClusterState
     reports: HostReportRegistry
     plans: RenewalPlanner
     clock: Clock
-    _plans: dict[str, tuple[tuple[object, ...], RenewalPlan | None]] = attrs.field(factory=dict, init=False)
+    _facts: dict[str, CertificateFacts] = attrs.field(factory=dict, init=False)
+    _rollouts: dict[str, tuple[tuple[object, ...], Rollout]] = attrs.field(factory=dict, init=False)
 
-    def get_renewal_plan(self, certificate: Certificate) -> RenewalPlan | None:
-        """Return a certificate's plan for its renewal window. It is cached, because many hosts need it at once."""
-        key = certificate.key
-        inputs = (certificate, self.state.renewals.get(key), self.state.open_operations, self.plans.policy)
-        cached = self._plans.get(key)
+    def get_facts(self, key: str) -> CertificateFacts | None:
+        """Return the facts about the certificate with this key; None if the server has no such certificate."""
+        certificate = self.state.certificates.get(key)
+        if certificate is None:
+            return None
+        facts = self._facts.get(key)
+        if facts is None or facts.certificate is not certificate:
+            if len(self._facts) >= _MAX_CACHED_CERTIFICATES:
+                self._facts.clear()
+            facts = CertificateFacts(
+                key=key,
+                id=CertificateId.from_key(key),
+                certificate=certificate,
+                title=format_certificate_title(certificate),
+                validity=get_validity_period(certificate),
+            )
+            self._facts[key] = facts
+        return facts
+
+    def get_rollout(self, facts: CertificateFacts) -> Rollout:
+        """Return the deadlines for the hosts that don't serve a certificate yet."""
+        inputs = (facts, self.state.renewals.get(facts.key), self.state.open_operations, self.plans.policy)
+        cached = self._rollouts.get(facts.key)
         if cached is None or not all(map(operator.is_, cached[0], inputs)):
-            if len(self._plans) >= _MAX_CACHED_PLANS:
-                self._plans.clear()
-            cached = (inputs, self.plans.plan_renewal_or_none(certificate, self.clock.now()))
-            self._plans[key] = cached
+            if len(self._rollouts) >= _MAX_CACHED_CERTIFICATES:
+                self._rollouts.clear()
+            plan = self.plans.plan_renewal_or_none(facts.certificate, self.clock.now())
+            conditions = ConditionInputs(validity=facts.validity, plan=plan)
+            deadlines = (conditions.deployment_deadline, conditions.predecessor_expires_at)
+            times = (*iter_deployment_transition_times(facts.certificate), *(at.timestamp() for at in deadlines if at))
+            cached = (inputs, Rollout(conditions=conditions, transition_times=times))
+            self._rollouts[facts.key] = cached
         return cached[1]
 
     def evaluate_host(self, host: HostReport, access: CertificateAccessFilter) -> HostStatus | None:
@@ -205,32 +247,33 @@ class HostEvaluator:
         """
         if access.owner not in {None, host.owner}:
             return None
-        certificates = [
-            self.evaluate_deployment(host, installed)
-            for installed in host.report.certificates
-            for certificate in [self.state.certificates.get(installed.build_certificate_key(host.owner))]
-            if not access.is_restricted or (certificate is not None and access.covers(certificate))
-        ]
-        if access.is_restricted and not certificates:
-            return None
-        visible = [deployment.installed for deployment in certificates]
+        is_restricted = access.is_restricted
+        visible = host.report.certificates
+        if is_restricted:
+            visible = tuple(installed for installed in visible if self._is_covered(host, installed, access))
+            if not visible:
+                return None
+        certificates = [self.evaluate_deployment(host, installed) for installed in visible]
+        certificates.sort(key=lambda deployment: (_URGENCY_RANKS[deployment.use], deployment.title))
         return HostStatus(
             owner=host.owner,
             name=host.report.host,
             version=host.report.version,
-            reported=from_unix_milliseconds(min(map(host.last_reported_at, visible), default=host.at)),
+            reported=from_unix_milliseconds(host.get_oldest_report_time(visible)),
             silent=self.reports.is_offline(host, visible),
             gone=self.can_dismiss_host(host),
             redelivers=host.report.redelivers,
             doubled=self.reports.is_duplicated(host),
             senders=tuple(host.senders),
-            certificates=sorted(
-                certificates, key=lambda deployment: (_STATES_BY_URGENCY.index(deployment.use), deployment.title)
-            ),
-            foreign=() if access.is_restricted else host.report.foreign,
-            undone=() if access.is_restricted else host.report.undone,
-            crls=() if access.is_restricted else list_most_urgent_crls(host, self.clock.now()),
+            certificates=certificates,
+            foreign=() if is_restricted else host.report.foreign,
+            undone=() if is_restricted else host.report.undone,
+            crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now()),
         )
+
+    def _is_covered(self, host: HostReport, installed: InstalledCertificate, access: CertificateAccessFilter) -> bool:
+        certificate = self.state.certificates.get(installed.build_certificate_key(host.owner))
+        return certificate is not None and access.covers(certificate)
 
     def can_dismiss_host(self, host: HostReport) -> bool:
         """Return True if a host is offline, or all tokens that it has reported with are revoked."""
@@ -240,32 +283,41 @@ class HostEvaluator:
     def evaluate_deployment(self, host: HostReport, installed: InstalledCertificate) -> HostDeployment:
         """Return the deployment state of a certificate that a host has reported."""
         key = installed.build_certificate_key(host.owner)
+        facts = self.get_facts(key)
+        if facts is None:
+            return self._evaluate_missing_certificate(host, installed, CertificateId.from_key(key))
         now = self.clock.now()
-        served = installed.served
+        use = self.reports.deployment_state(host, installed, facts.certificate)
+        severity = Severity.QUIET
         until = None
-        certificate = self.state.certificates.get(key)
+        if use is HostDeploymentStatus.CURRENT:
+            if facts.validity is None or facts.validity.end > now:
+                severity = Severity.GOOD
+            else:
+                severity = Severity.BAD
+                until = facts.validity.end
+        elif use.needs_attention:
+            until = installed.served.end if installed.served and use.is_outdated else None
+            conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
+            if conditions.is_deployment_overdue(use, now):
+                severity = conditions.compute_outdated_host_severity(now)
+            else:
+                use = HostDeploymentStatus.ARRIVING
+                severity = Severity.BUSY
+                until = conditions.deployment_deadline
+        return HostDeployment(
+            id=facts.id, title=facts.title, installed=installed, use=use, severity=severity, until=until
+        )
+
+    def _evaluate_missing_certificate(
+        self, host: HostReport, installed: InstalledCertificate, certificate_id: CertificateId
+    ) -> HostDeployment:
+        served = installed.served
         use = HostDeploymentStatus.GONE
         severity = Severity.QUIET
-        if certificate is not None:
-            use = self.reports.deployment_state(host, installed, certificate)
-            lifetime = get_validity_period(certificate)
-            if use is HostDeploymentStatus.CURRENT:
-                if lifetime is None or lifetime.end > now:
-                    severity = Severity.GOOD
-                else:
-                    severity = Severity.BAD
-                    until = lifetime.end
-            if use.needs_attention:
-                until = served.end if served and use.is_outdated else None
-                facts = ConditionInputs(
-                    validity=lifetime, plan=self.get_renewal_plan(certificate), predecessor_end=until
-                )
-                severity = facts.compute_outdated_host_severity(now)
-                if not facts.is_deployment_overdue(use, now):
-                    use = HostDeploymentStatus.ARRIVING
-                    severity = Severity.BUSY
-                    until = facts.deployment_deadline
-        elif served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
+        until = None
+        if served is not None and serves_deleted_certificate(self.state, self.reports, host, installed):
+            now = self.clock.now()
             use = HostDeploymentStatus.DELETED
             until = served.end
             severity = Severity.WARN if served.ok and (until is None or until > now) else Severity.BAD
@@ -274,10 +326,9 @@ class HostEvaluator:
                 use = HostDeploymentStatus.ARRIVING
                 severity = Severity.BUSY
                 until = due
-        certificate_id = CertificateId.from_key(key)
         return HostDeployment(
             id=certificate_id,
-            title=format_certificate_title(certificate or certificate_id),
+            title=format_certificate_title(certificate_id),
             installed=installed,
             use=use,
             severity=severity,
@@ -335,9 +386,9 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 HOST_ALERT_PREFIX = "host "
-_MAX_CACHED_PLANS = 1000
+_MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
-_STATES_BY_URGENCY = list(HostDeploymentStatus)
+_URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}
 _UNDELIVERED_STATES = {use for use in HostDeploymentStatus if use.needs_attention} | {
     HostDeploymentStatus.ARRIVING,
     HostDeploymentStatus.UNSEEN,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -22,13 +23,10 @@ class StablePeriod(msgspec.Struct, frozen=True, gc=False):
 
 def find_stable_period(transition_times: Iterable[float], now: float) -> StablePeriod:
     """Return the period around `now` that has none of the times at which a result can change."""
-    start = -math.inf
-    end = math.inf
-    for at in transition_times:
-        if at <= now:
-            start = max(start, at)
-        else:
-            end = min(end, at)
+    times = sorted(transition_times)
+    past_count = bisect_right(times, now)
+    start = times[past_count - 1] if past_count else -math.inf
+    end = times[past_count] if past_count < len(times) else math.inf
     return StablePeriod(start, end)
 
 
