@@ -166,8 +166,7 @@ def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
 def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleData) -> Iterator[Scene]:
     stranger = visitors.add(stage.url)
     yield Scene("login", stranger, "login")
-    wrong_secret = lambda page: page.get_by_label("API key or token").fill("wrong")  # noqa: E731
-    yield Scene("login-error", stranger, "login", wrong_secret, submit("Log in"), status=401)
+    yield Scene("login-error", stranger, "login", fill("secret", "wrong"), submit("Log in"), status=401)
     yield Scene("role-owner-home", owner, "")
     yield Scene("role-owner-tokens", owner, "tokens")
     yield Scene("role-owner-forbidden", owner, "teams", status=403)
@@ -188,4 +187,5 @@ def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:
     yield Scene("cluster-node-down", admin, "cluster", wait_for("Remove…"))
     yield Scene("cluster-remove-node", admin, "cluster", wait_for("Remove…"), follow("Remove"))
     site.run(stage.leader.program.kill)
-    yield Scene("cluster-read-only", admin, "", wait_for("read-only"))
+    yield Scene("cluster-quorum-lost", admin, "", wait_for("Quorum lost"))
+    yield Scene("cluster-read-only", admin, "certificates", wait_for("read-only"))
