@@ -39,7 +39,7 @@ class Shipped(NamedTuple):
     one_of: Mapping[str, str] = {}  # like `required`, but any one is enough; also listed in `optional`
     also: tuple[str, ...] = ()  # lego's aliases of the plugin's name
     recorded: bool = False  # tested against a mock server that answers as documented, not against a real one
-    patience: float = 120.0  # seconds; the default of PROPAGATION_TIMEOUT
+    propagation_timeout: float = 120.0  # seconds; the default of PROPAGATION_TIMEOUT
     limit: float = 90.0  # seconds allowed per run; the plugin limits each of its requests
     keeps: int = 0  # maximum number of TXT values per name; 0: unlimited or unknown
 
@@ -62,7 +62,7 @@ SHIPPED = (
             "ACME_DNS_STORAGE_PATH": "the file that stores the accounts",
         },
         optional=("ACME_DNS_ALLOWLIST", "LEGO_DISABLE_CNAME_SUPPORT", *WEB),
-        patience=60.0,
+        propagation_timeout=60.0,
         keeps=2,
     ),
     Shipped(
@@ -88,7 +88,7 @@ SHIPPED = (
         prefixes=("EXEC_",),
         required={"EXEC_PATH": "the program that writes the records"},
         optional=("EXEC_MODE",),
-        patience=60.0,
+        propagation_timeout=60.0,
         limit=240.0,
     ),
     Shipped(
@@ -97,7 +97,7 @@ SHIPPED = (
         prefixes=("HTTPREQ_",),
         required={"HTTPREQ_ENDPOINT": "the URL of the server that writes the records"},
         optional=("HTTPREQ_MODE", "HTTPREQ_USERNAME", "HTTPREQ_PASSWORD", "HTTPREQ_HTTP_TIMEOUT", *WEB),
-        patience=60.0,
+        propagation_timeout=60.0,
     ),
     Shipped(
         name="pdns",
@@ -181,16 +181,16 @@ def mask_all(public: Collection[str]) -> None:
     secrets.extend(sorted((value for value in secret_values if len(value) >= 4), key=len, reverse=True))
 
 
-def needed(name: str, value: str, what: str) -> str:
-    """Return a variable's value. Raises Refused if the value is empty; `what` describes the expected value."""
+def needed(name: str, value: str, expected: str) -> str:
+    """Return a variable's value. Raises Refused if the value is empty; `expected` describes a valid value."""
     if not value:
-        raise Refused(f"{name} is not set; it must be {what}")
+        raise Refused(f"{name} is not set; it must be {expected}")
     return value
 
 
-def address(name: str, what: str, default: str = "") -> str:
-    """Return the validated URL in a variable, without its final slash. `what` describes the expected value."""
-    url = needed(name, setting(name, default=default), what).rstrip("/")
+def address(name: str, expected: str, default: str = "") -> str:
+    """Return the validated URL in a variable, without its final slash. `expected` describes a valid value."""
+    url = needed(name, setting(name, default=default), expected).rstrip("/")
     try:
         parts = urllib.parse.urlsplit(url)
         is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
@@ -198,19 +198,19 @@ def address(name: str, what: str, default: str = "") -> str:
     except ValueError:
         is_valid = False
     if not is_valid or not (url.isascii() and url.isprintable()):
-        raise Refused(f"{name} must be {what}, such as https://host:8443, without a user name and password")
+        raise Refused(f"{name} must be {expected}, such as https://host:8443, without a user name and password")
     return url
 
 
-def number(name: str, default: float, least: float = 0.001, most: float = 86400) -> float:
-    """Return the number in a variable, usually seconds. Raises Refused unless it is between `least` and `most`."""
+def number(name: str, default: float, minimum: float = 0.001, maximum: float = 86400) -> float:
+    """Return the number in a variable, usually seconds. Raises Refused unless it is between `minimum` and `maximum`."""
     text = setting(name, default=f"{default:g}")
     try:
         value = float(text)
     except ValueError:
         value = math.nan
-    if not least <= value <= most:
-        raise Refused(f"{name}: '{text}' is not a number of seconds from {least:g} to {most:g}")
+    if not minimum <= value <= maximum:
+        raise Refused(f"{name}: '{text}' is not a number of seconds from {minimum:g} to {maximum:g}")
     return value
 
 
@@ -224,7 +224,7 @@ def description(plugin: str) -> dict[str, Any]:
         "summary": metadata.summary,
         "required": [*metadata.required],
         "optional": metadata.variables[len(metadata.required) :],
-        "timing": {"timeout": number(timeout, metadata.patience), "interval": number(interval, 2)},
+        "timing": {"timeout": number(timeout, metadata.propagation_timeout), "interval": number(interval, 2)},
     }
 
 
@@ -315,13 +315,13 @@ def call(method: str, url: str, headers: Mapping[str, str], body: Any = None, ti
         return status, headers, None
 
 
-def failure(who: str, status: int, headers: Mapping[str, str], said: object = "") -> Refused:
-    """Return the error for an unexpected HTTP status. `who` names the server, and `said` is its error message."""
+def failure(server: str, status: int, headers: Mapping[str, str], message: object = "") -> Refused:
+    """Return the error for an unexpected HTTP status. `message` is the error that the server sent."""
     causes = {401: "credentials", 403: "credentials", 404: "zone", 408: "unavailable", 429: "unavailable"}
     retry_after = headers.get("Retry-After", "")
-    detail = " ".join(str(said or "").split())[:300]
+    detail = " ".join(str(message or "").split())[:300]
     return Refused(
-        f"{who} responded with HTTP status {status}{': ' if detail else ''}{detail}",
+        f"{server} responded with HTTP status {status}{': ' if detail else ''}{detail}",
         causes.get(status, "unavailable" if status >= 500 else "input"),
         int(retry_after) if retry_after.isascii() and retry_after.isdecimal() else None,
     )

@@ -108,8 +108,8 @@ def _format_text(text: str) -> str:
 
 def _format_notes(notes: str) -> str:
     """Keep the default and `required` from a list such as `default: 50; x>=1`."""
-    kept = [note for note in notes.split("; ") if note.startswith(("default", "required"))]
-    return "".join(f" {note[0].upper()}{note[1:]}." for note in kept)
+    listed_notes = [note for note in notes.split("; ") if note.startswith(("default", "required"))]
+    return "".join(f" {note[0].upper()}{note[1:]}." for note in listed_notes)
 
 
 if __name__ == "__main__":

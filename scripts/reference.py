@@ -59,7 +59,7 @@ POPULAR_PROVIDERS = {
 }
 """The providers of libraries whose variables are in the manual: those that most people have."""
 MISSING_DESCRIPTION = "?"
-"""Stands where somebody has to write what a new key means."""
+"""The placeholder for the description of a new key, which a developer must replace."""
 
 
 def _make_config_table_builder(section: type[attrs.AttrsInstance]) -> Table:

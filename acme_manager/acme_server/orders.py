@@ -112,9 +112,9 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         if order_id in self._accepted_order_ids:
             return False
         order = self.get(order_id)
-        if order is not None and not order.kept_back:
+        if order is not None and not order.csr_withheld:
             with suppress(Unavailable):
-                self.publish_order(replace(order, kept_back=True))
+                self.publish_order(replace(order, csr_withheld=True))
         # A node of an older release reports None, and may have the client.
         return all(
             report is not None and order_id.encode() not in report for report in self._get_waiting_client_reports()
@@ -128,8 +128,8 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         order = self.get(order_id)
         if order is None:
             return False
-        if not order.kept_back:
-            self.publish_order(replace(order, kept_back=True))  # makes the client's node report the client
+        if not order.csr_withheld:
+            self.publish_order(replace(order, csr_withheld=True))  # makes the client's node report the client
         return await wait_for_condition(
             lambda: any(
                 report is not None and order_id.encode() in report for report in self._get_waiting_client_reports()
@@ -154,7 +154,7 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
                 if order.status is not AcmeOrderStatus.PROCESSING or self._waits.closed:
                     break
                 if (
-                    order.kept_back and order.id not in self._awaited_order_ids
+                    order.csr_withheld and order.id not in self._awaited_order_ids
                 ):  # the leader asks whether the client is here
                     awaited_orders = filter(None, map(self.get, self._awaited_order_ids))
                     still_processing = {

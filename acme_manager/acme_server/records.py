@@ -71,7 +71,7 @@ class AcmeOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     csr: str = ""  # as in CertificateParams; only while the order is processing
     content: str = ""  # see hash_csr_content
     # The CA gets no CSR until a node reports that the client is waiting; see AcmeOrderTable.has_lost_client.
-    kept_back: bool = False
+    csr_withheld: bool = msgspec.field(default=False, name="kept_back")
     serial: str = ""  # of the certificate, in hex
     error: StoredAcmeProblem | None = None
 

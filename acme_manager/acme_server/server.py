@@ -464,7 +464,7 @@ def create_acme_server(
     tasks = deps.tasks
     tasks.add_subscriptions(acme.subscribed)
     # The order matters: the last kind of entries may be too many for one record.
-    tasks.kept += (PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
+    tasks.persisted_prefixes += (PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
     if not acme.config.url:
         return acme, None
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))

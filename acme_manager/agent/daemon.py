@@ -252,7 +252,7 @@ class LongPollTimings(msgspec.Struct, frozen=True, kw_only=True):
     max_retry_delay: float = 60.0
     max_jitter: float = 0.5  # so that the agents of an owner don't all fetch the list at once
     min_wake_interval: float = 30.0  # between two changes that wake the agent: renewals often come in series
-    look: float = 300.0  # for the woken agent to read the list: it may be waiting for a CA
+    list_read_timeout: float = 300.0  # for the woken agent to read the list: it may be waiting for a CA
     unsupported_retry_delay: float = 3600.0  # until a server without change events is polled again
 
     def compute_retry_delay(self, attempts: int) -> float:
@@ -313,5 +313,5 @@ async def watch_server_for_changes(
             list_read = list_tracker.next_read
             next_wake = trio.current_time() + timings.min_wake_interval
             wake()
-            with trio.move_on_after(timings.look):
+            with trio.move_on_after(timings.list_read_timeout):
                 await list_read.wait()

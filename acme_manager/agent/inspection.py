@@ -55,7 +55,7 @@ def add_local_host_state(
         disk=inspect_installed_files(plan_input),
         config_doubt=_explain_why_config_may_be_incomplete(loaded, own_listing),
         previously_configured=own_listing.certificates,
-        kept=find_stale_container_mounts(folder) if folder is not None else {},
+        stale_mount_reasons=find_stale_container_mounts(folder) if folder is not None else {},
         other_configs=_find_other_configs(own_config_path, folder, config_listings, environ)
         if folder is not None
         else (),

@@ -189,7 +189,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     config_doubt: str = ""  # why the configuration may be incomplete
     previously_configured: frozenset[str] = frozenset()  # identities; empty: unknown
     other_configs: Sequence[OtherAgentConfig] = ()
-    kept: Mapping[str, str] = {}  # certificates of which this host still has an earlier version, and why
+    stale_mount_reasons: Mapping[str, str] = {}  # by identity: why a container still has an earlier version
     order_now: str = ""  # the identity of an imported certificate to order before its renewal date
     pull_only: bool = False  # install the server's certificates, and change nothing else
     cleanup: bool = False  # also remove unused files

@@ -185,7 +185,7 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
             if deployment.why and not deployment.next_try
         }
         blocked = {step.identity: step.reason for step in self.steps if step.blocked}
-        return {**file_clashes, **failed_commands, **self.plan_input.kept, **blocked}
+        return {**file_clashes, **failed_commands, **self.plan_input.stale_mount_reasons, **blocked}
 
 
 @attrs.frozen(kw_only=True)

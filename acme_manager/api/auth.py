@@ -155,7 +155,7 @@ def authenticate_api_key(header: str) -> ApiKey:
 
     A correct key is always accepted, so that an attacker can't lock out other clients behind the same address.
     """
-    throttle = current_services().wrong_api_keys
+    throttle = current_services().failed_api_key_attempts
     source = get_throttling_source()
     try:
         api_key = current_services().tokens.authenticate_api_key(decode_utf8_header(header))

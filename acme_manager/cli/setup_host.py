@@ -139,7 +139,7 @@ def _set_up_host(flags: SetupFlags) -> int:
         with suppress(AcmeManagerError):  # report the error for the web UI; the token stays valid
             host.submit_enrollment_token(enrollment_token, True, str(error))
         raise
-    with record_changes_for_undo(places.kept, _build_setup_record(plan, enrollment.names[0], places)):
+    with record_changes_for_undo(places.undo_records, _build_setup_record(plan, enrollment.names[0], places)):
         token = host.submit_enrollment_token(enrollment_token, True).token
         if token:
             places.write_server_connection_settings(url, flags.pinned_key, token, os.environ)
@@ -390,9 +390,9 @@ def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, a
 
     Raises AcmeManagerError if nothing could be changed.
     """
-    setups = list_undoable_setups(places.kept)
+    setups = list_undoable_setups(places.undo_records)
     if not setups:
-        raise Conflict(f"there is nothing to undo: no setup is recorded in {places.kept}")
+        raise Conflict(f"there is nothing to undo: no setup is recorded in {places.undo_records}")
     latest_setup = setups[0]
     facts = setups[0].metadata
     server = WEB_SERVERS.get(facts.web_server)
@@ -420,7 +420,7 @@ def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, a
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
     latest_setup.delete_undo_record()
     _print_undo_summary(places, setups[1:], agent_files_restored=agent_files is not None)
-    if len(setups) == 1 and not places.config.exists() and (places.kept / _INSTALLED_MARKER_FILE).exists():
+    if len(setups) == 1 and not places.config.exists() and (places.undo_records / _INSTALLED_MARKER_FILE).exists():
         _uninstall_agent_package(places)
     return 0
 
@@ -463,7 +463,7 @@ def _uninstall_agent_package(places: AgentInstallation) -> None:
 
     The package manager replaces this process, because it deletes the files that this program runs from.
     """
-    shutil.rmtree(places.kept)
+    shutil.rmtree(places.undo_records)
     package_manager = next((name for name in _PACKAGE_MANAGER_FLAGS if find_executable(name)), None)
     if package_manager:
         sys.stdout.flush()

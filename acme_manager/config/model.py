@@ -307,7 +307,7 @@ class VaultConfig:
         )
 
     @property
-    def pauses(self) -> Backoff:
+    def backoff(self) -> Backoff:
         """The backoff between attempts."""
         return Backoff(self.retry_wait_min, self.retry_wait_max)
 

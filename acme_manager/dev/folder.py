@@ -55,7 +55,7 @@ class DevDataFolder(msgspec.Struct, frozen=True):
     """The locked data folder of a development server."""
 
     path: Path
-    kept: bool  # False for a temporary folder, which is deleted at the end
+    is_persistent: bool  # False for a temporary folder, which is deleted at the end
 
     unseal_key = ChildPathDescriptor("unseal.key")  # the 32 random bytes that OpenBao unseals itself with
     storage = ChildPathDescriptor("storage")  # embedded storage
@@ -95,7 +95,7 @@ async def open_dev_data_folder(requested_path: str) -> AsyncIterator[DevDataFold
             await stack.enter_async_context(lock_storage_folder(path))
         except EmbeddedStorageFailed as error:
             raise DevModeFailed(f"-dev.data: {error}") from error
-        yield DevDataFolder(path, kept=bool(requested_path))
+        yield DevDataFolder(path, is_persistent=bool(requested_path))
 
 
 def _create_data_folder(requested_path: str) -> Path:

@@ -273,7 +273,9 @@ def format_welcome_banner(
 
     `eab_credentials` belong to a token for example.test, and include the URL of the ACME directory.
     """
-    retention_note = "kept for the next run" if folder.kept else "deleted at the end; use -dev.data=DIR to keep it"
+    retention_note = (
+        "kept for the next run" if folder.is_persistent else "deleted at the end; use -dev.data=DIR to keep it"
+    )
     auth_option = f"-H 'Authorization: Bearer {state.bearer}'"
     body = json.dumps({"domain": _SAMPLE_DOMAIN, "issuer": DEV_ISSUER})
     certbot_dir = folder.path / "certbot"

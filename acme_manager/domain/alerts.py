@@ -31,7 +31,7 @@ _MAX_SEPARATE_NOTIFICATIONS = 10  # of one kind; if more are due together, they 
 _MAX_LISTED_TITLES = 50  # per notification
 _MAX_TRACKED_ALERTS = 200  # per receiver, because the state is part of a storage record
 _MAX_STORED_TITLE_CHARACTERS = 200
-_TIMESTAMP_FIELDS = ("since", "gone", "tried", "told", "over")
+_TIMESTAMP_FIELDS = ("since", "gone", "tried", "delivered", "over")
 _DIGEST_HOUR = 8
 _PAGE_NAMES = {"findings": "Discovery", "operations": "Bulk operations", "operation": "Bulk operation"}
 
@@ -87,7 +87,7 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     ends: float = 0.0  # when the alert ends automatically, which causes no notification
     gone: float = 0.0  # since when the alert has been inactive
     tried: float = 0.0  # when the notification was first sent; it may have been lost
-    told: float = 0.0  # when the notification was delivered
+    delivered: float = msgspec.field(default=0.0, name="told")  # when the notification was delivered
     over: float = 0.0  # when the receiver was notified of the resolution
     returns: int = 0  # how often the alert has recurred since the notification was sent
     within: str = ""  # the ID of the merged notification that included the alert, if any
@@ -203,8 +203,8 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, now: float) 
         )
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
-    if escalated_at > tracked.worse and 0 < tracked.told <= now - _ESCALATION_BACKOFF.get_delay(tracked.returns):
-        return replace(tracked, title=title, gone=0.0, told=0.0, returns=tracked.returns + 1, worse=escalated_at)
+    if escalated_at > tracked.worse and 0 < tracked.delivered <= now - _ESCALATION_BACKOFF.get_delay(tracked.returns):
+        return replace(tracked, title=title, gone=0.0, delivered=0.0, returns=tracked.returns + 1, worse=escalated_at)
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
 
 
@@ -224,8 +224,8 @@ def merge_states_from_other_nodes(
     for other_state in other_states:
         for key, remote in other_state.problems.items():
             local = merged.get(key)
-            is_newer = local is None or not local.told or (local.over and local.over < remote.told)
-            if is_newer and (is_leader or not remote.over) and now - remote.told < _DAY_SECONDS:
+            is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
+            if is_newer and (is_leader or not remote.over) and now - remote.delivered < _DAY_SECONDS:
                 merged[key] = replace(remote, gone=0.0, over=0.0)
     return replace(state, problems=merged)
 
@@ -249,7 +249,7 @@ def list_due_notifications(
     new_by_cause: dict[str, list[Notification]] = {}
     for key, tracked in state.problems.items():
         has_lasted = key in alerts and (alerts[key].urgent or now - tracked.since >= delay_seconds)
-        if has_lasted and not tracked.told and not is_retry_delayed(state, key, now):
+        if has_lasted and not tracked.delivered and not is_retry_delayed(state, key, now):
             new_by_cause.setdefault(alerts[key].cause or key, []).append(
                 _build_alert_notification(alerts[key], tracked, base_url)
             )
@@ -398,7 +398,7 @@ def mark_notification_delivered(state: NotificationState, notification: Notifica
     updated = _set_timestamp_if_unset(
         mark_notifications_attempted(state, [notification], now),
         notification.about,
-        "over" if notification.over else "told",
+        "over" if notification.over else "delivered",
         now,
     )
     if notification.over or len(notification.about) == 1:
@@ -588,7 +588,7 @@ def _is_target_missing_notification(at_target: TrackedAlert, at_receiver: Tracke
         at_receiver is not None
         and at_receiver.id == at_target.id
         and not at_target.over
-        and bool(at_target.told) == bool(at_receiver.over)
+        and bool(at_target.delivered) == bool(at_receiver.over)
     )
 
 

@@ -74,13 +74,13 @@ class NotificationFailed(AcmeManagerError):
 
 
 class RecipientDeliveryFailure(msgspec.Struct, frozen=True):
-    """The reason (`why`) that one target did not get a notification.
+    """The reason that one target did not get a notification.
 
     `refused` means that the rejection is permanent. `unsure` means that the notification may have arrived anyway.
     """
 
     name: str
-    why: str
+    reason: str = msgspec.field(name="why")
     refused: bool = False
     unsure: bool = False
 
@@ -160,7 +160,7 @@ async def send_via_apprise(
         target: replace(
             failure,
             name=failure.name if _EMAIL_OR_PHONE.fullmatch(failure.name) else anonymous_name,
-            why=mask_url_secrets(failure.why, url),
+            reason=mask_url_secrets(failure.reason, url),
         )
         for target, failure in report.failed.items()
     }
@@ -183,7 +183,7 @@ def normalize_apprise_url(url: str) -> str:
 
 def format_delivery_failures(failures: Iterable[RecipientDeliveryFailure]) -> str:
     """Return the failed targets and their reasons as one line."""
-    return "; ".join(f"{failure.name}: {failure.why}" if failure.name else failure.why for failure in failures)
+    return "; ".join(f"{failure.name}: {failure.reason}" if failure.name else failure.reason for failure in failures)
 
 
 def mask_url_secrets(text: str, url: str) -> str:

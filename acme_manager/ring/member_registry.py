@@ -22,7 +22,7 @@ LEADER_TOKEN = 0  # reserved for the leader
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The status that a node publishes about itself. The field names are part of the wire format.
+    """The status that a node publishes about itself. The encoded names are part of the wire format.
 
     `health` is Lifeguard's score; 0 is healthy. There is deliberately no heartbeat: membership already shows that a
     node is alive, and a record that changes every few seconds would keep the copies of the map from ever being equal.
@@ -32,14 +32,14 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     token: Annotated[int, msgspec.Meta(ge=0, lt=2**32)] = 0
     health: Annotated[int, msgspec.Meta(ge=0, lt=2**16)] = 0
     joining: bool = False  # True until the node has received the cluster's state
-    trouble: str = ""  # the error that keeps the node from using its storage
+    storage_error: str = msgspec.field(default="", name="trouble")  # why the node can't use its storage
     storage: str | None = None  # the ID of the node's storage; None from an earlier release
     reads: Annotated[int, msgspec.Meta(ge=formats.FIRST)] = formats.FIRST  # newest readable storage format
     strangers: tuple[str, ...] = ()  # some recently seen nodes of other clusters
 
     def uses_storage(self, storage_id: str) -> bool | None:
         """Return whether the node uses the storage with this ID (empty if unknown); None if it has not checked yet."""
-        if self.trouble:
+        if self.storage_error:
             return False
         return True if not storage_id or self.storage in {storage_id, None} else None
 
@@ -91,9 +91,9 @@ def describe_member(
         description["heartbeat"] = last_seen
     if record is not None:
         description |= {"version": record.version, "health": record.health, "tokens": [record.token]}
-        if member.status in _LIVE_STATUSES and (record.trouble or record.reads < data_format):
+        if member.status in _LIVE_STATUSES and (record.storage_error or record.reads < data_format):
             too_old = f"its version is too old for the storage format: upgrade ACME Manager on {member.name}"
-            description["trouble"] = record.trouble or too_old
+            description["trouble"] = record.storage_error or too_old
     if member.name == leader:
         description["tokens"] = [LEADER_TOKEN, *description["tokens"]]
     return description

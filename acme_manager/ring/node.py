@@ -611,7 +611,7 @@ class Ring(Cluster):
             token=member_registry.compute_ring_token(self.name),
             health=self.swim.membership.health_score,
             joining=not self.ready.is_set(),
-            trouble=str(self.storage.error or ""),
+            storage_error=str(self.storage.error or ""),
             storage=self.storage.storage_id,
             reads=self.settings.max_readable_format,
             strangers=tuple(labels[:_MAX_PUBLISHED_FOREIGN_NODES]),

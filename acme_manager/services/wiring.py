@@ -110,7 +110,7 @@ class Services:
     teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
-    wrong_api_keys: FailedAuthenticationThrottle
+    failed_api_key_attempts: FailedAuthenticationThrottle
     sessions: WebSessions
     oidc: OidcClientCache
     invitations: InvitationStore  # of nodes
@@ -283,7 +283,7 @@ def make_services(
         teams=access.teams,
         team_deletion=access.team_deletion,
         tokens=access.tokens,
-        wrong_api_keys=access.failed_api_key_attempts,
+        failed_api_key_attempts=access.failed_api_key_attempts,
         sessions=access.sessions,
         oidc=access.oidc,
         invitations=access.invitations,

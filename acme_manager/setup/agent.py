@@ -57,7 +57,7 @@ class AgentInstallation:
     config = ChildPathDescriptor("etc/acme-manager/client-config.yml")
     token = ChildPathDescriptor("etc/acme-manager/token")
     defaults = ChildPathDescriptor("etc/default/acme-manager-client")  # the variables and flags of the service
-    kept = ChildPathDescriptor("etc/acme-manager/set-ups")  # records for `-undo`; root only, as they contain tokens
+    undo_records = ChildPathDescriptor("etc/acme-manager/set-ups")  # for `-undo`; root only, as they contain tokens
 
     @property
     def has_systemd_service(self) -> bool:

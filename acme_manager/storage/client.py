@@ -270,7 +270,7 @@ class _RequestBackoff:
     """The retry delays of one request. An unreachable server gets further attempts only if it responds."""
 
     def __init__(self, config: VaultConfig, *, single_attempt: bool, is_unreachable: bool, urgent: bool) -> None:
-        delays = islice(config.pauses, 0 if single_attempt or is_unreachable else config.retry_max)
+        delays = islice(config.backoff, 0 if single_attempt or is_unreachable else config.retry_max)
         self._failure_delays = _split_into_short_delays(delays) if urgent else delays
         self._lag_delays = iter(_STANDBY_LAG_BACKOFF_SECONDS)
 

@@ -130,7 +130,7 @@ class VaultLoginManager:
                     self._metrics.logins.failed.inc()
                 last_rejection = rejection
                 delay = max(
-                    rejection.until - now if rejection else self._config.pauses.get_delay(failures),
+                    rejection.until - now if rejection else self._config.backoff.get_delay(failures),
                     _MIN_RETRY_DELAY_SECONDS,
                 )
                 retry_in = round(delay, 3)

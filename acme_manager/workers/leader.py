@@ -125,6 +125,6 @@ def register_leader_term(deps: NodeDeps, leader: LeaderServices, on_reconciled: 
         on_reconciled=on_reconciled,
         reconcile_interval=deps.context.flags.check_renewal_interval,
         background_loops=tasks.on_leader.loops,
-        restore_shared_map=leader.kept.restore_from_storage,
+        restore_shared_map=leader.persisted_entries.restore_from_storage,
     )
     tasks.term_tasks.append(term_runner)

@@ -99,7 +99,7 @@ async def test_mail_reaches_accepted_recipients_and_reports_rejected_ones() -> N
             f"{to}joe@example.com;ann@example.com,eve@example.com,ben@intranet&cc=joe@office", message(), {}
         )
         assert [people for people, _ in box.letters] == [["ann@example.com"], ["ben@intranet"]]
-        failures = {failure.name: (failure.why, failure.refused) for failure in report.failed.values()}
+        failures = {failure.name: (failure.reason, failure.refused) for failure in report.failed.values()}
         assert failures == {
             "joe@example.com": ("550 5.1.1 no such user", True),
             "eve@example.com": ("451 4.7.1 greylisted", False),
@@ -228,7 +228,7 @@ async def test_failure_of_one_chat_or_sms_target_does_not_affect_others(tmp_path
             got.clear()
             long = message(text=" ".join(map(str, range(1200))))
             report = await send_via_apprise(f"{to}/15551111111/15552222222", long, environ)
-            assert ["error=503" in failure.why for failure in report.failed.values()] == [True], to
+            assert ["error=503" in failure.reason for failure in report.failed.values()] == [True], to
             assert ["15552222222" in body for body in got].count(True) == 1, (
                 to
             )  # nothing follows a part that is refused

@@ -163,7 +163,7 @@ def update_certificate(
         cleared |= {"dns_challenge", "http_challenge"}
     if "csr" in changes:
         cleared |= {"key_type", "reuse_key"}
-    kept = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
+    current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     if options["revoke_old"]:
         confirm(f"Revoke the earlier versions of {reference.id}? This can't be undone.", yes=options["yes"])
     with _follow_order(session, client, reference):
@@ -171,7 +171,7 @@ def update_certificate(
             "PUT",
             "/certificate",
             query={"owner": reference.owner, "queue": True, "purpose": purpose},
-            body={**kept, **changes, "revoke": options["revoke_old"]},
+            body={**current_settings, **changes, "revoke": options["revoke_old"]},
             headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )

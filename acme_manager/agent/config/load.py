@@ -177,7 +177,7 @@ class LastValidConfigCache:
     service must see the error.
     """
 
-    kept: Path | None = None  # the folder for the copy on disk; None: cache in memory only
+    cache_folder: Path | None = None  # the folder for the copy on disk; None: cache in memory only
     previous_destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # configured before this start
     _loaded: LoadedAgentConfig | None = None
 
@@ -194,7 +194,7 @@ class LastValidConfigCache:
 
         Raises ConfigInvalid if there is no valid configuration to fall back to.
         """
-        cache_file = self.kept / f"last{str(path.absolute()).replace('/', '-')}" if self.kept else None
+        cache_file = self.cache_folder / f"last{str(path.absolute()).replace('/', '-')}" if self.cache_folder else None
         with suppress(ConfigInvalid, OSError):
             if self._loaded is None and cache_file:
                 cached = load(cache_file)

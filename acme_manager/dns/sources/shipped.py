@@ -90,6 +90,8 @@ def read_shipped_plugin_variables(
         ):
             suggestion = suggest_variable_name(name, shipped.variables, shipped.name)
             settings.add_error(name, f"is not a variable of provider {shipped.name}{suggestion}")
-    timing = settings.read_propagation_timing(PropagationTiming(timeout=shipped.patience), shipped.prefixes[0])
+    timing = settings.read_propagation_timing(
+        PropagationTiming(timeout=shipped.propagation_timeout), shipped.prefixes[0]
+    )
     settings.raise_if_invalid(f"DNS provider {shipped.name}")
     return env, timing

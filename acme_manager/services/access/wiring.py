@@ -70,7 +70,7 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     )
     tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_requests)
     tasks.loaders.append(approvals.load_requests)
-    tasks.kept.append(LEGACY_APPROVAL_PREFIX)
+    tasks.persisted_prefixes.append(LEGACY_APPROVAL_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     return AccessServices(
         owners=owners,

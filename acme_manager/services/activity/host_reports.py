@@ -60,7 +60,7 @@ _REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the 
 OFFLINE_AFTER = timedelta(days=7)  # without a report
 UNVERIFIED_AFTER = timedelta(days=1)  # without a report; agents report once an hour
 _DAY_MS = 24 * 3600 * 1000
-_REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are told of a redelivery request
+_REDELIVERY_WINDOW_MS = 600 * 1000  # how long agents are notified of a redelivery request
 _OFFLINE_CHECK_INTERVAL_SECONDS = 60.0
 _MIN_HOSTS_FOR_CACHED_TOTALS = 4  # smaller totals are recomputed, because most certificates have a single host
 _MAX_SENDERS_PER_HOST = 100

@@ -27,7 +27,7 @@ CERTIFICATES, ATTEMPTS, OPERATIONS, TOKENS, CLUSTER, ISSUERS, REPORTS, AUDIT, AP
 
 _POLL_INTERVAL_SECONDS = 1.0  # for state that does not announce its changes
 _ALL_OWNERS = ""
-_MAX_CERTIFICATE_CHANGES = 5000  # remembered, so that restricted users are told only of visible changes
+_MAX_CERTIFICATE_CHANGES = 5000  # remembered, so that restricted users get only visible changes
 
 VisibilityFilter = Callable[[str], bool]
 """Returns whether a user may see changes of the certificate with this key."""

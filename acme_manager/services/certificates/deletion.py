@@ -78,7 +78,7 @@ class PendingDeletion(msgspec.Struct, frozen=True, kw_only=True):
 class PendingSerialRevocation(PendingDeletion, frozen=True, kw_only=True):
     """A pending revocation of one serial number, stored for the same reason. See `DeletionService.revoke_version`."""
 
-    key_known: bool  # whether the private key may be compromised
+    key_compromised: bool = msgspec.field(name="key_known")  # whether the private key may be compromised
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -170,7 +170,7 @@ class DeletionService:
         serial = version.info.serial
         at = to_unix_milliseconds(self.deps.clock.now())
         pending = PendingSerialRevocation(
-            certificate=id.key, serial=serial, reason=reason, at=at, key_known=key_compromised
+            certificate=id.key, serial=serial, reason=reason, at=at, key_compromised=key_compromised
         )
         job_key = keys.REVOCATION.build_path(
             self.deps.certificate_prefix, id, serial
@@ -373,9 +373,9 @@ class DeletionService:
             self.pending_serial_revocations, pending.id, pending.serial, is_retry=is_retry
         ):
             was_valid = await self.revocations.revoker.revoke(
-                version.stored, pending.reason, key_compromised=pending.key_known
+                version.stored, pending.reason, key_compromised=pending.key_compromised
             )
-            await self._update_record_after_revocation(version, pending.id, key_compromised=pending.key_known)
+            await self._update_record_after_revocation(version, pending.id, key_compromised=pending.key_compromised)
         return was_valid
 
     async def _update_record_after_revocation(

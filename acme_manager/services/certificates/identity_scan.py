@@ -235,7 +235,7 @@ def schedule_identity_scan(deps: NodeDeps, revocations: RevocationService) -> No
     """Schedule the scan on the leader, and persist its report across a restart of the whole cluster."""
     scan = IdentityScan(deps=deps, revocations=revocations)
     leader_tasks = deps.tasks.on_leader
-    deps.tasks.kept.append(_PREFIX)
+    deps.tasks.persisted_prefixes.append(_PREFIX)
     leader_tasks.add_loops(
         wrap_loop_in_context(
             scan.leadership_term, leader_tasks.make_periodic_loop(SCAN_INTERVAL_SECONDS, "identity scan", scan.run_once)

@@ -31,5 +31,5 @@ def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
         )
     )
     tasks.map_cleanups.append(inventory.remove_expired_entries)
-    tasks.kept.append(IGNORED_PREFIX)
+    tasks.persisted_prefixes.append(IGNORED_PREFIX)
     return inventory

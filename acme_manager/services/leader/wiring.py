@@ -27,7 +27,7 @@ class LeaderServices:
 
     reconciler: StorageReconciler
     rollbacks: StorageRollbackTracker
-    kept: SharedMapPersister
+    persisted_entries: SharedMapPersister
 
 
 def make_leader_services(
@@ -66,7 +66,7 @@ def make_leader_services(
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
-    persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.kept)
+    persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=teams).run_until_loaded)
     tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously)
     tasks.on_leader.add_loops(
@@ -76,4 +76,4 @@ def make_leader_services(
         )
     )
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
-    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, kept=persisted_entries)
+    return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, persisted_entries=persisted_entries)

@@ -279,7 +279,7 @@ class NotificationDispatcher:
         notified = {
             name: downgrade_state_to_format_11(state)
             for name, state in self._leaderless_states.items()
-            if state.problems[NO_LEADER_ALERT_KEY].told
+            if state.problems[NO_LEADER_ALERT_KEY].delivered
         }
         self._publish_attribute_if_needed(self._sent_attribute, msgspec.json.encode(notified), b"{}")
 

@@ -89,7 +89,7 @@ class CaPublicationReader:
         """Why the engine has failed to merge the additions into a CRL."""
 
     async def rebuild_crls(self) -> None:
-        """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may do so by itself."""
+        """Have the engine rebuild its CRLs. Lacking the permission is no error here: the engine may auto-rebuild."""
         try:
             async with self._rebuilding:
                 await self._engine.send_request("GET", "crl/rotate")

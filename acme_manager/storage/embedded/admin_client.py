@@ -79,6 +79,6 @@ class BaoAdminClient:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Close its connections. The token expires by itself."""
+        """Close the client's connections. The token expires automatically."""
         with trio.move_on_after(1, shield=True):
             await self._transport.close()

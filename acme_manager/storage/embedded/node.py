@@ -50,8 +50,8 @@ from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently, run_in_background
 from acme_manager.util.files import MemoryFiles
 
-# `initialize` requests run once, on an empty database, with root privileges but without a root token that somebody
-# would have to keep. Nobody ever has one. Later, policies and credentials follow a release or a new secret.
+# `initialize` requests run once, on an empty database, with root privileges, so no root token is ever
+# created or stored. Later, policies and credentials follow a release or a new secret.
 
 ENGINE = "secret"
 APPROLE = "approle"
@@ -63,7 +63,7 @@ POLICY_REVISION = 6  # raise it with every change to a policy: `upgrade_role_pol
 
 
 _PRIVATE_CA_POLICY = """
-# The CA of the house (services/private_ca/builtin_ca.py).
+# The private CA (services/private_ca/builtin_ca.py).
 path "sys/mounts/pki" { capabilities = ["create", "update"] }
 path "pki/*" { capabilities = ["create", "read", "update", "list"] }
 """

@@ -168,7 +168,7 @@ def test_undo_reloads_a_web_server_whose_files_were_restored_manually(
     facts = HostSetupMetadata(
         name="a.test", web_server="nginx", own=[], edited=[str(site)], uses=["new"], was_enabled=False
     )
-    with record_changes_for_undo(AgentInstallation(tmp_path).kept, facts):
+    with record_changes_for_undo(AgentInstallation(tmp_path).undo_records, facts):
         site.write_text("new")
     site.write_text("changed, new")
     monkeypatch.setattr(WebServerDriver, "is_installed", True)

@@ -13,7 +13,7 @@ from acme_manager.storage.embedded import folder as folders
 
 async def test_temporary_folder_is_removed_with_its_content() -> None:
     async with open_dev_data_folder("") as folder:
-        assert not folder.kept
+        assert not folder.is_persistent
         assert stat.S_IMODE(folder.path.stat().st_mode) == 0o700
         folder.save_state(PersistedDevState())
         (folder.path / "sub").mkdir()
@@ -27,7 +27,7 @@ async def test_named_folder_keeps_its_state(tmp_path: Path) -> None:
         folder.storage.mkdir()
         folder.save_state(saved)
     async with open_dev_data_folder(str(tmp_path / "a" / "b")) as folder:
-        assert folder.kept
+        assert folder.is_persistent
         assert folder.load_state() == saved
 
 
@@ -53,7 +53,7 @@ async def test_a_copy_without_the_lock_and_a_new_disk_are_recognized(tmp_path: P
         folder.save_state(PersistedDevState())
     (tmp_path / "lock").unlink()
     async with open_dev_data_folder(str(tmp_path)) as folder:
-        assert folder.kept
+        assert folder.is_persistent
 
 
 async def test_a_folder_with_other_files_is_refused(tmp_path: Path) -> None:

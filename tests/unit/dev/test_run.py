@@ -15,7 +15,7 @@ NAMESERVER = ("127.0.0.1", 5300)
 
 def test_the_configuration_has_the_admin_keys_hash_and_not_the_key(tmp_path: Path) -> None:
     openbao = RunningOpenBao("http://127.0.0.1:8200", 8200)
-    config = build_dev_config(DevDataFolder(tmp_path, kept=True), STATE, openbao)
+    config = build_dev_config(DevDataFolder(tmp_path, is_persistent=True), STATE, openbao)
     assert secret_matches_hash(STATE.api_key, config["common"]["api_key_hash"])
     text = yaml.safe_dump(config)
     unneeded = (STATE.api_key, STATE.operator_role_id, STATE.operator_secret_id, STATE.tsig_secret)
@@ -23,7 +23,7 @@ def test_the_configuration_has_the_admin_keys_hash_and_not_the_key(tmp_path: Pat
 
 
 def test_issuers_that_were_added_to_the_file_stay(tmp_path: Path) -> None:
-    folder, openbao = DevDataFolder(tmp_path, kept=True), RunningOpenBao("http://127.0.0.1:8200", 8200)
+    folder, openbao = DevDataFolder(tmp_path, is_persistent=True), RunningOpenBao("http://127.0.0.1:8200", 8200)
     config = build_dev_config(folder, STATE, openbao)
     added = {"ca_dir_url": "https://localhost:14000/dir"}
     folder.server_config.write_text(yaml.safe_dump(config | {"issuer": {"dev": {}, "pebble": added}}))
@@ -31,7 +31,7 @@ def test_issuers_that_were_added_to_the_file_stay(tmp_path: Path) -> None:
 
 
 def test_a_file_that_was_damaged_by_hand_is_kept_aside(tmp_path: Path) -> None:
-    folder, openbao = DevDataFolder(tmp_path, kept=True), RunningOpenBao("http://127.0.0.1:8200", 8200)
+    folder, openbao = DevDataFolder(tmp_path, is_persistent=True), RunningOpenBao("http://127.0.0.1:8200", 8200)
     folder.server_config.write_text("issuer: [")
     assert [*build_dev_config(folder, STATE, openbao)["issuer"]] == ["dev"]
     assert (tmp_path / "config.yml.unreadable").read_text() == "issuer: ["

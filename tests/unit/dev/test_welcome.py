@@ -41,7 +41,7 @@ def render_banner(*, persistent: bool) -> str:
         state,
         RunningOpenBao("http://127.0.0.1:2", 2),
         acme,
-        DevDataFolder(Path("/data"), kept=persistent),
+        DevDataFolder(Path("/data"), is_persistent=persistent),
     )
 
 

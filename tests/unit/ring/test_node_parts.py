@@ -131,9 +131,9 @@ def test_member_state_is_derived_from_status_and_metadata(
         (NodeRecord(storage="ours"), True),
         (NodeRecord(storage=""), None),
         (NodeRecord(storage="theirs"), None),  # until the node has learned of ours
-        (NodeRecord(storage="ours", trouble="an older copy"), False),
+        (NodeRecord(storage="ours", storage_error="an older copy"), False),
         (NodeRecord(), True),  # of an earlier release
-        (NodeRecord(trouble="another one"), False),
+        (NodeRecord(storage_error="another one"), False),
     ],
 )
 def test_member_reports_whether_it_has_cluster_storage(record: NodeRecord, has: bool | None) -> None:

@@ -154,7 +154,7 @@ def test_backoff_doubles_up_to_maximum() -> None:
         retry_wait_min=1.0,
         retry_wait_max=10.0,
     )
-    assert list(islice(config.pauses, config.retry_max)) == [1.0, 2.0, 4.0, 8.0, 10.0, 10.0]
+    assert list(islice(config.backoff, config.retry_max)) == [1.0, 2.0, 4.0, 8.0, 10.0, 10.0]
 
 
 def test_the_metrics_have_the_guides_names() -> None:

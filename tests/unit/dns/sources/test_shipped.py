@@ -30,7 +30,7 @@ def test_plugin_description_matches_server_table(shipped: Shipped) -> None:
     assert (described["version"], described["name"], described["summary"]) == (1, shipped.name, shipped.summary)
     assert described["required"] == list(shipped.required)
     assert sorted(described["required"] + described["optional"]) == sorted(shipped.variables)
-    assert described["timing"] == {"timeout": shipped.patience, "interval": 2}
+    assert described["timing"] == {"timeout": shipped.propagation_timeout, "interval": 2}
     assert set(shipped.one_of) <= set(shipped.optional)
 
 

@@ -373,8 +373,8 @@ async def test_certificate_revoked_while_its_order_finishes_is_deleted(
         assert world.certificates.list(ALL_CERTIFICATES) == []
 
 
-@pytest.mark.parametrize("key_known", [True, False])
-async def test_revoked_certificate_is_not_served_after_storage_recovers(key_known: bool) -> None:
+@pytest.mark.parametrize("key_compromised", [True, False])
+async def test_revoked_certificate_is_not_served_after_storage_recovers(key_compromised: bool) -> None:
     async def fail(step: str) -> None:
         if step == "revoke" and not world.ca.revoked:
             world.storage.down = StorageUnavailable("away")
@@ -383,12 +383,12 @@ async def test_revoked_certificate_is_not_served_after_storage_recovers(key_know
         first = await world.certificates.request(ALICE, certificate_params())
         (match,) = await world.removal.revocations.find_by_serial(first.certificate.serial, [EXAMPLE])
         with pytest.raises(StorageUnavailable):
-            await world.removal.revoke_version(match, None, key_compromised=key_known)
+            await world.removal.revoke_version(match, None, key_compromised=key_compromised)
         world.storage.down = None
         await world.removal.finish_pending_revocations()
         assert [bool(certificate.revoked_at) for certificate in world.certificates.list(ALL_CERTIFICATES)] == [
             True
-        ] * key_known
+        ] * key_compromised
 
 
 @pytest.mark.parametrize(("age", "expects_revocation"), [(0, True), (86_400_000, False)])
@@ -408,7 +408,7 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
         note = {
             "serial": made.serial,
             "reason": RevocationReason.superseded,
-            "key_known": True,
+            "key_compromised": True,
             "at": to_unix_milliseconds(NOW) - age,
         }
         await notes.put(PendingSerialRevocation(certificate=EXAMPLE.key, **note), EXAMPLE, made.serial)

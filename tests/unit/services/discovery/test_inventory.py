@@ -155,7 +155,7 @@ async def test_discovered_certificates_survive_a_cluster_restart_until_they_age_
             discovered, "the printer's own", "API key", int(clock.at.timestamp()) + 60 * DAY_SECONDS
         )
         assert (await states(seen))["other"] == ("known", 1)
-        assert "left-alone/" in world.base.tasks.kept
+        assert "left-alone/" in world.base.tasks.persisted_prefixes
         await seen.save_dirty_shards()
     async with seeing(storage) as (_, seen, clock):
         await seen.save_dirty_shards()
