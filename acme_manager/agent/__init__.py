@@ -5,5 +5,5 @@ or that a service's configuration refers to, is not removed. While no server res
 
 Public modules: `daemon` is the service, `subcommands` are the interactive commands, `flags` configures both, and `run`
 performs a run. `setup` uses `new_host` and parts of `config` and `server`. Start reading at `run.py`, then
-`planning.py`, which has no side effects.
+`planning`, which has no side effects.
 """

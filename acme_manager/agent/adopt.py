@@ -32,7 +32,7 @@ from acme_manager.agent.files.formats import detect_key_type, parse_rsa_or_ecdsa
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, get_certificate_paths
 from acme_manager.agent.flags import PASSWORD_HINT
-from acme_manager.agent.planning import FailedServerQuery
+from acme_manager.agent.planning.model import FailedServerQuery
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
 from acme_manager.domain.certificate import Certificate

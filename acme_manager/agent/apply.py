@@ -35,7 +35,7 @@ from acme_manager.agent.files.install import InstallRefused, remove_certificate_
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.hooks import try_defer_revocation
-from acme_manager.agent.planning import PlannedStep, StepAction
+from acme_manager.agent.planning.model import PlannedStep, StepAction
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate

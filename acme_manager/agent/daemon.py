@@ -23,9 +23,10 @@ from prometheus_client import CollectorRegistry
 from acme_manager.agent.config.load import compute_file_sha256
 from acme_manager.agent.metrics import serve_metrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
-from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunResult, ServerListTracker
+from acme_manager.agent.run import INVALID, UNREACHABLE, AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.errors import AcmeManagerError, ConfigInvalid
 from acme_manager.observability.logs import log_config_errors
 from acme_manager.util.backoff import Backoff

@@ -19,7 +19,8 @@ from acme_manager.agent.commands import HookCommand, run_hook_command
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
-from acme_manager.agent.planning import ROLLBACK_RETRY_DELAY_SECONDS, PlannedStep, StepAction
+from acme_manager.agent.planning.model import PlannedStep, StepAction
+from acme_manager.agent.planning.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
 from acme_manager.agent.server.client import build_request_params
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name

@@ -20,17 +20,16 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import explain_unusable_rollback_target
 from acme_manager.agent.optional_work import OptionalTask, isolate_optional_task
-from acme_manager.agent.planning import (
+from acme_manager.agent.planning.model import (
     FailedServerQuery,
     InstalledFilesState,
     OtherAgentConfig,
     OtherConfigStatus,
     PlanInput,
     StepAction,
-    draft_steps,
-    may_affect_other_hosts,
-    would_reinstall_rolled_back_version,
 )
+from acme_manager.agent.planning.planner import draft_steps
+from acme_manager.agent.planning.safety_checks import may_affect_other_hosts, would_reinstall_rolled_back_version
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.report import get_reported_host_name, list_other_hosts_using_certificate
 from acme_manager.agent.state.model import ConfigListing

@@ -49,16 +49,17 @@ from acme_manager.agent.inspection import (
 )
 from acme_manager.agent.metrics import ROLE_FULL, ROLE_PULL_ONLY, AgentMetrics
 from acme_manager.agent.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
-from acme_manager.agent.planning import (
+from acme_manager.agent.planning.model import (
     FailedServerQuery,
     InstalledFilesState,
-    OtherConfigStatus,
     PlanInput,
     PlannedStep,
     StepAction,
-    plan_steps,
 )
+from acme_manager.agent.planning.planner import plan_steps
+from acme_manager.agent.prepared_run import PreparedRun
 from acme_manager.agent.resources import ReusableResource
+from acme_manager.agent.run_records import CONFIGURATION_WARNING, record_config_changes, record_problems_and_warnings
 from acme_manager.agent.server.client import CertificateChangeEvent, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
@@ -68,23 +69,23 @@ from acme_manager.agent.server.credentials import (
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import (
     HostReportSender,
     build_host_report,
     get_reported_host_name,
     sanitize_report_text,
 )
-from acme_manager.agent.state.model import AgentState, CertificateStateEntry, ConfigListing
+from acme_manager.agent.state.model import AgentState, CertificateStateEntry
 from acme_manager.agent.state.state_file import StateChange, collecting_state_write_errors, open_state_file
 from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
-from acme_manager.domain.certificate import Certificate, compute_certificates_digest
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import MAX_UNDONE_ITEMS
 from acme_manager.domain.names import normalize_name
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import get_trust_store_fingerprint
-from acme_manager.observability.recent_warnings import recent_warnings
 from acme_manager.plugin_runner import PluginRunner
 from acme_manager.ports.clock import Clock
 from acme_manager.util.clock import SystemClock
@@ -97,8 +98,6 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_STEPS = 4  # the server and its CA do most of the work
 _UNSAFE_PATH_PART = re.compile(r"[/\\\0]|\.\.|\A\.?\Z")  # a name that would lead a path out of its folder
-_MAX_FOLLOWED_NAMES_CHARS = 3000  # in one request; proxies accept about 8000
-_CONFIGURATION_WARNING = "configuration warning"
 EMPTY_CONFIGURATION = (
     "the configuration file is empty, so the agent manages no certificates: add the sections 'common' and 'certificate'"
 )
@@ -118,42 +117,6 @@ def are_all_server_unavailable(errors: Sequence[BaseException]) -> bool:
     return all(isinstance(error, ServerUnavailable) for error in errors)
 
 
-class ServerListTracker:
-    """Remembers the digest of the server's certificate list as the agent last read it, to detect changes."""
-
-    def __init__(self) -> None:
-        self.digest = ""  # of the followed certificates; empty, matching no list, until the first read
-        self.followed: tuple[str, ...] = ()  # names in the server's notation; empty: all certificates
-        self.next_read = trio.Event()  # set when the agent next reads the list
-        self._full_digest = ""
-        self._server_supports_filter = True
-
-    def record_list_read(self, certificates: Collection[Certificate], followed: Collection[str] | None = None) -> None:
-        """Record that the agent has read the server's list; `certificates` must be the complete list.
-
-        `followed` has the names, or `issuer/domain`, of the certificates that the agent manages; None means all.
-        """
-        self._full_digest = compute_certificates_digest(certificates)
-        self.digest = self._full_digest
-        self.followed = ()
-        if self._server_supports_filter and followed and sum(map(len, followed)) < _MAX_FOLLOWED_NAMES_CHARS:
-            self.followed = tuple(sorted(followed))
-            self.digest = compute_certificates_digest(
-                certificate for certificate in certificates if certificate.key.partition("/")[2] in followed
-            )
-        self.next_read.set()
-        self.next_read = trio.Event()
-
-    def follow_all_if_filter_ignored(self, digest: str) -> bool:
-        """Return whether the server's digest covers the whole list, as on older servers; if so, stop filtering."""
-        if not self.followed or digest != self._full_digest:
-            return False
-        self.digest = self._full_digest
-        self.followed = ()
-        self._server_supports_filter = False
-        return True
-
-
 class AgentRunResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an agent run. `unverified` describes the deliveries to destinations that were not confirmed."""
 
@@ -161,31 +124,6 @@ class AgentRunResult(msgspec.Struct, frozen=True, kw_only=True):
     problems: Sequence[str] = ()
     unverified: Sequence[str] = ()
     exit_code: int = OK
-
-
-class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
-    """The plan of a run, the inputs of that plan, and the dependencies needed to apply it."""
-
-    loaded: LoadedAgentConfig
-    context: RunContext
-    backup: VaultKeyBackup | None
-    plan_input: PlanInput
-    steps: Sequence[PlannedStep]
-
-    @property
-    def manual_actions(self) -> Mapping[str, str]:
-        """The problems that an administrator has to resolve, by certificate identity."""
-        common = self.context.config.common
-        configured = self.context.config.certificates_by_identity
-        file_clashes = {} if common.certificate_dir is None else find_file_name_collisions(common, configured)
-        deployments = self.context.state_file.state.deliveries if common.cmd_enabled else {}
-        failed_commands = {
-            identity: deployment.why
-            for identity, deployment in deployments.items()
-            if deployment.why and not deployment.next_try
-        }
-        blocked = {step.identity: step.reason for step in self.steps if step.blocked}
-        return {**file_clashes, **failed_commands, **self.plan_input.stale_mount_reasons, **blocked}
 
 
 @attrs.frozen(kw_only=True)
@@ -288,7 +226,7 @@ class AgentRunner:
         """
         loaded = await trio.to_thread.run_sync(self.load_config)
         for warning in loaded.warnings:
-            _log.warning(_CONFIGURATION_WARNING, where=warning.where, err=warning.message)
+            _log.warning(CONFIGURATION_WARNING, where=warning.where, err=warning.message)
         for invalid_setting in loaded.strict_warnings:
             _log.error(
                 "invalid setting in the configuration: the agent keeps running, but -config-check rejects the file. "
@@ -429,7 +367,7 @@ class AgentRunner:
                 f"the configuration file is invalid, so the last valid configuration stays in use: {invalid}"
             )
         with collecting_state_write_errors(problems):
-            await self._record_config_changes(prepared)
+            await record_config_changes(prepared, self.flags)
         await self.renewed_token.renew_token_if_due(prepared.context.server_client)
         token_error = await trio.to_thread.run_sync(
             self.renewed_token.save, prepared.context.config.common.certificate_dir
@@ -465,7 +403,7 @@ class AgentRunner:
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
         verification, not_served = await self._verify_local_services(prepared, hooks, deployed)
         if not isinstance(prepared.plan_input.server, FailedServerQuery):
-            messages = await self._record_problems_and_warnings(
+            messages = await record_problems_and_warnings(
                 prepared, verification, problems, command_failed=bool(command_errors)
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
@@ -586,44 +524,6 @@ class AgentRunner:
             )
         return verification, problems
 
-    async def _record_problems_and_warnings(
-        self,
-        prepared: PreparedRun,
-        verification: DeploymentVerificationResult,
-        problems: Sequence[str],
-        *,
-        command_failed: bool,
-    ) -> Sequence[str]:
-        """Store the problems and warnings of this run for `status`, and return them for the report."""
-        logged = [
-            entry
-            for entry in recent_warnings.list_newest_first()
-            if not entry.known and entry.text != _CONFIGURATION_WARNING
-        ]
-        recent_warnings.clear()
-        warnings = [f"{entry.text}: {entry.about}" for entry in logged]
-        warnings += [
-            f"{_CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in prepared.loaded.warnings
-        ]
-        warnings += [
-            f"{name}: {result.message}" for name, result in verification.results.items() if result.ok and result.message
-        ]
-
-        def without_manual_actions(messages: Sequence[str]) -> tuple[str, ...]:
-            return tuple(
-                message
-                for message in messages
-                if not any(reason in message for reason in prepared.manual_actions.values())
-            )
-
-        problems = without_manual_actions(problems)
-        record_last_run = partial(
-            attrs.evolve, problems=problems, warnings=without_manual_actions(warnings), command_failed=command_failed
-        )
-        with suppress(OSError):  # a full disk is among the problems already
-            await prepared.context.state_file.apply_change(record_last_run)
-        return *problems, *without_manual_actions(warnings)
-
     async def _send_host_report(
         self,
         prepared: PreparedRun,
@@ -691,49 +591,6 @@ class AgentRunner:
             *postponed,
             *executor.nonfatal_errors,
         ]
-
-    async def _record_config_changes(self, prepared: PreparedRun) -> None:
-        """Update the state file for changes in the configuration.
-
-        Certificates that were requested on this host earlier are marked as created here. Scheduled deletions of
-        certificates that are configured again are cancelled. Without a backup, every certificate is marked for backup,
-        in case one is configured later.
-        """
-        plan_input = prepared.plan_input
-        steps = () if self.flags.pull_only else prepared.steps
-        for step in steps:
-            entry = plan_input.record.get(step.identity)
-            disk = plan_input.disk.get(step.identity)
-            if (
-                disk
-                and step.configured
-                and step.server_certificate
-                and disk.unrecorded
-                and (entry is None or entry.imported)
-            ):
-                await prepared.context.state_file.mark_as_created_here(step.identity, step.server_certificate)
-            elif entry is not None and step.configured:
-                unsaved = not step.configured.device_key and (entry.unsaved or prepared.backup is None)
-                await prepared.context.state_file.update_entry(
-                    step.identity, delete_from=0.0, replaced_by="", unsaved=unsaved
-                )
-            elif entry is not None and step.replaced_by:
-                await prepared.context.state_file.update_entry(step.identity, replaced_by=step.replaced_by)
-        # Record the listing last, and only with a plan: a recorded certificate no longer counts as a replacement.
-        if not isinstance(plan_input.server, FailedServerQuery):
-            identities = frozenset(
-                plan_input.server if self.flags.pull_only else prepared.context.config.certificates_by_identity
-            )
-            listing = ConfigListing(host=get_reported_host_name(), certificates=identities, ended=prepared.loaded.ended)
-            deleted_paths = [
-                other_config.path
-                for other_config in plan_input.other_configs
-                if other_config.state is OtherConfigStatus.GONE
-            ]
-            config_path = absolute_config_path(self.flags)
-            await prepared.context.state_file.apply_change(
-                lambda state: state.with_config_listing(config_path, listing, deleted_paths)
-            )
 
 
 def _log_planned_steps(steps: Sequence[PlannedStep]) -> None:

@@ -13,16 +13,9 @@ from msgspec.structs import replace
 
 from acme_manager.agent.config.model import AgentConfig, KeyRenewal
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.planning import FailedServerQuery, FileState, InstalledFilesState
-from acme_manager.agent.run import (
-    COMMAND_FAILED,
-    EMPTY_CONFIGURATION,
-    INCOMPLETE,
-    OK,
-    UNREACHABLE,
-    AgentRunner,
-    PreparedRun,
-)
+from acme_manager.agent.planning.model import FailedServerQuery, FileState, InstalledFilesState
+from acme_manager.agent.prepared_run import PreparedRun
+from acme_manager.agent.run import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.model import AgentState, DestinationDeliveryState
 from acme_manager.agent.tables import StatusRow, build_status_row, days_until, print_certificate_table
 from acme_manager.agent.trust_store import find_most_urgent_crls, format_crl_expiry_warning, trust_files_identity

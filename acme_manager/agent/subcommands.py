@@ -27,7 +27,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner
-from acme_manager.agent.planning import FailedServerQuery, PlannedStep, StepAction
+from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner, certificate_identity
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest

@@ -15,7 +15,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from acme_manager.agent.planning import StepAction
+from acme_manager.agent.planning.model import StepAction
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.times import parse_go_time
 

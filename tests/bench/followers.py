@@ -20,9 +20,9 @@ import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.daemon import watch_server_for_changes
-from acme_manager.agent.run import ServerListTracker
 from acme_manager.agent.server.client import ServerClient, open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
+from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.agent.server.report import HostReportSender
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate

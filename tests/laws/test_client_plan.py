@@ -15,7 +15,7 @@ from acme_manager.agent.config.model import (
     KeyRenewal,
 )
 from acme_manager.agent.diff import DEFAULT_KEY_TYPE
-from acme_manager.agent.planning import (
+from acme_manager.agent.planning.model import (
     FailedServerQuery,
     FileState,
     InstalledFilesState,
@@ -24,8 +24,8 @@ from acme_manager.agent.planning import (
     PlanInput,
     PlannedStep,
     StepAction,
-    plan_steps,
 )
+from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.state.model import (
     AgentState,
     CertificateStateEntry,

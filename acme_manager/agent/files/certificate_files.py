@@ -52,7 +52,7 @@ from acme_manager.agent.files.install import (
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.permissions import FileOwnership, FilePermissions, read_file_permissions
-from acme_manager.agent.planning import CertificatePlanInput, FileState, InstalledFilesState
+from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.certificate import Certificate

@@ -11,10 +11,10 @@ from trio.testing import wait_all_tasks_blocked
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.daemon import LongPollTimings, watch_server_for_changes
-from acme_manager.agent.run import ServerListTracker
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.list_tracker import ServerListTracker
 from acme_manager.domain.certificate import CertificateId, compute_certificates_digest
 from acme_manager.util.concurrency import run_in_background
 from tests.integration.site import eventually

@@ -36,7 +36,8 @@ from acme_manager.agent.files.certificate_files import inspect_certificate_files
 from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_certificate, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.planning import CertificatePlanInput, FailedServerQuery, PlanInput, StepAction, plan_steps
+from acme_manager.agent.planning.model import CertificatePlanInput, FailedServerQuery, PlanInput, StepAction
+from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.run import INVALID, OK, UNREACHABLE, AgentRunner
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.domain.certificate import Certificate

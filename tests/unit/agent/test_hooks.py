@@ -17,7 +17,7 @@ import trio
 from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.files.formats import key_matches_csr
 from acme_manager.agent.hooks import HookRunner
-from acme_manager.agent.planning import StepAction
+from acme_manager.agent.planning.model import StepAction
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.domain.keys import hash_pem_text

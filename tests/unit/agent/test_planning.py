@@ -21,7 +21,7 @@ from acme_manager.agent.config.model import (
     ListedCertificate,
 )
 from acme_manager.agent.diff import digest_configured_settings, is_older_than_installed
-from acme_manager.agent.planning import (
+from acme_manager.agent.planning.model import (
     FailedServerQuery,
     FileState,
     InstalledFilesState,
@@ -30,8 +30,8 @@ from acme_manager.agent.planning import (
     PlanInput,
     PlannedStep,
     StepAction,
-    plan_steps,
 )
+from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.state.model import CertificateStateEntry, ImportRecord
 from acme_manager.domain.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.keys import hash_pem_text

@@ -11,7 +11,8 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, ConfiguredCertificate, ListedCertificate
-from acme_manager.agent.planning import PlanInput, StepAction, plan_steps
+from acme_manager.agent.planning.model import PlanInput, StepAction
+from acme_manager.agent.planning.planner import plan_steps
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.config.schema import parse_section
 from acme_manager.domain.audit import AuditSearchCriteria

@@ -1,0 +1,43 @@
+"""The result of the read-only first half of a run, which the agent applies and `status` displays."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from acme_manager.agent.config.load import (
+    LoadedAgentConfig,
+)
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.backup import VaultKeyBackup
+from acme_manager.agent.files.layout import find_file_name_collisions
+from acme_manager.agent.planning.model import (
+    PlanInput,
+    PlannedStep,
+)
+
+
+class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
+    """The plan of a run, the inputs of that plan, and the dependencies needed to apply it."""
+
+    loaded: LoadedAgentConfig
+    context: RunContext
+    backup: VaultKeyBackup | None
+    plan_input: PlanInput
+    steps: Sequence[PlannedStep]
+
+    @property
+    def manual_actions(self) -> Mapping[str, str]:
+        """The problems that an administrator has to resolve, by certificate identity."""
+        common = self.context.config.common
+        configured = self.context.config.certificates_by_identity
+        file_clashes = {} if common.certificate_dir is None else find_file_name_collisions(common, configured)
+        deployments = self.context.state_file.state.deliveries if common.cmd_enabled else {}
+        failed_commands = {
+            identity: deployment.why
+            for identity, deployment in deployments.items()
+            if deployment.why and not deployment.next_try
+        }
+        blocked = {step.identity: step.reason for step in self.steps if step.blocked}
+        return {**file_clashes, **failed_commands, **self.plan_input.stale_mount_reasons, **blocked}

@@ -1,0 +1,105 @@
+"""Records a run's configuration changes, problems and warnings in the state file."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import attrs
+
+from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.inspection import (
+    absolute_config_path,
+)
+from acme_manager.agent.planning.model import (
+    FailedServerQuery,
+    OtherConfigStatus,
+)
+from acme_manager.agent.prepared_run import PreparedRun
+from acme_manager.agent.server.report import (
+    get_reported_host_name,
+)
+from acme_manager.agent.state.model import ConfigListing
+from acme_manager.agent.verification.verifier import DeploymentVerificationResult
+from acme_manager.observability.recent_warnings import recent_warnings
+
+CONFIGURATION_WARNING = "configuration warning"
+
+
+async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> None:
+    """Update the state file for changes in the configuration.
+
+    Certificates that were requested on this host earlier are marked as created here. Scheduled deletions of
+    certificates that are configured again are cancelled. Without a backup, every certificate is marked for backup,
+    in case one is configured later.
+    """
+    plan_input = prepared.plan_input
+    steps = () if flags.pull_only else prepared.steps
+    for step in steps:
+        entry = plan_input.record.get(step.identity)
+        disk = plan_input.disk.get(step.identity)
+        if (
+            disk
+            and step.configured
+            and step.server_certificate
+            and disk.unrecorded
+            and (entry is None or entry.imported)
+        ):
+            await prepared.context.state_file.mark_as_created_here(step.identity, step.server_certificate)
+        elif entry is not None and step.configured:
+            unsaved = not step.configured.device_key and (entry.unsaved or prepared.backup is None)
+            await prepared.context.state_file.update_entry(
+                step.identity, delete_from=0.0, replaced_by="", unsaved=unsaved
+            )
+        elif entry is not None and step.replaced_by:
+            await prepared.context.state_file.update_entry(step.identity, replaced_by=step.replaced_by)
+    # Record the listing last, and only with a plan: a recorded certificate no longer counts as a replacement.
+    if not isinstance(plan_input.server, FailedServerQuery):
+        identities = frozenset(
+            plan_input.server if flags.pull_only else prepared.context.config.certificates_by_identity
+        )
+        listing = ConfigListing(host=get_reported_host_name(), certificates=identities, ended=prepared.loaded.ended)
+        deleted_paths = [
+            other_config.path
+            for other_config in plan_input.other_configs
+            if other_config.state is OtherConfigStatus.GONE
+        ]
+        config_path = absolute_config_path(flags)
+        await prepared.context.state_file.apply_change(
+            lambda state: state.with_config_listing(config_path, listing, deleted_paths)
+        )
+
+
+async def record_problems_and_warnings(
+    prepared: PreparedRun,
+    verification: DeploymentVerificationResult,
+    problems: Sequence[str],
+    *,
+    command_failed: bool,
+) -> Sequence[str]:
+    """Store the problems and warnings of this run for `status`, and return them for the report."""
+    logged = [
+        entry
+        for entry in recent_warnings.list_newest_first()
+        if not entry.known and entry.text != CONFIGURATION_WARNING
+    ]
+    recent_warnings.clear()
+    warnings = [f"{entry.text}: {entry.about}" for entry in logged]
+    warnings += [f"{CONFIGURATION_WARNING} about {entry.where}: {entry.message}" for entry in prepared.loaded.warnings]
+    warnings += [
+        f"{name}: {result.message}" for name, result in verification.results.items() if result.ok and result.message
+    ]
+
+    def without_manual_actions(messages: Sequence[str]) -> tuple[str, ...]:
+        return tuple(
+            message for message in messages if not any(reason in message for reason in prepared.manual_actions.values())
+        )
+
+    problems = without_manual_actions(problems)
+    record_last_run = partial(
+        attrs.evolve, problems=problems, warnings=without_manual_actions(warnings), command_failed=command_failed
+    )
+    with suppress(OSError):  # a full disk is among the problems already
+        await prepared.context.state_file.apply_change(record_last_run)
+    return *problems, *without_manual_actions(warnings)
