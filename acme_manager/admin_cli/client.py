@@ -75,6 +75,16 @@ class ApiClient:
         """Return the JSON document at a path."""
         return self.request("GET", path, query=query).json()
 
+    def exists(self, path: str) -> bool:
+        """Return False if the server answers 404 for a path, and True if it returns a document."""
+        try:
+            self.get(path)
+        except ApiError as error:
+            if error.status != 404:
+                raise
+            return False
+        return True
+
     def post(self, path: str, body: object = None, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Any:
         """Send a POST request, and return the decoded response."""
         return self.request("POST", path, body=body, timeout_seconds=timeout_seconds).json()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
@@ -53,6 +53,13 @@ class Session:
             print_json(document)
         else:
             print_line(message)
+
+    def print_details(self, document: JsonObject, print_text: Callable[[JsonObject], None]) -> None:
+        """Print one object: the document with `--json`, and otherwise through `print_text`."""
+        if self.json:
+            print_json(document)
+        else:
+            print_text(document)
 
     def print_list(self, items: Sequence[JsonObject], columns: Columns, *, empty: str) -> None:
         """Print a list: the items with `--json`, and otherwise a table."""

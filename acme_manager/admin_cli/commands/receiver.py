@@ -8,7 +8,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
 from acme_manager.admin_cli.output import (
@@ -17,7 +17,6 @@ from acme_manager.admin_cli.output import (
     can_prompt,
     confirm,
     print_fields,
-    print_json,
     read_secret,
     show_progress,
 )
@@ -97,10 +96,10 @@ def list_receivers(session: Session) -> None:
 @click.pass_obj
 def show_receiver(session: Session, name: str) -> None:
     """Show the settings of a receiver, without its secrets."""
-    receiver = session.admin_client.get(build_path("receivers", name))
-    if session.json:
-        print_json(receiver)
-        return
+    session.print_details(session.admin_client.get(build_path("receivers", name)), _print_receiver)
+
+
+def _print_receiver(receiver: JsonObject) -> None:
     print_fields(
         [
             ("Name", receiver["name"]),
@@ -138,12 +137,7 @@ def create_receiver(session: Session, /, name: str, **options: Any) -> None:
     """
     client = session.admin_client
     path = build_path("receivers", name)
-    try:
-        client.get(path)
-    except ApiError as error:
-        if error.status != 404:
-            raise
-    else:
+    if client.exists(path):
         update = format_command("receiver", "update", name)
         raise CliError(f"the receiver '{name}' already exists", f"To change it, run: {update}")
     receiver = client.put(path, {**_select_settings(options), **_read_secrets(options["type"], options)})

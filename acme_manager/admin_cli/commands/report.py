@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
@@ -9,7 +11,7 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import output_option
-from acme_manager.admin_cli.output import print_fields, print_heading, print_json, print_or_save, print_section
+from acme_manager.admin_cli.output import print_fields, print_heading, print_or_save, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_time
 
@@ -35,15 +37,22 @@ group = Group(
 )
 
 
-def _fetch_or_export(client: ApiClient, path: str, file_format: str | None, output: str) -> JsonObject | None:
-    """Return a report for display, or export it and return None if a file format is given."""
+def _show_or_export(
+    session: Session,
+    client: ApiClient,
+    path: str,
+    *,
+    file_format: str | None,
+    output: str,
+    print_text: Callable[[JsonObject], None],
+) -> None:
+    """Export a report if a file format is given, and otherwise print the report."""
     if file_format is not None:
         print_or_save(client.stream(path, {"format": file_format}), output)
-        return None
-    if output != STANDARD_STREAM:
+    elif output != STANDARD_STREAM:
         raise InvalidInput("--output needs --format")
-    report: JsonObject = client.get(path)
-    return report
+    else:
+        session.print_details(client.get(path), print_text)
 
 
 @group.command("inventory", examples="acme-manager report inventory")
@@ -52,12 +61,17 @@ def _fetch_or_export(client: ApiClient, path: str, file_format: str | None, outp
 @click.pass_obj
 def show_inventory(session: Session, file_format: str | None, output: str) -> None:
     """Count certificates by issuer, key type and owner, and find weak keys."""
-    report = _fetch_or_export(session.client, "/reports/inventory", file_format, output)
-    if report is None:
-        return
-    if session.json:
-        print_json(report)
-        return
+    _show_or_export(
+        session,
+        session.client,
+        "/reports/inventory",
+        file_format=file_format,
+        output=output,
+        print_text=_print_inventory,
+    )
+
+
+def _print_inventory(report: JsonObject) -> None:
     print_fields(
         [
             ("Certificates", report["total"]),
@@ -91,12 +105,17 @@ def show_inventory(session: Session, file_format: str | None, output: str) -> No
 @click.pass_obj
 def show_compliance(session: Session, file_format: str | None, output: str) -> None:
     """Show or export the compliance report. Needs an admin API key, which may be read-only."""
-    report = _fetch_or_export(session.admin_client, "/reports/compliance", file_format, output)
-    if report is None:
-        return
-    if session.json:
-        print_json(report)
-        return
+    _show_or_export(
+        session,
+        session.admin_client,
+        "/reports/compliance",
+        file_format=file_format,
+        output=output,
+        print_text=_print_compliance,
+    )
+
+
+def _print_compliance(report: JsonObject) -> None:
     print_fields(
         [
             ("Created", format_time(report["at"])),

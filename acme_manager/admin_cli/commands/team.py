@@ -8,9 +8,9 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
-from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json
+from acme_manager.admin_cli.output import Columns, confirm, print_fields
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count
 
@@ -77,10 +77,10 @@ def list_teams(session: Session, limit: int | None) -> None:
 @click.pass_obj
 def show_team(session: Session, name: str) -> None:
     """Show a team's settings, and how much of its quotas it has used."""
-    team = session.admin_client.get(build_path("team", name))
-    if session.json:
-        print_json(team)
-        return
+    session.print_details(session.admin_client.get(build_path("team", name)), _print_team)
+
+
+def _print_team(team: JsonObject) -> None:
     print_fields(
         [
             ("Team", team["owner"]),
@@ -111,12 +111,7 @@ def create_team(session: Session, /, name: str, **settings: Any) -> None:
     """Create a team. A limit that you omit does not apply."""
     client = session.admin_client
     path = build_path("team", name)
-    try:
-        client.get(path)
-    except ApiError as error:
-        if error.status != 404:
-            raise
-    else:
+    if client.exists(path):
         raise CliError(
             f"the team '{name}' already exists", f"To change it, run: {format_command('team', 'update', name)}"
         )
