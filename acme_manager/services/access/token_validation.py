@@ -54,7 +54,7 @@ def check_token_params(params: TokenParams) -> TokenValidity:
         errors.add_error("scope", "missing/empty 'scope' parameter")
     for scope in params.scope:
         if scope not in set(Scope):
-            errors.add_error("scope", f"invalid scope value '{scope}', must be in [create read update delete]")
+            errors.add_error("scope", f"invalid scope value '{scope}', must be in [{' '.join(Scope)}]")
     if len(params.purpose) > _MAX_PURPOSE_CHARACTERS or not params.purpose.isprintable():
         errors.add_error("purpose", f"'purpose' must be one line with at most {_MAX_PURPOSE_CHARACTERS} characters")
     errors.run_and_collect(_check_rate_limit_window, params.rate_limit_window)

@@ -99,6 +99,9 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "token, duration in days as a number": "400 'duration' must be a string, not 30",
         "token, scope as text": "400 'scope' must be a list of strings, not a string",
     },
+    "the list of valid scopes includes the new scope `report`": {
+        "token, bad scope": "400 invalid scope value 'write', must be in [create read update delete report]"
+    },
     "the parameter that is missing is the one that is named": {
         "token, no scope": "400 missing/empty 'scope' parameter"
     },
