@@ -7,10 +7,11 @@ import json
 import platform
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.metadata import PackageNotFoundError, distribution
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +25,7 @@ _MANUAL_FOLDERS = (_CHECKOUT_ROOT / "docs", _SHARE_FOLDER / "docs")
 _MANUAL_SITE_FOLDERS = (_CHECKOUT_ROOT / "build/manual/site", _SHARE_FOLDER / "manual")
 _AGENT_PACKAGE_FOLDERS = (_CHECKOUT_ROOT / "dist/agent", _SHARE_FOLDER / "agent")
 _INSTALL_HINTS_FILE = _SHARE_FOLDER / "parts.json"  # in Debian packages and images: how to add each optional part
+_GIT_TIMEOUT_SECONDS = 5.0
 
 UNKNOWN = "unknown"  # what a Go program reports if its build was not labelled
 
@@ -40,18 +42,32 @@ class BuildInfo(NamedTuple):
 
 
 def get_build_info() -> BuildInfo:
-    """Return the build information of a release, or else the metadata of the installed package.
+    """Return the build information of a release, of a Git checkout, or else of the installed package.
 
-    The metadata has a revision and a branch if the package was installed from a repository (PEP 610).
+    A package's metadata has a revision and a branch if the package was installed from a repository (PEP 610).
     """
     if __revision__:
         return BuildInfo(revision=__revision__)
+    if (_CHECKOUT_ROOT / ".git").exists():
+        return _read_checkout_info(_CHECKOUT_ROOT)
     try:
         origin = json.loads(distribution("acme-manager").read_text("direct_url.json") or "{}")
     except (PackageNotFoundError, ValueError):
         return BuildInfo()
     vcs = origin.get("vcs_info", {})
     return BuildInfo(revision=vcs.get("commit_id", UNKNOWN), branch=vcs.get("requested_revision", UNKNOWN))
+
+
+@cache
+def _read_checkout_info(root: Path) -> BuildInfo:
+    """Return the commit and branch that are checked out, if Git can tell. Uncommitted changes are not detected."""
+    command = ["git", "-C", str(root), "rev-parse", "HEAD", "--abbrev-ref", "HEAD"]
+    try:
+        result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=_GIT_TIMEOUT_SECONDS)
+        revision, branch = result.stdout.split()
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return BuildInfo()
+    return BuildInfo(revision=revision, branch=UNKNOWN if branch == "HEAD" else branch)
 
 
 def locate_shipped_config_file(name: str) -> Path:

@@ -1,6 +1,9 @@
 from __future__ import annotations
 
+import os
 import shlex
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -53,6 +56,30 @@ def test_a_release_knows_its_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(build, "__revision__", "0123456789abcdef")
     assert build.get_build_info().revision == "0123456789abcdef"
     assert "revision: 0123456789abcdef)" in build.version_block("acme-manager-server")
+
+
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+@pytest.mark.parametrize(("git_switch", "branch"), [(["-c", "feature"], "feature"), (["--detach"], build.UNKNOWN)])
+def test_checkout_reports_its_commit_and_branch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, git_switch: list[str], branch: str
+) -> None:
+    def git(*arguments: str) -> str:
+        command = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.com", *arguments]
+        environment = {"PATH": os.environ["PATH"]}
+        return subprocess.check_output(command, cwd=tmp_path, env=environment, text=True, timeout=60).strip()
+
+    git("init", "--quiet")
+    git("commit", "--quiet", "--allow-empty", "--message=First")
+    git("switch", "--quiet", *git_switch)
+    monkeypatch.setattr(build, "_CHECKOUT_ROOT", tmp_path)
+    assert f"(branch: {branch}, revision: {git('rev-parse', 'HEAD')})" in build.version_block("acme-manager-server")
+
+
+def test_revision_of_a_checkout_is_unknown_without_git(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / ".git").mkdir()
+    monkeypatch.setattr(build, "_CHECKOUT_ROOT", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert build.get_build_info() == build.BuildInfo()
 
 
 def test_manual_page_is_located(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
