@@ -1,7 +1,7 @@
 """Accessibility and layout of every page.
 
 Administrators open the main pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on
-a phone in dark mode. `--long` checks all pages in both ways, including empty lists.
+a phone in dark mode. `--long` opens all their pages, and test_tour.py checks every state in every variant.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ NO_PAGES = {
     "readiness-cyclonedx",
     "login-oidc",
     "login-callback",
+    "manual",
 }
 RICH = (
     "certificates",
@@ -169,23 +170,6 @@ def test_long_owners_and_labels_do_not_overflow_the_card(admin: Person, behind: 
     assert crowded(admin) == []
 
 
-@pytest.mark.long
-def test_pages_have_no_violations_in_dark_mode_on_a_phone(new_person: NewPerson, furniture: SampleData) -> None:
-    person = new_person(**STILL, **FAR_AWAY)
-    record_layout_shifts(person)
-    person.log_in(API_KEY)
-    problems = {}
-    for name, address in admin_page_urls(furniture).items():
-        person.page.set_viewport_size(DESKTOP)
-        person.page.emulate_media(color_scheme="dark")
-        person.go(address)
-        problems[name, "dark"] = violations(person.page, "color-contrast")
-        person.page.emulate_media(color_scheme="light")
-        person.page.set_viewport_size(PHONE)
-        problems[name, "phone"] = find_layout_shifts(person, address) + seen_on_phone(person)
-    assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
-
-
 def test_owner_pages_have_no_violations(
     new_person: NewPerson, stage: Stage, furniture: SampleData, request: pytest.FixtureRequest
 ) -> None:
@@ -227,15 +211,9 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
 
 
 def test_every_page_is_covered(furniture: SampleData) -> None:
-    site = Quart("site")
-    for routes in UI_BLUEPRINTS:
-        site.register_blueprint(routes)
-    there = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
-    there = {name for name in there if "/" not in name}
-    looked_at = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
+    checked = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
-    elsewhere = {"login", "manual", "certificate-pkcs12", "cluster-forget", *private_ca}
-    assert there - looked_at == {*elsewhere, *NO_PAGES}
+    assert list_page_paths() - checked == {"login", "certificate-pkcs12", "cluster-forget", *private_ca}
 
 
 def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson, furniture: SampleData) -> None:
@@ -259,6 +237,15 @@ def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson
             min(one["bottom"], other["bottom"]) <= max(one["top"], other["top"]) + 1
             or min(one["right"], other["right"]) <= max(one["left"], other["left"]) + 1
         )
+
+
+def list_page_paths() -> set[str]:
+    """Return the path below `/ui/` of every page."""
+    site = Quart("site")
+    for routes in UI_BLUEPRINTS:
+        site.register_blueprint(routes)
+    paths = {rule.rule.removeprefix("/ui/") for rule in site.url_map.iter_rules() if "GET" in (rule.methods or ())}
+    return {path for path in paths if "/" not in path} - NO_PAGES
 
 
 def seen_on_phone(person: Person) -> list[str]:

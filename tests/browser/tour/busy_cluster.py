@@ -168,7 +168,6 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     yield Scene("login", stranger, "login")
     yield Scene("login-error", stranger, "login", fill("secret", "wrong"), submit("Log in"), status=401)
     yield Scene("role-owner-home", owner, "")
-    yield Scene("role-owner-tokens", owner, "tokens")
     yield Scene("role-owner-forbidden", owner, "teams", status=403)
     reader = visitors.add(stage.url, data.read_token)
     yield Scene("role-reader-certificate", reader, f"certificate?{_SHOP}")
