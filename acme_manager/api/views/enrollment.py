@@ -24,7 +24,9 @@ from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
 
 _MAX_SETUP_STATUSES = 10
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
-_CHECK_LOG_ADVICE = "If this persists, check the agent's log on the host: `journalctl -u acme-manager-client`"
+_CHECK_LOG_ADVICE = (
+    "If the status does not change, check the agent's log on the host: `journalctl -u acme-manager-client`"
+)
 _UNKNOWN_HOST_ADVICE = (
     "If you don't recognise this host, the install command was used without permission: "
     "remove the host on the Hosts page."
@@ -86,7 +88,7 @@ def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupSta
             and token.write_access.covers(certificate)
         )
         if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
-            advice = f"{_CHECK_LOG_ADVICE}. {_UNKNOWN_HOST_ADVICE}"
+            advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
             state = "agent installed, fetching the certificate"
             yield HostSetupStatus(host=get_token_host_name(token), severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
@@ -94,10 +96,7 @@ def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupSta
         status = _describe_host_setup(report.report.host, installed, certificate)
         report_age = current_services().clock.now() - from_unix_milliseconds(report.last_reported_at(installed))
         if report_age > UNVERIFIED_AFTER:
-            state = (
-                f"last seen {format_approximate_duration(report_age.total_seconds())} ago: "
-                f"{status.state.removesuffix(' ✓')}"
-            )
+            state = f"last seen {format_approximate_duration(report_age.total_seconds())} ago: {status.state}"
             status = replace(status, severity=Severity.QUIET, state=state, advice=_CHECK_LOG_ADVICE)
         yield status
 
@@ -113,9 +112,7 @@ def _describe_host_setup(host: str, installed: InstalledCertificate, certificate
         return HostSetupStatus(host=host, severity=Severity.QUIET, state="installed", advice=advice)
     if served.ok:
         port = installed.check.partition("/")[0].rpartition(":")[2]
-        return HostSetupStatus(
-            host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'} ✓"
-        )
+        return HostSetupStatus(host=host, severity=Severity.GOOD, state=f"installed · serving{port and f' on :{port}'}")
     advice = (
         "Check that the web server is running and uses the certificate's files, and that the firewall port is open."
     )

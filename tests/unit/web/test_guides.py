@@ -156,7 +156,7 @@ async def test_add_host_page_asks_for_a_certificate_if_only_the_server_has_one()
         params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
         await api.world.certificates.request(SERVER_CALLER, params)
         page = await (await administrator(api)).get("host-add")
-        assert "No certificate yet" in page.text
+        assert "No certificates yet" in page.text
         assert "No install command" not in page.text
 
 
@@ -165,7 +165,7 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
         await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         admin = await administrator(api)
         adding = await admin.get("host-add")
-        assert "No certificate yet" not in adding.text
+        assert "No certificates yet" not in adding.text
         for card in (adding.id("key-on-host"), (await admin.get(PAGE)).id("install")):
             assert "Copy the private key" in card.text
             assert "certificate_backup" in card.text

@@ -171,13 +171,13 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         reports("old", None, "other")
         admin = await administrator(api)
         arrivals = (await admin.get(PAGE)).id("setup-progress").text
-        assert "good installed · serving on :443 ✓" in arrivals
+        assert "good installed · serving on :443" in arrivals
         assert "bad installed, but not served: a:443: connection refused Check that the web server" in arrivals
         assert "new agent installed, fetching the certificate" in arrivals
         assert "old outdated, fetching" in arrivals
         clock.at += timedelta(days=3)
         arrivals = (await (await administrator(api)).get(PAGE)).id("setup-progress").text
-        assert "good last seen 3 days ago: installed · serving on :443 If this persists" in arrivals
+        assert "good last seen 3 days ago: installed · serving on :443 If the status" in arrivals
         assert "old last seen 3 days ago: outdated, fetching" in arrivals
         clock.at += timedelta(days=5)
         api.services.reports.mark_offline_hosts()

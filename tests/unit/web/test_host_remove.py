@@ -59,18 +59,18 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert "Enrolled a host" in found.text
 
         form = page.form("host-remove")
-        assert "select at least one" in (await admin.submit(form, typed="alice")).said
+        assert "select at least one" in (await admin.submit(form, typed="localhost")).said
         chosen = values["Machine with b.example"]
-        assert (await admin.submit(form, typed="bob", machine=chosen)).wrong() == {"typed": "type 'alice' to confirm"}
-        assert (await admin.submit(form, typed="alice", machine=f"{chosen}0")).status == 409
-        done = await admin.follow(await admin.submit(form, typed="alice", machine=chosen))
+        assert "'localhost' to confirm" in (await admin.submit(form, typed="alice", machine=chosen)).wrong()["typed"]
+        assert (await admin.submit(form, typed="localhost", machine=f"{chosen}0")).status == 409
+        done = await admin.follow(await admin.submit(form, typed="localhost", machine=chosen))
         assert "token has been revoked. Its certificates stay valid" in done.said
         assert [await works(api, headers) for headers in (first, second)] == [True, False]
 
         both = await enroll_machine(api, "b.example", "localhost"), await enroll_machine(api, "a.example", "localhost")
         page = await admin.get("host-remove?owner=alice&host=localhost")
         everything = tuple(checkbox.one("input")["value"] for checkbox in boxes(page, "field-machine"))
-        await admin.submit(page.form("host-remove"), typed="alice", machine=everything)
+        await admin.submit(page.form("host-remove"), typed="localhost", machine=everything)
         assert [await works(api, headers) for headers in both] == [False, False]
         ended = [entry for entry in await entries(api, "?action=token.revoke") if entry["status"] == 200]
         assert len(ended) == 3
@@ -87,7 +87,7 @@ async def test_enrolled_host_without_report_is_listed_and_removed_individually()
         page = await admin.get("hosts")
         link = page.id("unreported-machines").all("a")[-1]
         form = (await admin.get(link["href"])).form("host-remove")
-        page = await admin.follow(await admin.submit(form, typed="alice"))
+        page = await admin.follow(await admin.submit(form, typed="web-1"))
         assert not page.root.all(id="unreported-machines")
         assert [element.one("th").text for element in page.id("host-list").one("tbody").all("tr")] == ["web-1"]
         assert [await works(api, headers) for headers in (stranger, host)] == [False, True]
@@ -103,7 +103,7 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
         assert not page.root.all(id="unreported-machines")
         remove, _lock_out = page.id("host-list").one("tbody").all("a", class_="button")
         form = (await admin.get(remove["href"])).form("host-remove")
-        assert "No hosts yet" in (await admin.follow(await admin.submit(form, typed="alice"))).text
+        assert "No hosts yet" in (await admin.follow(await admin.submit(form, typed="web-1"))).text
         assert not await works(api, host)
 
 

@@ -165,7 +165,9 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
             admin = await administrator(api)
             page = await admin.get("host-lock-out?owner=alice&host=mail")
             assert "Also used by db" in page.id("tokens").text
-            assert (await admin.submit(page.form("host-lock-out"), typed="mail")).status == 400
+            assert "also locks out 1 other host" in page.id("field-revoke_shared_tokens").text
+            unconfirmed = await admin.submit(page.form("host-lock-out"), typed="mail")
+            assert (unconfirmed.status, list(unconfirmed.wrong())) == (400, ["revoke_shared_tokens"])
             await report(api, headers, "cache")
             outdated = await admin.submit(page.form("host-lock-out"), typed="mail", revoke_shared_tokens="on")
             assert (outdated.status, len(api.services.tokens.list_tokens())) == (409, 2)
