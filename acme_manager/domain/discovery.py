@@ -127,22 +127,27 @@ def build_source_key_prefix(owner: str, source_name: str) -> str:
     return f"{compute_short_hash(owner)}/{compute_short_hash(source_name)}"
 
 
-def build_discovery_report_from_file(content: PkiFile, now: datetime, file_name: str = "") -> DiscoveryReport:
-    """Return the valid certificates in a file, or all that an nmap scan has found. Raises InvalidRequest."""
+def build_discovery_report_from_file(
+    content: PkiFile, now: datetime, file_name: str = "", *, subject: str = "the file"
+) -> DiscoveryReport:
+    """Return the valid certificates in a file, or all that an nmap scan has found.
+
+    Raises InvalidRequest, whose message calls the content `subject`.
+    """
     try:
         all_leaves = find_leaf_certificates(content)
     except PkiFileError as error:
-        raise InvalidRequest(f"the file {error}", "text") from None
+        raise InvalidRequest(f"{subject} {error}", "text") from None
     leaves = [leaf for leaf in all_leaves if leaf.place or leaf.certificate.not_valid_after_utc > now]
     if not all_leaves:
         raise InvalidRequest(
-            "the file contains only CA certificates, which discovery does not list: import server or client "
+            f"{subject} contains only CA certificates, which discovery does not list: import server or client "
             "certificates",
             "text",
         )
     if not leaves:
         raise InvalidRequest(
-            "the file contains only certificates that have expired, which discovery does not list"
+            f"{subject} contains only certificates that have expired, which discovery does not list"
             ": import certificates that are still valid",
             "text",
         )

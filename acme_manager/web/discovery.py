@@ -112,6 +112,7 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
         agent_config_entry=format_config_entry_as_yaml(build_agent_config_entry(replacement))
         if any(location.file for location in discovered.seen)
         else "",
+        issuer_placeholder="" if issuer in issuers else issuer,
         form=form,
         ignore_until=form["until"] or f"{current_services().clock.now() + DEFAULT_IGNORE_PERIOD:%Y-%m-%d}",
         may_ignore=viewer.has_scope(Scope.UPDATE)
@@ -137,5 +138,5 @@ async def show_discovery_import_form(viewer: Viewer, form: Form, error: BaseExce
 @show_discovery_import_form.on_submit("finding.add")
 async def submit_discovery_import(viewer: Viewer, form: Form) -> Response:
     """Import the certificates in the submitted text as discovered certificates."""
-    await import_discovered_certificates(viewer, form["text"].encode(), reporter=WEB_UI_REPORTER)
+    await import_discovered_certificates(viewer, form["text"].encode(), reporter=WEB_UI_REPORTER, subject="the text")
     return redirect_to("findings", flash="found")

@@ -107,9 +107,16 @@ async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, rea
     )
 
 
-async def import_discovered_certificates(viewer: Viewer, content: bytes, *, reporter: str) -> int:
-    """Import the certificates in a file, and return their number. Raises MissingScope, InvalidRequest."""
+async def import_discovered_certificates(
+    viewer: Viewer, content: bytes, *, reporter: str, subject: str = "the file"
+) -> int:
+    """Import the certificates in a file, and return their number.
+
+    Raises MissingScope, and InvalidRequest, whose message calls the content `subject`.
+    """
     viewer.require_scope(Scope.REPORT, viewer.owner, "")
-    report = build_discovery_report_from_file(PkiFile(content, decrypt=False), current_services().clock.now())
+    report = build_discovery_report_from_file(
+        PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
+    )
     await current_services().discovery.record_submission(viewer.owner, report, reporter=reporter)
     return len(report.found)

@@ -115,3 +115,11 @@ async def test_expired_certificate_is_marked_and_found_by_key_type():
         await alice.submit((await alice.get("findings-add")).form("findings-add"), text=scan(pem(expired)))
         assert "3 days ago Expired" in (await alice.get("findings?q=ECDSA+P-256")).id("discovery-list").text
         assert "No matching certificates" in (await alice.get("findings?q=RSA+2048")).text
+
+
+async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_text() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        assert not (await admin.get("findings")).root.all("form", action="findings")
+        page = await admin.submit((await admin.get("findings-add")).form("findings-add"), text="hello")
+        assert "text contains no certificate" in page.wrong()["text"]
