@@ -10,6 +10,7 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import get_effective_challenge
 from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
+from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.providers import is_credential_variable
@@ -42,6 +43,8 @@ async def _render_dns_page(viewer: Viewer) -> Response:
     setup = summary.data
     dns_plugins = [plugin for plugin in setup["plugins"] if plugin["type"] == DNS]
     testable_names = [entry["name"] for entry in (*setup["credentials"], *dns_plugins, *summary.ready_providers)]
+    issuer_configs = current_services().settings.config.issuers.values()
+    private_ca_names = {config.name for config in issuer_configs if config.type == VAULT_PKI}
     return await render_page_or_json(
         "dns/providers.html",
         viewer,
@@ -49,6 +52,7 @@ async def _render_dns_page(viewer: Viewer) -> Response:
         setup=setup,
         tab=_select_tab(viewer, query),
         problems=summary.problems,
+        acme_issuers=[issuer for issuer in setup["issuers"] if issuer["name"] not in private_ca_names],
         ready_providers=summary.ready_providers,
         provider_count=summary.provider_count,
         page=paginate(setup["known"]),

@@ -102,10 +102,10 @@ async def test_admin_sees_variable_names_and_sources_but_no_values(tmp_path: Pat
         }
         propagation = await admin.get("dns?tab=propagation")
         zones = [[cell.text for cell in row.all("td")] for row in propagation.id("zones").one("tbody").all("tr")]
-        assert zones[0][:2] == ["authoritative", "192.0.2.1:53"]
+        assert zones[0][:2] == ["authoritative name servers", "192.0.2.1:53"]
         assert zones[1][0] == "not checked: fixed delay of 5 minutes"
         ready = page.id("ready").one("tbody").text
-        assert ready == "rfc2136 Verified built in RFC2136_NAMESERVER, RFC2136_TSIG_SECRET_FILE"
+        assert ready == "rfc2136 built in RFC2136_NAMESERVER, RFC2136_TSIG_SECRET_FILE"
 
 
 async def test_page_shows_each_issuers_challenge_and_whether_it_can_work(tmp_path: Path) -> None:
@@ -238,6 +238,9 @@ async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
         assert list(rows) == ["dnsupdate", "rfc2136"]
         assert "as rfc2136" in rows["dnsupdate"]
         assert "RFC2136_TSIG_KEY" in rows["rfc2136"]
+        variables = (await admin.get("dns?q=rfc2136")).id("variables-rfc2136")
+        assert "open" in variables.attributes
+        assert "open" not in (await admin.get("dns?q=tsig")).id("variables-rfc2136").attributes
         assert "No matching provider" in (await admin.get("dns?q=nothing-like-it")).id("provider-list").text
         bob = await owner(api, username="bob")
         assert (await bob.json("dns?q=tsig_key")).json["known"] == []  # variables can't be searched
