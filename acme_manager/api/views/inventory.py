@@ -16,7 +16,13 @@ from acme_manager.services.catalogue.row import EMPTY_FILTER_VALUE, LIFETIME_CLA
 from acme_manager.services.catalogue.views import CryptoInventory
 from acme_manager.services.catalogue.weaknesses import count_weaknesses
 
-_LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES}
+# A lifetime class excludes the shorter classes, so its label has both bounds.
+_LIFETIME_LABELS = {lifetime: lifetime.capitalize() for lifetime in LIFETIME_CLASSES} | {
+    "up to 47 days": "8 to 47 days",
+    "up to 100 days": "48 to 100 days",
+    "up to 200 days": "101 to 200 days",
+    "up to 398 days": "201 to 398 days",
+}
 
 
 class CertificateCountGroup(msgspec.Struct, frozen=True, kw_only=True):

@@ -117,3 +117,9 @@ async def test_empty_inventory_and_invalid_filters_are_explained() -> None:
         for invalid in ("weakness=all", "reported=perhaps"):
             assert "must be" in (await admin.get(f"certificates?{invalid}")).said
             assert (await admin.json(f"certificates?{invalid}")).status == 400
+
+
+async def test_lifetime_class_is_labelled_with_both_bounds() -> None:
+    async with open_api() as api:
+        publish_certificates(api, *CERTIFICATES)
+        assert "48 to 100 days" in (await (await administrator(api)).get("inventory")).id("by-lifetime").text
