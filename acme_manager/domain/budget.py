@@ -71,6 +71,8 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
             RateLimitKind.FAILURES: ("failed validations", f"for {self.about}"),
             RateLimitKind.CONSECUTIVE_FAILURES: ("consecutive failed validations", f"for {self.about}"),
         }[self.kind]
+        if limit.count == 1:
+            unit = unit.removesuffix("s")
         return f"{limit.count} {unit} per {limit.period_text} {scope}"
 
 

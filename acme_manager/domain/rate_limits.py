@@ -17,6 +17,7 @@ from acme_manager.domain.clock_skew import TOLERATED_CLOCK_SKEW_SECONDS
 
 _MAX_COUNTING_LAG = timedelta(minutes=5)
 _SECONDS_BY_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_UNIT_NAMES = {"d": "day", "h": "hour", "m": "minute", "s": "second"}
 
 
 class TokenBucketLimit(msgspec.Struct, frozen=True):
@@ -76,12 +77,18 @@ class TokenBucketLimit(msgspec.Struct, frozen=True):
 
     @property
     def period_text(self) -> str:
-        """The period as text, like `3h`."""
+        """The period as it follows the word "per", like `hour` or `3 hours`."""
+        length, unit = self._split_period()
+        return _UNIT_NAMES[unit] if length == 1 else f"{length:g} {_UNIT_NAMES[unit]}s"
+
+    def _split_period(self) -> tuple[float, str]:
+        """Return the period's length in the largest unit that divides it, and that unit."""
         unit = next((unit for unit, seconds in _SECONDS_BY_UNIT.items() if self.period % seconds == 0), "s")
-        return f"{self.period / _SECONDS_BY_UNIT[unit]:g}{unit}"
+        return self.period / _SECONDS_BY_UNIT[unit], unit
 
     def __str__(self) -> str:
-        return f"{self.count}/{self.period_text}"
+        length, unit = self._split_period()
+        return f"{self.count}/{length:g}{unit}"
 
 
 class RateLimitKind(enum.StrEnum):

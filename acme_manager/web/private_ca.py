@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from quart import Blueprint, Response
 
 from acme_manager.api.private_ca import (
     PrivateCaRevokeParams,
     RetireRootParams,
+    RootCertificateResponse,
     build_root_certificate_responses,
     retire_root_with_audit,
     revoke_private_ca_certificate,
@@ -29,15 +32,31 @@ async def show_private_ca_page(viewer: Viewer, form: Form, error: BaseException 
     issuer_name = form["issuer"]
     ca = current_services().private_cas.get(issuer_name)
     published = await ca.read_published()
+    roots = await build_root_certificate_responses(issuer_name)
     return await render_page(
         "issuers/roots.html",
         viewer,
         issuer=await get_issuer_details(viewer, issuer_name),
         is_built_in=ca.built_in,
         crl_signers=published.crl_signers,
-        roots=await build_root_certificate_responses(issuer_name),
+        roots=roots,
+        required_root=find_required_root(roots, is_built_in=ca.built_in),
         failure=error,
     )
+
+
+def find_required_root(
+    roots: Sequence[RootCertificateResponse], *, is_built_in: bool
+) -> RootCertificateResponse | None:
+    """Return the root that can't be retired, because the CA needs it to issue certificates. `roots` are oldest first.
+
+    The built-in CA needs its newest root. Any other CA needs its signing root, unless it is cross-signed.
+    """
+    trusted_roots = [root for root in roots if not root.retired]
+    if is_built_in:
+        return trusted_roots[-1] if trusted_roots else None
+    signing_roots = [root for root in trusted_roots if root.signs]
+    return signing_roots[0] if len(signing_roots) == 1 else None
 
 
 @form_page(routes, "private-ca-revoke", admin=True)

@@ -45,7 +45,7 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         assert (await order("www.example.test", "one")).status_code == 201
         refused = await order("www.example.test", "two")
         assert (refused.status_code, refused.json()["type"].rpartition("/")[2]) == (503, "issuer-rate-limited")
-        assert "1 certificates per 1h for this exact set of names" in refused.json()["detail"]
+        assert "1 certificate per hour for this exact set of names" in refused.json()["detail"]
         assert 3700 <= int(refused.headers["Retry-After"]) <= 3780
         assert proxy.count("POST /order-plz") == 1
 

@@ -63,7 +63,9 @@ def parse_serial(text: str, field: str) -> int:
     """Parse a serial number in hex, as OpenSSL, browsers and Vault print it. Raises InvalidRequest."""
     digits = normalize_serial(text.strip().lower().removeprefix("serial=").replace("-", ""))
     if not _SERIAL_PATTERN.fullmatch(digits):
-        raise InvalidRequest(f"'{field}' must be a serial number of up to 40 hex digits, such as 1f:a0:03", field)
+        raise InvalidRequest(
+            f"invalid '{field}' parameter: enter a serial number of up to 40 hex digits, such as 1f:a0:03", field
+        )
     return int(digits, 16)
 
 

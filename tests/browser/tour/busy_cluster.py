@@ -107,6 +107,7 @@ def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     install = f"host-add?certificate={'/'.join(SHOP.values())}"
     yield Scene("host-install-command", admin, install, submit("Get the install command"))
     yield Scene("host-lock-out", admin, f"host-lock-out?{_HOST}")
+    yield Scene("host-lock-out-error", admin, f"host-lock-out?{_HOST}", submit("Lock out host"), status=400)
     yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")
 
 
@@ -126,6 +127,8 @@ def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("dns-supported", admin, "dns?tab=supported&q=cloud")
     test_zone = click(".dns-test-form button")
     yield Scene("dns-test", admin, "dns", fill("domain", "example.test"), test_zone, wait_for("The DNS test"))
+    unknown_zone = fill("domain", "nowhere.example")
+    yield Scene("dns-test-failed", admin, "dns", unknown_zone, test_zone, wait_for("The DNS test failed"))
     yield Scene("report-inventory", admin, "inventory")
     yield Scene("report-compliance", admin, "readiness")
     yield Scene("audit", admin, "audit")

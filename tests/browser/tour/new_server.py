@@ -76,7 +76,8 @@ def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
     yield Scene("private-revoke-error", admin, revoke_form, fill("serial", "xyz"), submit("Revoke"), status=400)
     yield Scene("private-root-add", admin, f"root-add?issuer={CLIENT_ISSUER}")
     yield Scene("private-root-added", admin, f"root-add?issuer={CLIENT_ISSUER}", submit("Create root"))
-    yield Scene("private-root-retire", admin, f"private-ca?issuer={CLIENT_ISSUER}", click("a[href^=root-retire]"))
+    retire_old_root = submit("Create root"), click("a[href^=root-retire]")
+    yield Scene("private-root-retire", admin, f"root-add?issuer={CLIENT_ISSUER}", *retire_old_root)
 
 
 async def _issue_client_certificate(node: Node) -> None:

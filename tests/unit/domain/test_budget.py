@@ -80,7 +80,7 @@ def test_order_delay_includes_reason() -> None:
         ledger |= charge_failed_validations(limits, ledger, NAMES[:1], NOW)
     delay, reason = compute_order_delay(limits, ledger, renewal, NOW)
     assert delay > timedelta(hours=0.9)
-    assert reason == "2 consecutive failed validations per 2h for a.example.com"
+    assert reason == "2 consecutive failed validations per 2 hours for a.example.com"
     for bucket, about in ((ACCOUNT_BUCKET, ""), (FIRST_NAME, " (a.example.com)")):
         paused = record_ca_pause([bucket], 9000, NOW)
         assert compute_order_delay(limits, paused, renewal, NOW) == (
@@ -124,3 +124,9 @@ def test_ledger_entries_expire_or_are_reset_by_validation() -> None:
         DOMAIN.pause_recorded_key,
     ]
     assert list_keys_reset_by_validation(ledger, NAMES) == [FIRST_NAME.key]
+
+
+def test_limit_is_described_in_words() -> None:
+    bucket = RateLimitBucket(RateLimitKind.ORDERS)
+    assert bucket.describe_limit(TokenBucketLimit(1, 3600)) == "1 new order per hour for this account"
+    assert bucket.describe_limit(TokenBucketLimit(2, 5400)) == "2 new orders per 90 minutes for this account"

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 
+from acme_manager.api.private_ca import RootCertificateResponse
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.ui import UiConfig
 from acme_manager.domain.budget import PlannedOrder
 from acme_manager.domain.names import parse_identifier
 from acme_manager.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, IssuerRateLimited
 from acme_manager.services.settings import Settings
+from acme_manager.web.private_ca import find_required_root
 from tests.fakes.ca import MemoryCa
 from tests.unit.access.private_cas import RecordingPrivateCas
 from tests.unit.api.world import Api, open_api
@@ -39,8 +42,8 @@ async def test_page_shows_status_and_features_of_each_issuer() -> None:
         admin = await administrator(api)
         rows = issuer_rows(await admin.get("issuers"))
         assert [row.text for row in rows.values()] == [
-            "bare Not checked yet ACME 0 No limit",
-            "test Healthy ACME 1 No limit",
+            "bare Not checked yet ACME 0 No known limit",
+            "test Healthy ACME 1 No known limit",
         ]
         test = await open_issuer_page(admin, "test")
         for words in ("Healthy", "https://ca.test/dir", "https://ca.test/account/1", "HTTP-01 (builtin)"):
@@ -63,6 +66,8 @@ async def test_private_ca_has_a_root_download_and_no_acme_settings() -> None:
             assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
         assert [label for label in ("Directory", "Account", "ARI", "challenge") if label in page.text] == []
         assert "Revoke a certificate" in page.text
+        assert "Retire" not in (await admin.get("private-ca?issuer=test")).id("roots").text
+        assert not (await admin.get("dns")).root.all(id="defaults")
         assert "Revoke a certificate" not in (await open_issuer_page(await owner(api), "test")).text
 
 
@@ -91,16 +96,17 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         admin = await administrator(api)
         test = await open_issuer_page(admin, "test")
         for words in (
-            "New orders of this account 287 of 300 left",
-            "Certificates for the same names www.example.com 0 of 5 left, one more available in 5 minutes",
+            "New orders of this account 13 of 300 used",
+            "Certificates for the same names www.example.com 5 of 5 used, one more available in 5 minutes",
             "Paused by the CA",
             "in 10 minutes",
             "Preset letsencrypt",
-            "Renewals exempt from the limits on new orders",
+            "Certificates for the same names 5 per 7 days Failed validations per name 5 per hour",
+            "Renewals Exempt from the limits on new orders",
         ):
             assert words in test.text
-        assert "Renewals count as orders" in (await open_issuer_page(admin, "bare")).text
-        assert test.all("svg", aria_label="287 of 300 left")
+        assert "Renewals Count as orders" in (await open_issuer_page(admin, "bare")).text
+        assert test.all("svg", aria_label="13 of 300 used")
         records = (await admin.json("issuers")).json
         assert [record["name"] for record in records] == ["bare", "test"]
         assert records[1]["budget"][0] == {"limit": "new_orders", "count": 300, "left": 287}
@@ -130,3 +136,19 @@ async def test_page_without_issuers_shows_first_steps() -> None:
         page = await (await administrator(api)).get("issuers")
         assert "No issuers" in page.text
         assert "config.yml" in page.text
+
+
+@pytest.mark.parametrize(
+    ("signs", "is_built_in", "required"),
+    [((True, False), True, 1), ((True, False), False, 0), ((True, True), False, None), ((), True, None)],
+)
+def test_root_that_the_ca_needs_cannot_be_retired(
+    signs: tuple[bool, ...], is_built_in: bool, required: int | None
+) -> None:
+    roots = [
+        RootCertificateResponse(
+            subject="", fingerprint=str(index), not_before="", not_after="", signs=is_signing, retired=False
+        )
+        for index, is_signing in enumerate(signs)
+    ]
+    assert find_required_root(roots, is_built_in=is_built_in) == (None if required is None else roots[required])

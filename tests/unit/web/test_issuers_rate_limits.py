@@ -27,7 +27,7 @@ async def test_fullest_window_is_first_and_shows_reset_time() -> None:
         order(api, "alice", "a.example")
         order(api, "bob", "b.example", times=2)
         page = await (await administrator(api)).get("ratelimits")
-        assert "2 times per 60 minutes" in page.root.one(class_="page-head").text
+        assert "2 times every 60 minutes" in page.root.one(class_="page-head").text
         first, second = page.id("limit-list").one("tbody").all("tr")
         assert first.text == "b.example bob test 2 of 2 Limit reached now in 60 minutes"
         assert second.text == "a.example alice test 1 of 2 now in 60 minutes"

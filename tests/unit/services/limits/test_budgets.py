@@ -111,7 +111,7 @@ def test_the_fifth_certificate_with_the_same_names_waits_for_the_lag_and_the_six
     for _ in range(4):
         assert node.wait("a.example", "b.example") == (0.0, "")
         node.order("a.example", "b.example")
-    limit = "5 certificates per 7d for this exact set of names (a.example and 1 more)"
+    limit = "5 certificates per 7 days for this exact set of names (a.example and 1 more)"
     assert node.wait("b.example", "a.example") == (LAG, limit)
     node.clock.forward(LAG)
     node.order("b.example", "a.example")
@@ -122,9 +122,9 @@ def test_the_fifth_certificate_with_the_same_names_waits_for_the_lag_and_the_six
 def test_a_registered_domain_has_a_budget_of_its_own(node: Node) -> None:
     for number in range(49):
         node.order(f"{number}.shop.example.co.uk")
-    assert node.wait("www.example.co.uk") == (LAG, "50 certificates per 7d for names under example.co.uk")
+    assert node.wait("www.example.co.uk") == (LAG, "50 certificates per 7 days for names under example.co.uk")
     assert node.wait("www.other.co.uk") == (0.0, "")
-    limit = r"issuer 'le'.*50 certificates per 7d for names under example\.co\.uk.*le\.limits"
+    limit = r"issuer 'le'.*50 certificates per 7 days for names under example\.co\.uk.*le\.limits"
     with pytest.raises(BudgetSpent, match=limit):
         node.order("a.example.co.uk", "b.other.co.uk")
 
@@ -171,7 +171,7 @@ def test_last_tenth_of_orders_is_reserved_for_manual_and_urgent_requests() -> No
     with open_node(CaRateLimits(preset="none", new_orders=TokenBucketLimit(100, 100 * HOUR))) as node:
         for number in range(89):
             node.order(f"{number}.example")
-        assert node.wait("a.example", renewal=True) == (LAG, "100 new orders per 100h for this account")
+        assert node.wait("a.example", renewal=True) == (LAG, "100 new orders per 100 hours for this account")
         node.clock.forward(LAG)
         node.order("a.example", renewal=True)
         assert node.wait("b.example", renewal=True)[0] == HOUR
@@ -193,7 +193,7 @@ def test_failed_validations_count_for_the_names_that_failed(node: Node) -> None:
             ),
         )
     lag = HOUR / 20
-    assert node.wait("a.example.com") == (lag + HOUR / 5, "5 failed validations per 1h for a.example.com")
+    assert node.wait("a.example.com") == (lag + HOUR / 5, "5 failed validations per hour for a.example.com")
     assert node.wait("*.b.example.com")[0] == lag + HOUR / 5
     assert node.wait("c.example.com") == (0.0, "")
 
@@ -226,10 +226,10 @@ def test_success_resets_only_the_consecutive_failure_budget() -> None:
     with open_node(limits) as node:
         for _ in range(2):
             node.refused("a.example", error=failed("dns", "a.example"))
-        assert node.wait("a.example") == (DAY + LAG, "2 consecutive failed validations per 2d for a.example")
+        assert node.wait("a.example") == (DAY + LAG, "2 consecutive failed validations per 2 days for a.example")
         node.budgets.record_success("le", ids("a.example", "b.example"))
         seconds, reason = node.wait("a.example")
-        assert (seconds, reason) == (HOUR / 2 + HOUR / 20, "2 failed validations per 1h for a.example")
+        assert (seconds, reason) == (HOUR / 2 + HOUR / 20, "2 failed validations per hour for a.example")
 
 
 @pytest.mark.parametrize(

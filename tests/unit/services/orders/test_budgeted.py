@@ -40,7 +40,7 @@ async def test_an_order_that_the_ca_would_refuse_is_not_placed() -> None:
         with_limits(world.base.context.settings, "letsencrypt")
         for number in range(4):
             await world.certificates.request(ALICE, certificate_params(name=f"n{number}"))
-        with pytest.raises(BudgetSpent, match="5 certificates per 7d for this exact set of names") as caught:
+        with pytest.raises(BudgetSpent, match="5 certificates per 7 days for this exact set of names") as caught:
             await world.certificates.request(ALICE, certificate_params(name="n4"))
         assert caught.value.retry_after == 300.0
         assert len(world.ca.placed) == 4

@@ -411,7 +411,7 @@ async def test_exhausted_budget_fails_the_check_with_the_wait_time(preflight_set
         preflight_setup.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
     result = await preflight_setup.only("budget")
     assert result.ok is False
-    assert "5 certificates per 7d for this exact set of names" in result.detail
+    assert "5 certificates per 7 days for this exact set of names" in result.detail
     assert result.remedy.startswith(f"wait until {NOW + timedelta(hours=34):%Y-%m-%d} ")
     assert (await preflight_setup.only("budget", san="www.example.com")).ok is True
     present = Certificate(owner="alice", issuer="test", domain="example.com", fingerprint="f")
