@@ -23,6 +23,7 @@ from acme_manager.domain.times import format_approximate_duration
 from acme_manager.domain.titles import FLASH_PARAMETER, build_page_url
 from acme_manager.errors import (
     AcmeManagerError,
+    AdministratorsOnly,
     EditConflict,
     InvalidRequest,
     NotAuthenticated,
@@ -185,6 +186,8 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
         if has_public_message
         else ""
     )
+    if isinstance(error, AdministratorsOnly):  # the message repeats the title and the remedy
+        detail = ""
     if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
         detail = re.sub(r"retry after \d+s$", f"try again in {format_approximate_duration(error.retry_after)}", detail)
     return {
@@ -192,7 +195,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
         "detail": detail,
         "remedy": remedy,
         "fields": {
-            field_error.where: simplify_validation_message(field_error.message)
+            field_error.where: simplify_validation_message(field_error.message).removeprefix(f"'{field_error.where}' ")
             for field_error in validation_errors
             if field_error.where
         },
@@ -203,7 +206,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
 
 def simplify_validation_message(message: str) -> str:
     """Return a message about a parameter as it is shown next to its field."""
-    text = _MISSING_PARAMETER_MESSAGE.sub("required", _INVALID_PARAMETER_PREFIX.sub("", message))
+    text = _MISSING_PARAMETER_MESSAGE.sub("this field is required", _INVALID_PARAMETER_PREFIX.sub("", message))
     for original, replacement in _MESSAGE_REPLACEMENTS.items():
         text = text.replace(original, replacement)
     return text

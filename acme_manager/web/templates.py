@@ -112,7 +112,9 @@ def _format_message_html(message: str, *, allow_links: bool = False) -> Markup:
 def _format_message_part_html(part: str) -> str:
     if part.startswith("`"):
         code = Markup("<code>{}</code>").format(part.strip("`"))
-        return code + render_copy_button(part.strip("`")) if _COPYABLE_COMMAND.match(part) else code
+        if not _COPYABLE_COMMAND.match(part):
+            return code
+        return Markup('<span class="command">{}{}</span>').format(code, render_copy_button(part.strip("`")))
     if part.startswith("https:"):
         link = Markup('<a href="{}" rel="noopener noreferrer" target="_blank">{}</a>')
         return link.format(part, truncate_text(part, _MAX_LINK_TEXT_LENGTH))
@@ -126,9 +128,9 @@ def _render_copy_button(text: str, label: str = "Copy") -> Markup:
     return render_copy_button(cast("str", _replace_invisible_characters(text)), label)
 
 
-def _allow_line_breaks_at_dots(domain: str) -> Markup:
-    """Let a long domain break after its dots."""
-    return Markup(".<wbr>").join(str(_replace_invisible_characters(domain)).split("."))
+def _allow_line_breaks(text: str, separator: str = ".") -> Markup:
+    """Let a long text break after each separator, such as the dots of a domain."""
+    return Markup("{}<wbr>").format(separator).join(str(_replace_invisible_characters(text)).split(separator))
 
 
 class _StripIndentationExtension(Extension):
@@ -152,7 +154,7 @@ _environment = Environment(
 _environment.globals.update(
     asset=get_asset_url, icon=render_icon, copy_button=_render_copy_button, version=__version__, **filters.GLOBALS
 )
-_environment.filters.update(breakable=_allow_line_breaks_at_dots, message=_format_message_html, **filters.FILTERS)
+_environment.filters.update(breakable=_allow_line_breaks, message=_format_message_html, **filters.FILTERS)
 
 
 async def render_template(template: str, context: dict[str, Any]) -> str:

@@ -40,3 +40,5 @@ function scrollToCurrentTabs() {
     if (overflow > 0) tabs.scrollLeft += overflow + tab.offsetWidth / 2;
   }
 }
+
+matchMedia("(orientation: portrait)").addEventListener("change", scrollToCurrentTabs);
