@@ -45,6 +45,7 @@ _WORKER_TITLES = {
     "challenges ahead": "preflight checks before renewals",
     "cut-off revocations": "interrupted revocations",
     "house CA": "private CA",
+    "last backup": "backup age check",
     "left TXT records": "TXT record cleanup",
     "limits": "rate limits",
     "map upkeep": "cluster state maintenance",

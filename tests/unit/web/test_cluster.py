@@ -138,7 +138,8 @@ async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
         for part in ("workers", "warnings", "health", "diagnostics"):
             assert not page.root.all(id=part)
         assert not page.has_form("cluster-resync")
-        assert (await alice.get("cluster-forget?name=node-2")).status == 403
+        forbidden = await alice.get("cluster-forget?name=node-2")
+        assert (forbidden.status, forbidden.text.lower().count("only administrators may")) == (403, 1)
         record = (await alice.json("cluster")).json
         assert set(record) == {"shards", "now", "statistics"}
         admin = (await (await administrator(api)).json("cluster")).json
