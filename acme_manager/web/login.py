@@ -114,7 +114,7 @@ async def _log_in_with_secret() -> Response:
             raise
     except AcmeManagerError as error:
         record_failed_login(error)
-        return await render_login_page(target, error)
+        return await render_login_page(target, error, is_secret_rejected=isinstance(error, NotAuthenticated))
     return await start_browser_session(session, target)
 
 
@@ -219,12 +219,20 @@ def _authenticate_login_form(form: Form) -> LoginSession:
     try:
         decode_bearer_token(secret)
     except NotAuthenticated:
-        return current_services().sessions.log_in_with_api_key(secret)
+        try:
+            return current_services().sessions.log_in_with_api_key(secret)
+        except NotAuthenticated:  # a mistyped token also ends up here
+            raise NotAuthenticated("the API key or token is not valid") from None
     return current_services().sessions.log_in_with_token(secret)
 
 
 async def render_login_page(
-    next_page: str, error: AcmeManagerError | None = None, *, ended: bool = False, session_expired: bool = False
+    next_page: str,
+    error: AcmeManagerError | None = None,
+    *,
+    ended: bool = False,
+    session_expired: bool = False,
+    is_secret_rejected: bool = False,
 ) -> Response:
     """Show the login page, with the error if there is one."""
     request = current_request()
@@ -247,6 +255,7 @@ async def render_login_page(
         next=next_page,
         form_token=form_token,
         failure=error,
+        is_secret_rejected=is_secret_rejected,
         has_logged_out=ended,
         session_expired=session_expired,
         oidc=(oidc.label or "OpenID Connect") if oidc else "",

@@ -14,7 +14,8 @@ async def test_browser_logs_in_and_out_and_shows_the_user() -> None:
         page = await stranger.get("login")
         refused = await stranger.submit(page.form("login"), secret="wrong")
         assert refused.status == 401
-        assert "API Key not valid" in refused.said
+        assert "the API key or token is not valid" in refused.said
+        assert refused.wrong() == {"secret": "Enter a valid API key or token."}
 
         admin = await administrator(api)
         assert (await admin.get()).id("status-title").text == "Ready for your first certificate"
