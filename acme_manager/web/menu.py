@@ -62,10 +62,14 @@ class NavigationSection(msgspec.Struct, frozen=True):
 
 
 class Navigation(msgspec.Struct, frozen=True):
-    """The sidebar of one viewer. `counts` has the number beside a section, by the section's title."""
+    """The sidebar of one viewer. `counts` has the number of items on a page, by the page's address."""
 
     sections: Sequence[NavigationSection]
     counts: Mapping[str, int]
+
+    def count_items(self, section: NavigationSection) -> int:
+        """Return the number beside a section: the sum of its pages' counts."""
+        return sum(self.counts.get(page.address, 0) for page in section.pages)
 
     def find_section(self, address: str, parent_address: str) -> NavigationSection | None:
         """Return the section that has a page, or the page that it belongs to."""
@@ -95,7 +99,15 @@ _SECTIONS = (
     NavigationSection(
         "Approvals",
         "user-check",
-        [MenuEntry("approvals", "Approvals", "approve deny withdraw pending requests protected names")],
+        [
+            MenuEntry(
+                "approvals",
+                "Approvals",
+                "approve deny withdraw pending requests protected names",
+                tab="Protected names",
+            ),
+            MenuEntry("acme-clients", "ACME clients", "approvals approve deny pending accounts"),
+        ],
         count_severity=Severity.WARN,
     ),
     NavigationSection(
@@ -129,7 +141,6 @@ _SECTIONS = (
         [
             MenuEntry("teams", "Teams", "settings owners groups limits quota protected names"),
             MenuEntry("tokens", "Tokens", "settings api access keys"),
-            MenuEntry("acme-clients", "ACME clients", "settings approve deny pending accounts"),
             MenuEntry(
                 "notifications", "Notifications", "settings messages email alerts channels receivers slack webhook"
             ),
@@ -141,7 +152,7 @@ _SECTIONS = (
 
 async def build_navigation(viewer: Viewer) -> Navigation:
     """Return the sidebar of a viewer."""
-    return Navigation(list_navigation_sections(viewer), await _count_section_items(viewer))
+    return Navigation(list_navigation_sections(viewer), await _count_page_items(viewer))
 
 
 def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
@@ -155,7 +166,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "audit": not viewer.public,
         "teams": viewer.oversees or viewer.leads,
         "tokens": viewer.sees_all or viewer.leads,
-        "acme-clients": viewer.oversees and bool(services.settings.config.acme_server.approval),
+        "acme-clients": _can_review_acme_clients(viewer),
         "notifications": viewer.oversees,
         "cluster": viewer.sees_all,
     }
@@ -167,25 +178,35 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
     return sections
 
 
-async def _count_section_items(viewer: Viewer) -> Mapping[str, int]:
+async def _count_page_items(viewer: Viewer) -> Mapping[str, int]:
     """Return the numbers in the sidebar. Every page shows them, so they come from totals that are kept up to date."""
     services = current_services()
     counts = dict[str, int]()
     with suppress(StillStarting):
-        counts["Approvals"] = count_pending_approvals(viewer)
+        counts["approvals"] = count_pending_approvals(viewer)
+        counts["acme-clients"] = count_pending_acme_clients(viewer)
         if viewer.read_access.is_restricted:  # counting would check every certificate against the patterns
             return counts
         if viewer.sees_all:
-            counts["Certificates"] = services.certificates.count_all()
+            counts["certificates"] = services.certificates.count_all()
         else:
-            counts["Certificates"] = services.certificates.count_for_owner(viewer.owner)
-        counts["Hosts"] = (await services.hosts.count_hosts(viewer.read_access)).total
+            counts["certificates"] = services.certificates.count_for_owner(viewer.owner)
+        counts["hosts"] = (await services.hosts.count_hosts(viewer.read_access)).total
     return counts
 
 
 def count_pending_approvals(viewer: Viewer) -> int:
     """Count the pending approval requests that the viewer may see."""
     return 0 if viewer.public else current_services().approvals.count_pending_requests(to_approval_participant(viewer))
+
+
+def count_pending_acme_clients(viewer: Viewer) -> int:
+    """Count the ACME clients that are pending approval, if the viewer may see them."""
+    return current_services().acme_clients.count_accounts_awaiting_approval() if _can_review_acme_clients(viewer) else 0
+
+
+def _can_review_acme_clients(viewer: Viewer) -> bool:
+    return viewer.oversees and bool(current_services().settings.config.acme_server.approval)
 
 
 def list_permitted_actions(viewer: Viewer) -> Sequence[MenuEntry]:

@@ -46,7 +46,7 @@ from acme_manager.web.expiry_chart import ExpiryChart
 from acme_manager.web.filters import format_count
 from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
-from acme_manager.web.menu import count_pending_approvals
+from acme_manager.web.menu import count_pending_acme_clients, count_pending_approvals
 from acme_manager.web.order_history import build_issuance_progress_steps
 from acme_manager.web.overview_alerts import build_alert_rows
 from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page, wants_json
@@ -60,7 +60,7 @@ _FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 
 
 class KeyFigure(msgspec.Struct, frozen=True):
-    """A number at the top of the page. `link` lists exactly the items that it counts."""
+    """A number at the top of the page. `link` leads to the items that it counts."""
 
     value: int
     label: str
@@ -134,7 +134,7 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
     expired_detail = "on the server or on a host"
     if expiry.expired_on_host:
         expired_detail = f"{expiry.expired_on_host:,} renewed, but not deployed"
-    failed_detail = "failed or overdue"
+    failed_detail = "including overdue renewals"
     failed_request_count = sum(request.attempt.outcome != REMOVED for request in overview.requests)
     if failed_request_count:
         failed_detail = f"and {format_count(failed_request_count, 'failed request')}"
@@ -147,7 +147,9 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
             f"Expiring in {EXPIRING_SOON_DAYS} days",
             build_page_url("certificates", expiring=EXPIRING_SOON_DAYS, sort="expires"),
             Severity.WARN if expiry.expiring_soon_with_problem else Severity.QUIET,
-            f"{expiry.expiring_soon_with_problem:,} with a problem",
+            f"{expiry.expiring_soon_with_problem:,} with a problem"
+            if expiry.expiring_soon_with_problem
+            else "none with a problem",
         ),
         KeyFigure(
             sum(overview.counts[code] for code in _FAILED_RENEWAL_CODES),
@@ -162,11 +164,8 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
 
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
-    if viewer.has_scope(Scope.READ) and services.approvals.is_in_use():
-        link = build_page_url("approvals", status=ApprovalStatus.PENDING)
-        return KeyFigure(
-            count_pending_approvals(viewer), "Pending approval", link, Severity.WARN, "for protected names"
-        )
+    if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
+        return _build_approval_figure(viewer)
     totals = await services.hosts.count_hosts(viewer.read_access)
     return KeyFigure(
         totals.by_state[HostState.ATTENTION],
@@ -175,6 +174,20 @@ async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
         Severity.WARN,
         f"out of {totals.total:,}; {totals.by_state[HostState.OFFLINE]:,} offline",
     )
+
+
+def _build_approval_figure(viewer: Viewer) -> KeyFigure:
+    request_count = count_pending_approvals(viewer)
+    client_count = count_pending_acme_clients(viewer)
+    link = build_page_url("approvals", status=ApprovalStatus.PENDING)
+    detail = "for protected names"
+    if client_count:
+        detail = format_count(client_count, "ACME client")
+        if request_count:
+            detail = f"{format_count(request_count, 'protected name')}, {detail}"
+        else:
+            link = "acme-clients"
+    return KeyFigure(request_count + client_count, "Pending approval", link, Severity.WARN, detail)
 
 
 def _describe_current_step(order: IssuanceAttemptEntry) -> str:

@@ -138,11 +138,11 @@ def _list_certificate_actions(viewer: Viewer, group: CertificateProblemGroup) ->
 def _list_group_actions(viewer: Viewer, group: CertificateProblemGroup, list_link: str) -> Iterator[AlertAction]:
     fields = build_certificate_query_params(group.first.id)
     if group.retryable_cases and _may_change(viewer, Scope.UPDATE, group.first.id):
-        yield AlertAction(f"Retry all {len(group.retryable_cases):,}", "certificates-retry", fields)
+        yield AlertAction("Retry all", "certificates-retry", fields)
     if len(group.certificate_cases) > 1:
-        yield AlertAction(f"View all {len(group.certificate_cases):,}", list_link)
+        yield AlertAction("View certificates", list_link)
     if not group.certificate_cases and _may_change(viewer, Scope.CREATE, group.first.id):
-        yield AlertAction(f"Dismiss all {group.count:,}", "certificates-dismiss", fields)
+        yield AlertAction("Dismiss all", "certificates-dismiss", fields)
 
 
 def _may_change(viewer: Viewer, scope: Scope, certificate_id: CertificateId) -> bool:

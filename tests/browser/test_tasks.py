@@ -58,7 +58,7 @@ def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, 
     behind.call(neglect, behind.value)
     page, problems = admin.page, admin.page.locator("#alerts")
     admin.go()
-    zone = problems.locator(".alert").filter(has_text="Zone lost.example: 2 certificates")
+    zone = problems.locator(".alert").filter(has_text="DNS zone not found: 2 certificates in lost.example")
     host = problems.locator(".alert").filter(has_text="lb-1 serves 3 old certificates")
     expect(zone).to_contain_text("is not authoritative for any zone")
     expect(host).to_be_visible()
@@ -72,7 +72,7 @@ def test_alerts_are_visible_immediately_and_fixed_with_one_click(admin: Person, 
 
     admin.go()
     behind.call(add_zone, behind.value, "lost.example")
-    zone.get_by_role("button", name="Retry all 2").click()
+    zone.get_by_role("button", name="Retry all").click()
     expect(page.get_by_text("being retried")).to_be_visible()
     expect(zone).to_have_count(0)
     for name in LOST:

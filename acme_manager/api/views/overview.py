@@ -104,7 +104,7 @@ def _build_pending_acme_client_alerts() -> list[Alert]:
     if not count:
         return []
     title = "1 ACME client is pending approval" if count == 1 else f"{count:,} ACME clients are pending approval"
-    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="View")]
+    return [Alert(key="ACME clients", severity=Severity.WARN, title=title, page="acme-clients", action="Review")]
 
 
 def compute_overall_severity(overview: DashboardOverview, visible: VisibleAlerts) -> Severity:

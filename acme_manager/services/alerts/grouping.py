@@ -199,7 +199,7 @@ def mask_names_and_numbers(sentence: str, names: Iterable[str]) -> str:
 
 
 _MAX_DISCOVERY_SOURCES = 10
-_REVIEW_DISCOVERED = "On the Discovery page, replace each with a managed certificate, or ignore it."
+_REVIEW_DISCOVERED = "Under Certificates > Discovered, replace each with a managed certificate, or ignore it."
 
 
 def discovered_certificate_alerts(news: DiscoveryNotifications, now: datetime) -> Iterator[Alert]:

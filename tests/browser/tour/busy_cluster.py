@@ -170,12 +170,14 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     stranger = visitors.add(stage.url)
     yield Scene("login", stranger, "login")
     yield Scene("login-error", stranger, "login", fill("secret", "wrong"), submit("Log in"), status=401)
+    yield Scene("login-logged-out", stranger, "login?ended=1")
     yield Scene("role-owner-home", owner, "")
     yield Scene("role-owner-forbidden", owner, "teams", status=403)
     reader = visitors.add(stage.url, data.read_token)
     yield Scene("role-reader-certificate", reader, f"certificate?{_SHOP}")
     yield Scene("role-reader-hosts", reader, "hosts")
     member = at_provider(visitors.add(stage.below), "alice")
+    member.page.goto("about:blank")  # ends live updates, which would fail when the last scenes stop nodes
     yield Scene("role-member-home", member, "", click("#account-menu summary"))
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 

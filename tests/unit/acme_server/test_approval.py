@@ -19,6 +19,7 @@ from tests.unit.acme_server.test_audit import ADMIN, entries, open_audited
 from tests.unit.acme_server.test_refusals import problem_type
 from tests.unit.acme_server.world import AcmeTestServer, Client
 from tests.unit.api.world import Api
+from tests.unit.services.cataloguing import certificate
 from tests.unit.services.world import MovableClock
 from tests.unit.web.browser import administrator
 
@@ -213,7 +214,14 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         admin = await administrator(api)
         assert "No clients are waiting" in (await admin.get("acme-clients")).text
         client = await register_pending(server, **{"User-Agent": "truenas/1"})
-        assert "1 ACME client is pending approval" in (await admin.get()).text
+        home = await admin.get()
+        assert "1 ACME client is pending approval" in home.text
+        assert not home.id("alerts").all("details")  # there is nothing to expand
+        assert "Approvals 1" in home.id("navigation").text
+        server.world.state.publish_certificate(certificate("a.example", issuer="test"))  # brings the key figures
+        figure = (await admin.get()).id("key-figures").one("a", href="acme-clients")
+        assert figure.text == "Pending approval 1 1 ACME client"
+        assert (await admin.get("approvals")).id("section-tabs").text == "Protected names ACME clients 1"
         page = await admin.get("acme-clients")
         assert "truenas/1" in page.id("client-list").text
         nothing_chosen = await admin.submit(page.form("acme-client-approve"))

@@ -111,7 +111,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
         assert [(figure.text, await list_names(figure["href"])) for figure in certificate_figures] == [
             ("Expired 2 1 renewed, but not deployed", {"expired", "undeployed"}),
             ("Expiring in 30 days 4 2 with a problem", {"expired", "failing", "soon", "also-soon"}),
-            ("Failed renewals 1 failed or overdue", {"failing"}),
+            ("Failed renewals 1 including overdue renewals", {"failing"}),
         ]
         assert host_figure.text == "Hosts with problems 1 out of 1; 0 offline"
         assert "lb-1" in (await alice.get(host_figure["href"])).text
@@ -171,6 +171,7 @@ async def test_failures_with_same_cause_form_one_alert_with_remedy() -> None:
         page = await (await administrator(api)).get()
         alerts = alerts_by_title(page)
         assert status_title(page) == "Outage in progress"
+        assert page.id("status").text.startswith("Outage in progress Clients get TLS errors for ")
         assert page.id("alerts-title").text == f"Alerts {len(alerts)}"
         unreachable = next(one for title, one in alerts.items() if "and 39 more" in title)
         assert "The renewal is failing: the CA can't be reached: connection refused" in unreachable.text
@@ -254,9 +255,9 @@ async def test_zone_failures_form_one_alert_and_are_retried_together() -> None:
         admin = await administrator(api)
         page = await admin.get()
         ((title, alerts),) = alerts_by_title(page).items()
-        assert title == "Zone nowhere.example: 4 certificates"
+        assert title == "DNS zone not found: 4 certificates in nowhere.example"
         assert "1 expired, 2 renewal failed, 1 request failed" in alerts.text
-        assert "Retry all 4" in alerts.text
+        assert "Retry all" in alerts.text
         page = await admin.follow(await admin.submit(page.form("certificates-retry")))
         assert not any(one.failures for _, one in state.renewals.items())
         assert "being retried" in page.said
@@ -357,7 +358,7 @@ async def test_page_shows_running_work_and_ca_capacity() -> None:
         page = await (await administrator(api)).get()
         steps = [badge.text for badge in page.id("progress").all(class_="status") if badge.text.startswith("Step")]
         assert (len(steps), steps[0]) == (3, "Step 3 of 6")
-        assert "0 of 300 new orders left, one more available in" in page.id("limits").text
+        assert "300 of 300 new orders used, one more available in" in page.id("limits").text
         ((id, operation),) = api.world.state.operations.items()
         for kind in BulkOperationKind:
             api.world.state.operations.put(id, attrs.evolve(operation, kind=kind))
