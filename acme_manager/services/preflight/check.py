@@ -250,6 +250,8 @@ class PreflightChecker:
                     check="budget", ok=None, detail="rate limits were not checked, because the issuer does not exist"
                 )
             ]
+        if not request.names:
+            return []  # the check of the names reports the problem
         order = self.deps.state.describe_order_for_rate_limits(issuer, request.names, existing, self.deps.clock.now())
         self.limits.rate_limits.check(request.caller, request.certificate)
         seconds, limit = self.limits.budgets.delay_for_order(issuer, order)

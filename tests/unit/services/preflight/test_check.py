@@ -183,6 +183,18 @@ async def test_unconfigured_issuer_is_a_single_failure(preflight_setup: Prefligh
     assert {result.ok for result in results if result.check in {"profile", "caa", "budget"}} == {None}
 
 
+@pytest.mark.parametrize("challenge", [{"dns_challenge": "zoned"}, {"http_challenge": "kvring"}])
+async def test_no_check_crashes_without_a_valid_name(
+    preflight_setup: PreflightSetup, challenge: dict[str, str]
+) -> None:
+    with_limits(preflight_setup.world.base.context.settings, "letsencrypt")
+    preflight_setup.world.budgets.spend("test", PlannedOrder(identifiers=(parse_identifier("example.com"),)))
+    with capture_logs() as logs:
+        results = await preflight_setup.run_checks(domain="not_a..name", **challenge)
+    assert [result.check for result in results if result.ok is False] == ["names"]
+    assert [entry for entry in logs if entry["log_level"] == "error"] == []
+
+
 async def test_unresponsive_ca_is_contacted_once_and_is_a_single_failure(preflight_setup: PreflightSetup) -> None:
     steps = []
 
