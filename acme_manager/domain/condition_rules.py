@@ -237,9 +237,7 @@ def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> Certifi
     expired = inputs.predecessor_end is not None and inputs.predecessor_end <= now
     sentences = (
         f"The previous certificate is still served by {outdated_hosts}." if outdated_hosts else "",
-        f"A certificate that is still being served expired on {inputs.predecessor_end:%Y-%m-%d %H:%M} UTC."
-        if expired
-        else "",
+        f"The outdated certificate expired on {inputs.predecessor_end:%Y-%m-%d %H:%M} UTC." if expired else "",
         f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
     )
     if HostDeploymentStatus.OLD_SERVED in overdue:

@@ -375,7 +375,7 @@ def _plan_configured_renewal(certificate: Certificate, policy: RenewalPolicy, va
         code = "stored"
         reason = "the renewal_date stored with the certificate"
     elif abs(due - picked.at) < timedelta(seconds=2) and picked.at != picked.drawn:
-        note += f"; moved from {picked.drawn:%a} to {picked.at:%a}"
+        note += f"; moved to {picked.at:%A} to avoid the weekend"
     return RenewalPlan(due=due, code=code, reason=intern(reason + note), start=picked.start, end=picked.end)
 
 

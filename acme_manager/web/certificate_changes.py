@@ -254,6 +254,7 @@ async def _render_certificate_removal_form(
     certificate = get_authorized_certificate(viewer, form, Scope.DELETE)
     deployments = await _query_affected_hosts(certificate, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
+    configured_hosts = {host.report.host for host, deployment in deployments.deployments if deployment.installed.listed}
     return await render_certificate_form(
         "certificates/remove.html",
         viewer,
@@ -264,7 +265,7 @@ async def _render_certificate_removal_form(
         is_revoking=revoking,
         deployments=deployments,
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
-        requesting_hosts={host for host, host_tokens in tokens.items() if can_request_certificates(host_tokens)},
+        requesting_hosts={host for host in configured_hosts if can_request_certificates(tokens[host])},
         labels=FIELD_LABELS,
     )
 

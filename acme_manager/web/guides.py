@@ -93,15 +93,15 @@ def build_installation_guides(
             f"certreq -accept .\\{build_download_file_name(certificate, '.crt')}", "PowerShell, as administrator"
         )
         note = "For a key that was created with certreq. First download the certificate."
-        return curl_guide, SetupGuide(name="Windows, IIS", steps=(windows,), note=note)
+        return SetupGuide(name="Windows, IIS", steps=(windows,), note=note), curl_guide
     return (
         *(_build_agent_guide_for_server(certificate, endpoint, save_token, server) for server in _SERVERS),
-        curl_guide,
         SetupGuide(
             name="Windows, IIS",
             steps=(SetupStep(_build_iis_import_script(certificate), "PowerShell, as administrator"),),
             note=f"First log in as the owner {certificate.owner}, and download the PKCS#12 file.",
         ),
+        curl_guide,
     )
 
 

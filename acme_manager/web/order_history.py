@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -37,6 +37,7 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
     if outcome == RUNNING and began is not None and now >= began + MAX_ATTEMPT_DURATION:
         outcome = INTERRUPTED
     severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
+    completed_at = {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
     return {
         **dict.fromkeys(("reason", "issuer", "error", "problem", "records"), ""),
         **record,
@@ -46,10 +47,19 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
         "failed": outcome in {FAILED, INTERRUPTED},
         "began": began,
         "ended": parse_timestamp(record.get("ended")),
-        "steps": build_issuance_progress_steps(
-            outcome, {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
-        ),
+        "steps": _add_step_durations(build_issuance_progress_steps(outcome, completed_at), began),
     }
+
+
+def _add_step_durations(steps: Sequence[Mapping[str, Any]], began: datetime | None) -> list[dict[str, Any]]:
+    """Return the steps with `seconds`, the time since the previous completed step; 0 if that is unknown."""
+    timed_steps = []
+    previous_at = began
+    for step in steps:
+        seconds = (step["at"] - previous_at).total_seconds() if step["at"] and previous_at else 0
+        timed_steps.append({**step, "seconds": seconds})
+        previous_at = step["at"] or previous_at
+    return timed_steps
 
 
 def build_issuance_progress_steps(outcome: str, completed_at: Mapping[str, datetime | None]) -> list[dict[str, Any]]:

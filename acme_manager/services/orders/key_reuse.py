@@ -26,7 +26,7 @@ _log = structlog.get_logger(__name__)
 
 
 class KeyDecision(msgspec.Struct, frozen=True):
-    """Whether the key is kept. `reason` is a clause for people, such as `'reuse_key' is set`."""
+    """Whether the key is kept. `reason` is a clause for people, such as `the key type changes`."""
 
     keep: bool
     reason: str
@@ -88,7 +88,7 @@ class KeyReusePolicy:
         """Return whether an order without a CSR uses the key of the certificate that it replaces."""
         hosts = self._find_hosts_keeping_key(current)
         if not (requested.reuse_key or hosts):
-            return KeyDecision(keep=False, reason="'reuse_key' is not set")
+            return KeyDecision(keep=False, reason="key reuse is off")
         if current.csr:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
         reason = self._reason_to_replace_key(current)
@@ -97,7 +97,7 @@ class KeyReusePolicy:
         if (requested.key_type or DEFAULT_KEY_TYPE).lower() != encryption_to_key_type(current.encryption):
             return KeyDecision(keep=False, reason="the key type changes")
         if requested.reuse_key:
-            return KeyDecision(keep=True, reason="'reuse_key' is set")
+            return KeyDecision(keep=True, reason="key reuse is on")
         return KeyDecision(keep=True, reason=f"the agent on {hosts[0]} has 'key_renewal: keep'")
 
     def _find_hosts_keeping_key(self, certificate: Certificate) -> list[str]:

@@ -68,6 +68,8 @@ def _certificate_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("certificates-no-match", admin, "certificates?q=zzzz")
     yield Scene("certificate", admin, f"certificate?{_SHOP}", expand)
     yield Scene("certificate-menu", admin, f"certificate?{_SHOP}", click("#more-menu summary"))
+    yield Scene("certificate-download", admin, f"certificate?{_SHOP}", click("#download-menu summary"))
+    yield Scene("certificate-guide", admin, f"certificate?{_SHOP}&tab=installation", click("#install-1 summary"))
     for tab in ("deployments", "history", "installation"):
         yield Scene(f"certificate-{tab}", admin, f"certificate?{_SHOP}&tab={tab}")
     for name, query in {
@@ -83,6 +85,7 @@ def _certificate_scenes(admin: Person) -> Iterator[Scene]:
 def _certificate_form_scenes(owner: Person) -> Iterator[Scene]:
     yield Scene("form-request-empty", owner, "certificate-request")
     yield Scene("form-request", owner, "certificate-request?issuer=public&domain=*.blog.example.test", expand)
+    yield Scene("form-request-csr", owner, "certificate-request", check("[name=key][value=csr]"))
     yield Scene("form-request-protected", owner, "certificate-request?issuer=public&domain=new.pay.example.test")
     invalid_name = fill("domain", "not_a..name"), submit("Request")
     yield Scene("form-request-error", owner, "certificate-request?issuer=public", *invalid_name, status=400)

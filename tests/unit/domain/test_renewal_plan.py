@@ -152,8 +152,8 @@ def test_renewal_date_follows_certificate_setting_or_default() -> None:
 def test_a_plan_says_that_a_weekend_was_avoided() -> None:
     reasons = {make_plan(make_certificate(90, domain=f"{number}.example")).reason for number in range(60)}
     assert "20-30 days before expiry" in reasons
-    assert "20-30 days before expiry; moved from Sat to Fri" in reasons
-    assert "20-30 days before expiry; moved from Sun to Mon" in reasons
+    assert "20-30 days before expiry; moved to Friday to avoid the weekend" in reasons
+    assert "20-30 days before expiry; moved to Monday to avoid the weekend" in reasons
 
 
 def test_stored_renewal_date_is_the_due_time() -> None:

@@ -82,6 +82,7 @@ async def test_page_shows_status_renewal_time_and_reason() -> None:
         assert renewal.all("time", datetime=format_rfc3339(ari.start)), "this is shown in the reader's time zone"
         assert renewal.one("a", href="https://ca.test/why")["rel"] == "noopener noreferrer"
         assert "Renewal is planned for" in renewal.one("svg")["aria-label"]
+        assert renewal.one("ul").text == "Now Renewal window Next renewal"
         assert "*.müller.example" in page.id("details").text
         assert page.root.all("a", href="certificates?label=env%3Dprod")
 
@@ -108,13 +109,34 @@ async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
         text = page.id("attempts").text
         assert steps(page)[:3] == [("ordered", "done"), ("challenge presented", "failed"), ("validated", "")]
         for words in (
-            "it was not seen",
+            "It was not seen",
             "dns: NXDOMAIN",
             "the-value",
             "ns2.example (192.0.2.54) says that there is none",
         ):
             assert words in text
-        assert "The last request failed: it was not seen" in page.said
+        note = page.id("certificate-page").all(class_="note")[0]
+        assert (note.one("strong").text, note.all("p")[0].text) == ("The last request failed", "it was not seen")
+
+
+async def test_each_step_of_an_order_shows_its_own_duration() -> None:
+    order = attempt("issued", "ordered", "challenge presented", "validated", "finalized")
+    for step, seconds in zip(order["steps"], (0, 40, 45, 45), strict=True):
+        step["at"] = format_rfc3339(NOW - timedelta(minutes=5) + timedelta(seconds=seconds))
+    async with open_api() as api:
+        api.world.state.publish_certificate(CERTIFICATE)
+        record_attempts(api, CERTIFICATE.id.key, order)
+        page = await (await administrator(api)).get("certificate?owner=alice&name=web&tab=history")
+        labels = [label for label, _ in steps(page)[:4]]
+        assert labels == ["ordered", "challenge presented 40 seconds", "validated 5 seconds", "finalized"]
+
+
+async def test_history_marks_a_version_that_has_the_same_certificate() -> None:
+    async with open_api() as api:
+        await api.services.certificates.request(ALICE, certificate_params())
+        await api.services.certificates.update(ALICE, certificate_params(labels="env=prod"))
+        page = await (await owner(api)).get("certificate?owner=alice&issuer=test&domain=example.com&tab=history")
+        assert ["not reissued" in row.text for row in page.id("versions").one("tbody").all("tr")] == [True, False]
 
 
 async def test_running_order_shows_steps_and_hides_renew_button() -> None:
@@ -160,7 +182,7 @@ async def test_flash_message_is_replaced_by_the_result() -> None:
         record_attempts(api, CERTIFICATE.id.key, attempt("failed", "ordered", error="no such zone"))
         page = await admin.get(address)
         assert page.id("flash").text == ""
-        assert "Failed again: no such zone" in page.said
+        assert "Failed again no such zone" in page.said
 
 
 async def test_failed_request_is_retried_with_all_parameters() -> None:

@@ -71,8 +71,8 @@ def test_agent_config_is_valid_and_web_server_paths_are_safe(certificate: Certif
 def test_host_generated_key_stays_on_host_and_uninstallable_certificate_has_no_guide() -> None:
     own = replace(PLAIN, quoted_csr=encode_quoted_text("x"))
     assert [guide.name for guide in build_installation_guides(own, ServerEndpoint("https://acme.test"))] == [
-        "With curl, for anything else",
         "Windows, IIS",
+        "With curl, for anything else",
     ]
     assert "private_key" not in str(build_installation_guides(own, ServerEndpoint("https://acme.test")))
     for others in ({"acme_account": "a"}, {"owner": SERVER_OWNER, "name": API_CERTIFICATE_NAME}):

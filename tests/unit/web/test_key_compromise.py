@@ -119,6 +119,17 @@ async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
         assert [reader["id"] for reader in (await started.get_json())["readers"]] == [kept.id]
 
 
+async def test_the_revoke_dialog_mentions_key_reuse_only_if_an_agent_will_request_a_certificate():
+    async with open_api() as api:
+        await api.services.certificates.request(ALICE, certificate_params())
+        _, headers = await new_token(api, "create", "read")
+        admin = await administrator(api)
+        await report(api, headers, "web", "example.com", listed=False)
+        assert "reuse their key" not in (await admin.get(f"certificate-revoke?{QUERY}")).text
+        await report(api, headers, "mail", "example.com")
+        assert "reuse their key" in (await admin.get(f"certificate-revoke?{QUERY}")).text
+
+
 async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_token():
     async with open_api() as api:
         await api.services.certificates.request(ALICE, certificate_params())

@@ -113,7 +113,7 @@ def title(entry):
 async def test_record_for_a_key_that_changes_alerts_until_the_key_is_kept():
     async with mail_server() as mail:
         mail.publish(pin(await mail.leaf()))
-        assert "'reuse_key' is not set" in (await mail.alerts())[title("TLSA next key")]
+        assert "key reuse is off" in (await mail.alerts())[title("TLSA next key")]
         browser = await administrator(mail.api)
         place = f"?owner=alice&issuer=test&domain={DOMAIN}"
         await browser.submit(
