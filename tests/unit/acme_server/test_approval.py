@@ -210,6 +210,7 @@ def test_source_with_most_pending_accounts_is_evicted(
 async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
     async with open_audited(approval=True) as server:
         api = Api(world=server.world, services=server.world.services, app=server.http.app)  # type: ignore[arg-type]
+        server.world.state.publish_certificate(certificate("a.example", issuer="test"))  # brings the key figures
         token = await server.token(purpose="NAS")
         admin = await administrator(api)
         assert "No clients are waiting" in (await admin.get("acme-clients")).text
@@ -218,8 +219,7 @@ async def test_administrator_approves_and_denies_clients_in_web_ui() -> None:
         assert "1 ACME client is pending approval" in home.text
         assert not home.id("alerts").all("details")  # there is nothing to expand
         assert "Approvals 1" in home.id("navigation").text
-        server.world.state.publish_certificate(certificate("a.example", issuer="test"))  # brings the key figures
-        figure = (await admin.get()).id("key-figures").one("a", href="acme-clients")
+        figure = home.id("key-figures").one("a", href="acme-clients")
         assert figure.text == "Pending approval 1 1 ACME client"
         assert (await admin.get("approvals")).id("section-tabs").text == "Protected names ACME clients 1"
         page = await admin.get("acme-clients")
