@@ -64,6 +64,12 @@ _MAX_LISTED_KEY_READERS = 200  # tokens that the preview offers to revoke
 FIELD_LABELS = {
     "kind": "Action",
     "all": "All certificates",
+    "issuers": "Issuers",
+    "key_types": "Key types",
+    "names": "Names",
+    "owners": "Owners",
+    "labels": "Labels",
+    "serials": "Serial numbers",
     "issued_before": "Issued before",
     "reason": "Reason",
     "revoke": "Revoke old certificates",
@@ -189,7 +195,7 @@ async def describe_certificate_selection(
         ("Name", " or ".join(selector.names)),
         ("Key type", " or ".join(map(format_key_type, selector.key_types))),
         (
-            "Certificates",
+            "Certificate" if len(serials) == 1 else "Certificates",
             "" if has_unknown_serial else ", ".join(titles[serial] for serial in listed_serials) + more_suffix,
         ),
         ("Certificate", format_truncated_name_list(certificate_names)),

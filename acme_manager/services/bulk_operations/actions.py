@@ -467,17 +467,13 @@ def _validate_options_and_parse_reason(kind: BulkOperationKind, params: Operatio
             if getattr(params, field):
                 raise InvalidRequest(f"'{field}' is only allowed for operations that replace certificates", field)
     if reason is not None and not params.revoke and kind is not BulkOperationKind.REVOKE:
-        raise InvalidRequest("'reason' is a revocation reason: also set 'revoke', or remove 'reason'", "reason")
+        raise InvalidRequest(
+            "invalid 'reason' parameter: nothing is revoked. Also select 'revoke', or remove the reason", "reason"
+        )
     if not 0 <= params.days <= _MAX_SPREAD_DAYS:
-        raise InvalidRequest(
-            f"'days' must be a number from 0 to {_MAX_SPREAD_DAYS}: the days over which the replacements are spread",
-            "days",
-        )
+        raise InvalidRequest(f"invalid 'days' parameter: must be a number of days from 0 to {_MAX_SPREAD_DAYS}", "days")
     if not 0 <= params.share <= 100:
-        raise InvalidRequest(
-            "'share' must be a number from 1 to 100: the percentage of the selected certificates to replace in a drill",
-            "share",
-        )
+        raise InvalidRequest("invalid 'share' parameter: must be a percentage from 1 to 100", "share")
     return reason
 
 

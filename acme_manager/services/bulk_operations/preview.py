@@ -114,6 +114,7 @@ class BulkOperationPreviewer:
         moved = list[Certificate]()
         keys_in_agent_config = list[str]()
         host_keys = 0
+        host_keys_without_client = 0
         clients = 0
         tracker = await BulkProgressTracker.create_and_scan(deps.state, operation, deps.clock)
         tracker.check_serials_unambiguous()
@@ -128,6 +129,8 @@ class BulkOperationPreviewer:
                 host_keys += 1
             if certificate.acme_account:
                 clients += 1
+            elif certificate.csr:
+                host_keys_without_client += 1
             if operation.new_key_type and self.is_in_agent_config(certificate):
                 keys_in_agent_config.append(certificate.key)
             if operation.to:
@@ -166,7 +169,7 @@ class BulkOperationPreviewer:
                 *(await tracker.describe_unmatched_serials()),
                 *_build_earlier_version_warnings(len(tracker.beside)),
                 *move_warnings,
-                *self._build_general_warnings(operation, tracker, issuers, host_keys - clients, clients),
+                *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(
                     f"{name} does not announce upcoming revocations: specify the serial numbers"
                     for name in issuers_without_ari

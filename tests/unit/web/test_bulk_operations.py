@@ -25,6 +25,14 @@ async def issue_certificates(api: Api, clock: MovableClock, *owners: str) -> Non
     clock.at = NOW + timedelta(hours=1)
 
 
+async def test_scenario_with_serial_numbers_shows_their_field() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        [link] = [link for link in (await admin.get("operations")).id("scenarios").all("a") if "serial" in link.text]
+        assert "open" in (await admin.get(link.attributes["href"])).id("more-criteria").attributes
+        assert "open" not in (await admin.get("operation-new")).id("more-criteria").attributes
+
+
 async def test_bulk_operation_lifecycle() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
         await issue_certificates(api, clock, "alice", "bob")
@@ -100,7 +108,7 @@ async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> 
         form = (await admin.get(link["href"])).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
-        assert "Certificates 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
+        assert "Certificates 2 Owners 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
         assert "Caddy/2 generates the key" in preview.id("unchanged-keys").text
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
         assert "Certificates that still have an old key type: ECDSA P-256" in page.id("details").text

@@ -30,6 +30,15 @@ def left(operating: Operating) -> int:
     return sum(get_key_type(certificate) == OLD for certificate in operating.certificates)
 
 
+async def test_client_certificate_without_csr_is_not_subtracted_from_host_keys() -> None:
+    async with open_operating() as operating:
+        [certificate] = await operating.make(1)
+        world = operating.renewing.world
+        world.state.publish_certificate(replace(certificate, name="client", acme_account="a"))
+        preview = await world.operations.preview_operation(BulkOperationKind.RENEW, OperationParams(all=True))
+        assert preview.warnings == ("certificates that their ACME clients will renew in an upcoming run: 1",)
+
+
 async def test_key_type_migration_is_spread_over_the_days_despite_other_orders(
     autojump_clock: trio.abc.Clock,
 ) -> None:
