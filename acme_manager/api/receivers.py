@@ -229,7 +229,7 @@ def _apply_params(name: str, current: StoredReceiver | None, params: ReceiverPar
     if receiver_type is not previous.type:
         previous = StoredReceiver(name=name, to="")  # a secret is never sent to another kind of service
     if not (params.url or previous.to):
-        raise InvalidRequest("missing 'url' parameter: a new receiver, or a new type, needs a URL", "url")
+        raise InvalidRequest("a URL is required for a new receiver, and to change a receiver's type", "url")
     return StoredReceiver(
         name=name,
         type=receiver_type,

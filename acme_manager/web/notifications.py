@@ -63,6 +63,7 @@ async def _render_notifications_page(
         [_build_page_json(receiver) for receiver in receivers],
         receivers=[build_receiver_response(receiver) for receiver in receivers],
         type_labels=TYPE_LABELS,
+        has_receiver_for_all_alerts=notifier.has_receiver_for_all_alerts,
         owners_without_receiver=notifier.owners_without_receiver(current_services().owners.list_owners()),
         test_result=test_result,
         tested_name=receiver_name,

@@ -121,12 +121,17 @@ class Notifier:
                     receivers.append(attrs.evolve(receiver, name=name, owners=owners, contact=team.contact))
         return receivers
 
+    @property
+    def has_receiver_for_all_alerts(self) -> bool:
+        """Whether any receiver is not limited to owners, and so gets the alerts about CAs, nodes and storage."""
+        return any(not receiver.owners for receiver in self.receivers)
+
     def owners_without_receiver(self, owners: Iterable[str]) -> Sequence[str]:
-        """Return the owners whose alerts reach no receiver, preceded by a label for the cluster's own alerts."""
-        if any(not receiver.owners for receiver in self.receivers):
+        """Return the owners whose alerts reach no receiver."""
+        if self.has_receiver_for_all_alerts:
             return ()
         covered = NamePatternMatcher(pattern for receiver in self.receivers for pattern in receiver.owners)
-        return ["CAs, nodes and storage", *sorted(owner for owner in owners if not covered.matches_name(owner))]
+        return sorted(owner for owner in owners if not covered.matches_name(owner))
 
     async def refresh_receiver_addresses(self) -> None:
         """Cache the addresses that are stored as secrets, for times when those can't be read."""

@@ -28,6 +28,7 @@ async def test_test_notification_shows_result_without_receiver_url() -> None:
             assert [title for title, _ in box.posts] == ["Test notification"]
             page = await browser.submit(Form.read(page.id("receiver-2").one("form")))
             assert "was not sent" in page.root.text
+            assert page.root.all("nav", aria_label="Settings section")
             assert "there is no connection to Vault" in page.root.text
 
 
@@ -61,7 +62,7 @@ async def test_alerts_without_receiver_are_listed() -> None:
                 api.world.state.publish_certificate(certificate("www.example.com", owner))
             browser = await administrator(api)
             assert ("Some alerts have no receiver" in (await browser.get("")).root.text) == unheard
-            message = "Nobody is notified of alerts for: CAs, nodes and storage, shop"
+            message = "alerts about CAs, nodes and storage These owners have no receiver either: shop."
             assert (message in (await browser.get("notifications")).root.text) == unheard
 
 
