@@ -54,6 +54,7 @@ _EVENT_FILTER_OPTIONS = (
     ("team", "Teams"),
     ("token", "Tokens"),
     ("api_key", "API keys"),
+    ("receiver", "Receivers"),
     ("operation", "Bulk operations"),
     ("login", "Logins"),
     ("ring", "Cluster"),

@@ -54,6 +54,16 @@ async def test_admin_sees_entries_newest_first_and_can_search() -> None:
         }
 
 
+async def test_invalid_request_is_not_shown_as_denied() -> None:
+    async with open_api() as api, audited(api):
+        await act(api, "alice", "a..example")
+        body = {"domain": "a.example", "issuer": "test"}
+        await api.client.post("/api/v1/certificate", json=body, headers=api.token(Scope.READ))
+        _login, forbidden, invalid = rows(await (await administrator(api)).get("audit"))
+        assert "Denied" in forbidden
+        assert "Rejected" in invalid
+
+
 async def test_unreadable_entries_are_not_reported_as_missing() -> None:
     async with open_api() as api:
         admin = await administrator(api)
