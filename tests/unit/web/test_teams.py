@@ -198,6 +198,18 @@ async def test_admin_creates_updates_and_deletes_a_team() -> None:
         assert (await admin.submit(again)).status == 404  # a form that was still open doesn't bring the team back
 
 
+async def test_team_pages_show_only_the_teams_own_tokens() -> None:
+    async with open_api() as api:
+        await api.services.teams.save_team("shop", Team())
+        await api.services.tokens.create_token(token_params(username="workshop"))
+        admin = await administrator(api)
+        link = (await admin.get("team-details?owner=shop")).id("team-figures").all("a")[-1]
+        assert "No matching tokens" in (await admin.get(link["href"])).text
+        deletion = await admin.get("team-remove?owner=shop")
+        assert "(0)" not in deletion.text
+        assert deletion.form("team-remove").values["revoke_tokens"] == "on"
+
+
 async def test_saving_the_form_keeps_issuer_patterns() -> None:
     async with open_api() as api:
         await api.services.teams.save_team("shop", Team(issuers=("te*", "bare")))
