@@ -19,6 +19,7 @@ OTHER_NAMES = ("shop.example.test", "xn--bcher-kva.example.test")
 NOWHERE = {"owner": "alice", "issuer": "pebble", "domain": "www.nowhere.example"}  # no server has this zone
 
 PROTECTED = "pay.example.test"
+_APPROVED = "api.pay.example.test"
 STRANGER = make_certificate("old.example.test", "old.example.test", by="Old CA")
 
 
@@ -28,10 +29,12 @@ class SampleData:
 
     token_id: str
     machine_id: str  # the ID of a host token
+    pending_approval_id: str
+    given_approval_id: str
 
 
 async def create_sample_data(stage: Stage) -> SampleData:
-    """Create a certificate, a failed request, a token that expires soon, and a bulk operation."""
+    """Create a certificate, a failed request, a token that expires soon, a bulk operation and two approval requests."""
     request_body = {
         "issuer": "pebble",
         "domain": SHOP["domain"],
@@ -60,13 +63,23 @@ async def create_sample_data(stage: Stage) -> SampleData:
         let_in = (await client.post("/api/v1/token", json=machine)).raise_for_status().json()
         operation = await client.post("/api/v1/operations/replace", json={"owners": ["alice"]})
         assert operation.status_code == httpx.codes.ACCEPTED, operation.text
-        (await client.put("/api/v1/team/pay", json={"protected_names": [PROTECTED]})).raise_for_status()
+        (await client.put("/api/v1/team/pay", json={"protected_names": [PROTECTED, _APPROVED]})).raise_for_status()
         receiver = {"url": "json://127.0.0.1:1", "owners": ["nobody"]}
         (await client.put("/api/v1/receivers/stored-hook", json=receiver)).raise_for_status()
     async with stage.node.client() as client:
-        approval = {"issuer": "pebble", "domain": PROTECTED, "purpose": "New checkout"}
-        (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
-    return SampleData(token_id=created["id"], machine_id=let_in["id"])
+        for name in (PROTECTED, _APPROVED):
+            approval = {"issuer": "pebble", "domain": name, "purpose": "New checkout"}
+            (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
+    async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
+        approvals = (await client.get("/api/v1/approvals")).raise_for_status().json()
+        approval_ids = {request["name"]: request["id"] for request in approvals}
+        (await client.post(f"/api/v1/approvals/{approval_ids[_APPROVED]}/approve")).raise_for_status()
+    return SampleData(
+        token_id=created["id"],
+        machine_id=let_in["id"],
+        pending_approval_id=approval_ids[PROTECTED],
+        given_approval_id=approval_ids[_APPROVED],
+    )
 
 
 def admin_page_urls(furniture: SampleData) -> dict[str, str]:
@@ -88,6 +101,8 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
         "no token": "tokens?q=nobody",
         "teams": "teams",
         "approvals": "approvals",
+        "approval-deny": f"approval-deny?{urlencode({'id': furniture.pending_approval_id})}",
+        "approval-withdraw": f"approval-withdraw?{urlencode({'id': furniture.given_approval_id})}",
         "readiness": "readiness",
         "team": "team?owner=pay",
         "team-details": "team-details?owner=pay",
@@ -105,6 +120,7 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
         "receiver-edit": "receiver-edit?edited=stored-hook",
         "receiver-delete": "receiver-delete?name=stored-hook",
         "acme-clients": "acme-clients",
+        "acme-clients-clear": "acme-clients-clear",
     }
 
 

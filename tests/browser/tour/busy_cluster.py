@@ -118,7 +118,12 @@ def _approval_scenes(admin: Person, owner: Person) -> Iterator[Scene]:
     yield Scene("approvals", admin, "approvals")
     yield Scene("approvals-of-requester", owner, "approvals")
     yield Scene("approvals-queued-certificate", owner, "certificate?owner=web&issuer=public&domain=pay.example.test")
+    yield Scene("approvals-deny", admin, "approvals", follow("Deny"))
+    yield Scene("approvals-withdraw-approval", admin, "approvals", follow("Withdraw approval"))
+    yield Scene("approvals-withdraw-request", owner, "approvals", follow("Withdraw request"))
     yield Scene("approvals-acme-clients", admin, "acme-clients")
+    yield Scene("approvals-acme-client-deny", admin, "acme-clients", follow("Deny"))
+    yield Scene("approvals-acme-clients-clear", admin, "acme-clients", follow("Clear list"))
 
 
 def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
@@ -157,13 +162,17 @@ def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("teams", admin, "teams")
     yield Scene("team", admin, "team-details?owner=pay")
     yield Scene("team-new", admin, "team")
-    yield Scene("team-new-error", admin, "team", fill("owner", "anna@example.test"), submit("Create team"), status=400)
+    invalid_team = fill("owner", "shop"), fill("names", "shop..example.test"), submit("Create team")
+    yield Scene("team-new-error", admin, "team", *invalid_team, status=400)
+    yield Scene("team-created", admin, "team", fill("owner", "db"), submit("Create team"))
     yield Scene("team-edit", admin, "team?owner=pay")
     yield Scene("team-delete", admin, "team-remove?owner=pay")
+    yield Scene("team-delete-with-tokens", admin, "team-remove?owner=mail", expand)
     yield Scene("receivers", admin, "notifications")
     yield Scene("receivers-test-failed", admin, "notifications", submit("Send test"))
     yield Scene("receiver-new-slack", admin, "receiver-edit?type=slack")
     yield Scene("receiver-new-email", admin, "receiver-edit?type=email")
+    yield Scene("receiver-new-webhook", admin, "receiver-edit?type=webhook")
     yield Scene("receiver-new-error", admin, "receiver-edit?type=slack", submit("Add receiver"), status=400)
     yield Scene("receiver-edit", admin, "receiver-edit?edited=pay-on-call")
     yield Scene("receiver-delete", admin, "receiver-delete?name=pay-on-call")
@@ -182,6 +191,7 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     member = at_provider(visitors.add(stage.below), "alice")
     member.page.goto("about:blank")  # ends live updates, which would fail when the last scenes stop nodes
     yield Scene("role-member-home", member, "", click("#account-menu summary"))
+    yield Scene("role-member-tokens", member, "tokens")
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 
 
