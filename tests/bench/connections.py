@@ -3,12 +3,14 @@
 The agents are simulated in this process, with real TLS connections and the agent's requests and intervals: a long poll
 of 50 seconds, the list of certificates on a new connection every five minutes, and a report every hour. They belong to
 five owners, because a node accepts 2,000 waiting requests for each owner, and share 50 certificates and tokens.
-Their last reports are in storage before the nodes start, as after a restart of the cluster.
+Their last reports are in storage before the nodes start, as after a restart of the cluster. Finally, all polls end at
+the same time, as when a certificate that all hosts share is renewed.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import random
 import re
 import resource
@@ -16,7 +18,8 @@ import ssl
 import tempfile
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -63,6 +66,7 @@ _MAX_CONCURRENT_WRITES = 16
 _BASELINE_SECONDS = 15.0
 _PROGRESS_INTERVAL_SECONDS = 5.0
 _MEASURED_SECONDS = 60.0
+_BURST_SECONDS = 30.0  # for the nodes to answer all polls at once
 _TIMEOUT_SECONDS = 1800.0  # generous for a busy machine
 
 
@@ -124,6 +128,7 @@ class SimulatedAgents:
     digests: list[str] = attrs.field(factory=list)  # of the response of /events, for each token
     counts: Counter[str] = attrs.field(factory=Counter)
     starting: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_STARTS))
+    burst_at: float = 0.0  # polls that start before this time end at this time
 
     async def fetch_digests(self) -> None:
         """Fetch the digest with which the agents of each token wait for changes."""
@@ -144,7 +149,8 @@ class SimulatedAgents:
             while True:
                 await connection.request("GET", f"/events?digest={digest}&wait={wait:.1f}")
                 self.counts["polls"] += 1
-                wait = _POLL_SECONDS
+                seconds_until_burst = self.burst_at - trio.current_time()
+                wait = seconds_until_burst if seconds_until_burst > 1 else _POLL_SECONDS
         finally:
             await connection.aclose()
 
@@ -251,6 +257,26 @@ def _measure_megabytes(nodes: Sequence[Node]) -> list[float]:
     return [memory_of(node.program.pid)[0] for node in nodes]
 
 
+async def _read_delay_histogram(node: Node) -> Counter[float]:
+    """Return how many of a node's event loop delays were at most each number of seconds."""
+    async with node.anonymous() as client:
+        metrics = await client.get("/metrics?certificates=due&tokens=due")
+    buckets = re.findall(r'(?m)^acme_manager_event_loop_delay_seconds_bucket{le="(\S+)"} (\S+)$', metrics.text)
+    return Counter({float(limit): round(float(count)) for limit, count in buckets})
+
+
+@asynccontextmanager
+async def _report_longest_delays(nodes: Sequence[Node], phase: str) -> AsyncIterator[None]:
+    """Print an upper limit for each node's event loop delays during the block."""
+    histograms = [await _read_delay_histogram(node) for node in nodes]
+    yield
+    limits = []
+    for node, before in zip(nodes, histograms, strict=True):
+        counts = await _read_delay_histogram(node) - before
+        limits.append(min(limit for limit, count in counts.items() if count == counts[math.inf]))
+    say(f"longest event loop delay {phase}, at most, in seconds: {limits}")
+
+
 async def _measure_with_agents(nodes: Sequence[Node], agents: SimulatedAgents, count: int) -> None:
     with trio.fail_after(_TIMEOUT_SECONDS):
         for node in nodes:
@@ -272,15 +298,17 @@ async def _measure_with_agents(nodes: Sequence[Node], agents: SimulatedAgents, c
         await trio.sleep_until(ramp_up_end)  # from then on, polls end at their steady rate
         await trio.sleep(_PROGRESS_INTERVAL_SECONDS)
         say(f"memory with all agents connected, MB: {[round(megabytes) for megabytes in _measure_megabytes(nodes)]}")
-        before = agents.counts.copy()
-        figures["CPU with agents, % of a core"] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
+        async with _report_longest_delays(nodes, "with idle agents"):
+            before = agents.counts.copy()
+            figures["CPU with agents, % of a core"] = await _measure_cpu_percent(nodes, _MEASURED_SECONDS)
+            request_counts = agents.counts - before
         figures["memory with agents, MB"] = _measure_megabytes(nodes)
         rows = [(label, *(f"{value:.1f}" for value in values)) for label, values in figures.items()]
         say(table([(f"{count:,} agents", "leader", "follower", "follower"), *rows]))
-        say(
-            f"requests in these {_MEASURED_SECONDS:g} s: {dict(agents.counts - before)}; in total: "
-            f"{dict(agents.counts)}"
-        )
+        say(f"requests in these {_MEASURED_SECONDS:g} s: {dict(request_counts)}; in total: {dict(agents.counts)}")
+        agents.burst_at = trio.current_time() + _POLL_SECONDS + _PROGRESS_INTERVAL_SECONDS
+        async with _report_longest_delays(nodes, "when all polls end at once"):
+            await trio.sleep_until(agents.burst_at + _BURST_SECONDS)
         nursery.cancel_scope.cancel()
 
 
@@ -320,3 +348,6 @@ async def bench_connections(count: int) -> None:
             await _measure_with_agents(nodes, agents, count)
             if await cluster.wait_for_leader() is not leader:
                 say("the leader has changed during the run, so the columns may be mixed up")
+            for node in nodes:
+                for line in re.findall(r'(?m)^.*msg="leadership lost".*$', node.program.log()):
+                    say(f"{node.name}: {line}")
