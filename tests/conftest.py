@@ -24,14 +24,14 @@ from acme_manager.observability.recent_warnings import recent_warnings
 from tests.fakes.clock import virtual_clock
 from tests.parts.kept import kept_servers
 from tests.parts.private_network import enter_private_network
-from tests.parts.program import PACKAGES, PATH, NotInstalled
+from tests.parts.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
-os.environ["PATH"] = PATH
+os.environ.update(GO_VARIABLES, PATH=PATH)
 # Tests use their folders unquoted in commands, and create sockets there, whose paths must be short.
 if " " in tempfile.gettempdir() or len(tempfile.gettempdir()) > _MAX_TEMP_DIR_LENGTH:
     os.environ["TMPDIR"] = tempfile.tempdir = "/tmp"

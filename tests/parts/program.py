@@ -34,6 +34,8 @@ EVERYWHERE = "0.0.0.0"  # all addresses of this machine
 PACKAGES = dict(line.split(maxsplit=1) for line in Path(__file__).with_name("programs.txt").read_text().splitlines())
 """The programs that tests run, with the Debian packages that have them."""
 PATH = os.pathsep.join([os.environ.get("PATH", ""), "/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/bin", "/bin"])
+GO_VARIABLES = {"GOGC": "400", "GOMAXPROCS": "1"}
+"""Save CPU time in Go programs: they collect garbage less often, and no second thread spins while it looks for work."""
 _MIN_POLL_INTERVAL_SECONDS = 0.02  # the interval grows while a program is awaited
 _MAX_POLL_INTERVAL_SECONDS = 0.2
 _NOT_YET = (OSError, httpx.TransportError, dns.exception.DNSException, trio.TooSlowError)
@@ -111,8 +113,7 @@ class Program:
             raise PartFailed(f"{self.name} is running already")
         self.kill()
         binary = find_program(self.argv[0])
-        # Programs in Go collect garbage less often: there is enough memory.
-        own = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), "GOGC": "400"}
+        own = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), **GO_VARIABLES}
         env = {**own, **self.env}
         with (self.folder / "log").open("ab") as log:
             self._process = self._launch(binary, env, log)
