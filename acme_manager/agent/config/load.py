@@ -638,23 +638,31 @@ _MOUNTED_VERSION_PATTERN = re.compile(
 )
 
 
+def _find_mounted_versions() -> set[tuple[str, str]]:
+    """Return the certificate folder and the version of each certificate file that any process has mounted."""
+    try:
+        process_ids = filter(str.isdecimal, os.listdir("/proc"))  # noqa: PTH208 a Path for each process is slow
+    except OSError:
+        return set()
+    mounted_versions = set[tuple[str, str]]()
+    seen_namespaces = set[str]()
+    for process_id in process_ids:
+        with suppress(OSError):  # the process has exited, or belongs to another user
+            namespace = os.readlink(f"/proc/{process_id}/ns/mnt")  # noqa: PTH115 like the listing
+            if namespace not in seen_namespaces:
+                mounts = Path(f"/proc/{process_id}/mountinfo").read_text("utf-8", "replace")
+                mounted_versions.update(_MOUNTED_VERSION_PATTERN.findall(mounts))
+                seen_namespaces.add(namespace)
+    return mounted_versions
+
+
 def find_stale_container_mounts(folder: Path) -> Mapping[str, str]:
     """Return a warning for each certificate of which a container has mounted an earlier version, by identity.
 
     This function blocks.
     """
     store = folder / VERSIONS_FOLDER_NAME
-    mounted_versions = set[tuple[str, str]]()
-    seen_namespaces = set[Path]()
-    if store.is_dir():
-        for process in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):  # the process has exited, or belongs to another user
-                namespace = (process / "ns/mnt").readlink()
-                if namespace not in seen_namespaces:
-                    mounted_versions.update(
-                        _MOUNTED_VERSION_PATTERN.findall((process / "mountinfo").read_text("utf-8", "replace"))
-                    )
-                    seen_namespaces.add(namespace)
+    mounted_versions = _find_mounted_versions() if store.is_dir() else set()
     current = {name: store / name / CURRENT_MARKER_NAME for name, _ in mounted_versions}
     problem = "a container has mounted a single file of {}, and still sees an earlier version"
     remedy = "set 'certificate_plain_files: true' in 'common', wait for a run, and restart the container"
