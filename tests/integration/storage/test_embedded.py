@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.config.embedded import StorageSecret
 from acme_manager.config.model import CommonConfig, Config, EmbeddedConfig, Flags, VaultConfig
-from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed
+from acme_manager.errors import ConfigInvalid, EmbeddedStorageUnusable, IssuanceFailed, StorageUnavailable
 from acme_manager.services.runtime.storage import open_storage, run_embedded_storage
 from acme_manager.storage.embedded import certificates
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
@@ -34,6 +34,7 @@ from acme_manager.storage.errors import VaultNoResponseError, is_transient_error
 from acme_manager.storage.transport import VaultTransport
 from acme_manager.storage.vault import VaultStorage
 from tests.integration.dev.processes import children
+from tests.integration.site import eventually
 from tests.parts.program import free_port
 
 KEY = "certificates/alice/one"
@@ -97,22 +98,29 @@ async def test_storage_folder_contains_no_key_material(tmp_path: Path) -> None:
     assert re.search(rb"Max core file size +0 +0 ", seen)  # it would lie in the folder
 
 
+async def is_upgraded_storage_usable(storage: VaultStorage) -> bool:
+    """Read the recorded key, and set up a private CA. Return False while OpenBao restarts because its port is new."""
+    try:
+        assert (await storage.get(KEY)).value == {"a": "b"}
+        with suppress(IssuanceFailed):  # the second time, it is there
+            await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
+        await storage.get_pki_engine("pki").send_request("POST", "config/crl", {"expiry": "72h"})
+    except StorageUnavailable:
+        return False
+    return True
+
+
 async def test_an_upgrade_removes_the_keys_from_the_folder_and_warns_of_copies_that_have_them(tmp_path: Path) -> None:
     shutil.unpack_archive(EARLIER, tmp_path)
     folder = tmp_path / "storage"
     config = configured(folder, StorageSecret(bytes(32)), free_port())
     for _ in range(2):
         async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor, opened(config) as storage:
-            assert (await storage.get(KEY)).value == {"a": "b"}
+            await eventually(partial(is_upgraded_storage_usable, storage))
             assert supervisor is not None
             assert f"remove {folder}/data/open-copies" in str((await supervisor.check_health())["storage copies"])
             assert not [*folder.glob("*.key"), *folder.glob("*.pem"), *folder.glob("*.json")]
             assert b"PRIVATE KEY" not in everything_in(folder)
-            with suppress(IssuanceFailed):  # the second time, it is there
-                await storage.get_pki_engine("sys/mounts").send_request("POST", "pki", {"type": "pki"})
-            await storage.get_pki_engine("pki").send_request(
-                "POST", "config/crl", {"expiry": "72h"}
-            )  # for the private CA
     (folder / "data/open-copies").unlink()
     async with run_embedded_storage(config, FLAGS, CollectorRegistry()) as supervisor:
         assert supervisor is not None
