@@ -239,10 +239,15 @@ async def run_form_preflight(
         if owner not in existing_owners:
             results.append(_check_new_owner_name(owner, existing_owners))
     results = [replace(result, detail=simplify_validation_message(result.detail)) for result in results]
-    visible_results = [
-        result for result in results if result.check not in _CHECKS_HIDDEN_IF_OK or result.ok is not True
-    ]
-    return sorted(visible_results, key=lambda result: (result.ok is not False, result.ok is not None))
+    return sorted(
+        filter(_is_worth_showing, results), key=lambda result: (result.ok is not False, result.ok is not None)
+    )
+
+
+def _is_worth_showing(result: PreflightResult) -> bool:
+    if result.ok is None:
+        return result.check != "operation"  # undecided on every follower, which the user can't change
+    return not (result.ok and result.check in _CHECKS_HIDDEN_IF_OK)
 
 
 async def find_certificates_covering_form_names(viewer: Viewer, form: Form) -> list[tuple[Certificate, float]]:

@@ -76,7 +76,7 @@ def build_installation_guides(
     if certificate.acme_account or is_server_certificate(certificate):
         return ()
     save_token = SetupStep(
-        f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {_TOKEN_FILE} <<'END'\n{token}\nEND", "as root"
+        f"mkdir -p /etc/acme-manager\ninstall -m 600 /dev/stdin {_TOKEN_FILE} <<'END'\n{token}\nEND", "Run as root"
     )
     curl_guide = SetupGuide(
         name="With curl, for anything else",
@@ -128,10 +128,10 @@ def _build_agent_guide_for_server(
         name=server.name,
         steps=(
             save_token,
-            SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
+            SetupStep(f"{common}certificate:\n{lines}", f"Add to {_CONFIG_FILE}"),
             _build_agent_environment_step(endpoint),
-            SetupStep("\n".join(start), "as root"),
-            SetupStep(server.lines.format(*paths), server.where),
+            SetupStep("\n".join(start), "Run as root"),
+            SetupStep(server.lines.format(*paths), f"Add to {server.where}"),
         ),
         note=Markup(" ").join((_AGENT_REQUIRED_NOTE, server.note)),
     )
@@ -140,7 +140,7 @@ def _build_agent_guide_for_server(
 def _build_agent_environment_step(endpoint: ServerEndpoint) -> SetupStep:
     flags = " ".join(("-client.pull-only", *endpoint.agent_flags))
     settings = f"ACME_MANAGER_URL={shlex.quote(f'{endpoint.url}/api/v1')}\nFLAGS={shlex.quote(flags)}"
-    return SetupStep(settings, "/etc/default/acme-manager-client")
+    return SetupStep(settings, "Set in /etc/default/acme-manager-client")
 
 
 def _build_agent_guide_for_client_certificate(
@@ -152,9 +152,9 @@ def _build_agent_guide_for_client_certificate(
         name="With the agent",
         steps=(
             save_token,
-            SetupStep(f"{common}certificate:\n{lines}", _CONFIG_FILE),
+            SetupStep(f"{common}certificate:\n{lines}", f"Add to {_CONFIG_FILE}"),
             _build_agent_environment_step(endpoint),
-            SetupStep("\n".join(_START_AGENT_COMMANDS), "as root"),
+            SetupStep("\n".join(_START_AGENT_COMMANDS), "Run as root"),
         ),
         note=_AGENT_REQUIRED_NOTE,
     )

@@ -186,6 +186,20 @@ async def test_form_keeps_input_when_there_is_no_leader() -> None:
         assert {name: page.form(FORM).values[name] for name in typed} == typed
 
 
+async def test_preflight_on_a_follower_has_no_note_about_the_leader() -> None:
+    cluster = Follower()
+    cluster.leading = True
+    async with open_api(cluster=cluster) as api:
+        object.__setattr__(api.services, "preflight", preflight(api.world, memory_dns(MemoryLookup({}))))
+        admin = await administrator(api)
+        form = (await admin.get(FORM)).form(FORM)
+        cluster.leading = False
+        typed = {"owner": "bob", "domain": "example.com", "issuer": "test"}
+        results = (await admin.post("certificate-check", form.with_(typed))).id("preflight-results").text
+        assert "checks passed" in results
+        assert "In progress" not in results
+
+
 async def test_request_requires_scope_ownership_and_csrf_token() -> None:
     async with open_api() as api:
         reader, alice = await owner(api, Scope.READ, Scope.UPDATE), await owner(api)
