@@ -9,7 +9,7 @@ from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import get_effective_challenge
-from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
+from acme_manager.api.views.dns import SUPPORT_TIER_LABELS, run_dns_provider_test, summarize_dns_setup
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
@@ -37,7 +37,8 @@ async def show_dns_page() -> Response:
     return await _render_dns_page(viewer)
 
 
-async def _render_dns_page(viewer: Viewer) -> Response:
+async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: BaseException | None = None) -> Response:
+    """Render the page. `form` and `error` belong to a DNS test whose input was rejected."""
     query = current_request().args.get("q", "")
     summary = await summarize_dns_setup(viewer, query)
     setup = summary.data
@@ -49,7 +50,10 @@ async def _render_dns_page(viewer: Viewer) -> Response:
         "dns/providers.html",
         viewer,
         setup,
+        failure=error,
+        form=form,
         setup=setup,
+        support_tier_labels=SUPPORT_TIER_LABELS,
         tab=_select_tab(viewer, query),
         problems=summary.problems,
         acme_issuers=[issuer for issuer in setup["issuers"] if issuer["name"] not in private_ca_names],
@@ -97,7 +101,7 @@ def build_zone_credentials_snippet(zone: str, provider: str) -> str:
     return yaml.safe_dump({"dns_credentials": {zone: entry}}, sort_keys=False, allow_unicode=True)
 
 
-@form_handler(routes, "dns-test", "dns.test", admin=True)
+@form_handler(routes, "dns-test", "dns.test", _render_dns_page, admin=True)
 async def submit_dns_provider_test(viewer: Viewer, form: Form) -> Response:
     """Write a test record for a domain, wait until it is visible, and remove it. Show each step and any error."""
     result = await run_dns_provider_test(form["provider"], form["domain"], form.sent.get("owner", ""))

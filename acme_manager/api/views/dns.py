@@ -32,6 +32,11 @@ _MAX_LISTED_PROBLEMS = 8
 JsonObject = dict[str, Any]
 _DNS_TEST_TIMEOUT_SECONDS = 90.0
 _name = attrgetter("name")
+SUPPORT_TIER_LABELS = {
+    ProviderSupportTier.VERIFIED: "Tested",
+    ProviderSupportTier.RECORDED: "Tested with a mock",
+    ProviderSupportTier.MAPPED: "Untested",
+}
 
 
 class DnsSetupSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,9 +128,8 @@ def _summarize_dns_problem(group: CertificateProblemGroup) -> dict[str, Any]:
 
 
 def _provider_matches_search(provider: dict[str, Any], query: str) -> bool:
-    text = " ".join(
-        (provider["name"], provider["summary"], provider["level"], provider["source"], *provider.get("variables", ()))
-    )
+    fields = [provider[name] for name in ("name", "summary", "level", "source")]
+    text = " ".join((*fields, SUPPORT_TIER_LABELS[provider["level"]], *provider.get("variables", ())))
     return all(word in text.casefold() for word in query.casefold().split())
 
 

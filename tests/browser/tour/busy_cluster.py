@@ -137,6 +137,8 @@ def _issuer_and_report_scenes(admin: Person) -> Iterator[Scene]:
     yield Scene("dns-test", admin, "dns", fill("domain", "example.test"), test_zone, wait_for("The DNS test"))
     unknown_zone = fill("domain", "nowhere.example")
     yield Scene("dns-test-failed", admin, "dns", unknown_zone, test_zone, wait_for("The DNS test failed"))
+    invalid_domain = fill("domain", "not_a..name")
+    yield Scene("dns-test-error", admin, "dns", invalid_domain, test_zone, wait_for("not_a..name"), status=400)
     yield Scene("report-inventory", admin, "inventory")
     yield Scene("report-compliance", admin, "readiness")
     yield Scene("audit", admin, "audit")

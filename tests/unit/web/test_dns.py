@@ -223,6 +223,9 @@ async def test_dns_test_creates_real_record_and_shows_snippets_on_failure(tmp_pa
         (noted,) = (await api.services.audit.search(AuditSearchCriteria(action="dns.test"), limit=10)).entries
         assert (noted.object, noted.refused) == ("rfc2136:www.shop.example", True)
         assert "Failed" in (await admin.get("audit?action=dns.test")).root.one("tbody").text
+        invalid = await admin.submit(form, domain="not_a..name", provider="rfc2136")
+        assert (invalid.status, list(invalid.wrong())) == (400, ["domain"])
+        assert invalid.form("dns-test").values["domain"] == "not_a..name"
         configure(api)
         named = await admin.submit(form, domain="corp.example", provider="corp")  # other credentials would not be used
         assert "The DNS test failed" in named.said
@@ -233,7 +236,7 @@ async def test_provider_list_can_be_searched(tmp_path: Path) -> None:
     async with open_api() as api:
         admin = await administrator(api)
         page = await admin.get("dns?tab=supported")
-        results_page = await admin.submit(page.form("dns"), q="rfc2136_tsig verified")
+        results_page = await admin.submit(page.form("dns"), q="rfc2136_tsig verified tested")
         rows = {row.one("th").text: row.text for row in results_page.id("provider-list").one("tbody").all("tr")}
         assert list(rows) == ["dnsupdate", "rfc2136"]
         assert "as rfc2136" in rows["dnsupdate"]
