@@ -29,8 +29,9 @@ def _without(*folders: str) -> tuple[str, ...]:
     return tuple(f"--ignore={folder}" for folder in folders)
 
 
-# Five runs mostly wait, and four only compute. Three of those four need only Python, so CI starts them while it
+# Five runs mostly wait, and five only compute. Three of the latter need only Python, so CI starts them while it
 # installs the programs for the others. They run at low priority, so that all runs finish at about the same time.
+# The two longest computing runs of a selection should take equally long, or one core is idle at the end.
 _CLUSTERS = ("tests/integration/cluster",)
 _HOSTS = ("tests/integration/agent",)
 _SERVERS = tuple(f"tests/integration/{folder}" for folder in ("api", "dev", "dns", "issuance", "storage"))
@@ -38,8 +39,9 @@ _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "a
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
 _VIRTUAL = ("tests/laws", "tests/simulation")
-_OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))
-_AGENT_AND_WEB = ("tests/unit/agent", "tests/unit/web")
+_AGENT = ("tests/unit/agent",)
+_WEB = ("tests/unit/web",)
+_OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL, *_AGENT, *_WEB))
 _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
     *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
@@ -53,8 +55,9 @@ SELECTIONS = {
     "usual": (
         ("tests/integration/api", *_NODE_INTERFACES),
         _NODE_INTERNALS,
-        _AGENT_AND_WEB,
-        (*_OTHERS, *_without(*_AGENT_AND_WEB)),
+        _AGENT,
+        _WEB,
+        _OTHERS,
     ),
     "python": (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL),
     "programs": (
@@ -63,6 +66,7 @@ SELECTIONS = {
         _SERVERS,
         _CLUSTERS,
         ("tests/browser",),
+        (*_AGENT, *_WEB),
         _OTHERS,
     ),
 }
