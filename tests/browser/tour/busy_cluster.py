@@ -10,7 +10,7 @@ from tests.browser.demo import SHOP
 from tests.browser.person import Person
 from tests.browser.stage import Stage
 from tests.browser.test_below_a_path import at_provider
-from tests.browser.tour.sample_data import SampleData, add_sample_data
+from tests.browser.tour.sample_data import SampleData, add_sample_data, add_web_team
 from tests.browser.tour.scene import Scene, Visitors, check, click, expand, fill, follow, submit, wait_for
 from tests.parts.node import API_KEY
 
@@ -36,6 +36,7 @@ def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
     yield from _token_scenes(admin, data)
     yield from _team_and_receiver_scenes(admin)
     yield from _role_scenes(stage, visitors, owner, data)
+    yield from _team_member_scenes(site, visitors)
     yield from _cluster_scenes(site, admin)
 
 
@@ -193,8 +194,14 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     member = at_provider(visitors.add(stage.below), "alice")
     member.page.goto("about:blank")  # ends live updates, which would fail when the last scenes stop nodes
     yield Scene("role-member-home", member, "", click("#account-menu summary"))
-    yield Scene("role-member-tokens", member, "tokens")
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
+
+
+def _team_member_scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
+    site.call(add_web_team, site.value)
+    member = at_provider(visitors.add(site.value.below), "alice")
+    yield Scene("role-team-tokens", member, "tokens")
+    yield Scene("role-team-details", member, "team-details?owner=web")
 
 
 def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:

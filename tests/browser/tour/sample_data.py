@@ -51,6 +51,12 @@ async def add_sample_data(stage: Stage) -> SampleData:
     )
 
 
+async def add_web_team(stage: Stage) -> None:
+    """Turn the owner `web` into a team, whose members manage its tokens."""
+    async with stage.node.anonymous(**AS_ADMINISTRATOR) as admin:
+        (await admin.put("/api/v1/team/web", json={"groups": ["web-team"]})).raise_for_status()
+
+
 async def _create_token(admin: httpx.AsyncClient, **fields: object) -> dict[str, str]:
     request_body = {"username": "web", "domains": ["example.test", "*.example.test", "*.pay.example.test"], **fields}
     return (await admin.post("/api/v1/token", json=request_body)).raise_for_status().json()
