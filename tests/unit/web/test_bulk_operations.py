@@ -129,7 +129,7 @@ async def test_move_to_another_ca_starts_from_the_scenario_list() -> None:
         admin = await administrator(api)
         (link,) = [link["href"] for link in (await admin.get("operations")).root.all("a") if "Migrate to" in link.text]
         form = (await admin.get(link)).form("operation-preview")
-        assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("'to' must be one of")
+        assert (await admin.submit(form, issuers="test")).wrong()["to"].startswith("must be one of")
         preview = await admin.submit(form, issuers="test", to="second", issued_before="2027-01-01")
         assert "New issuer second" in preview.id("preview-details").text
         assert "Issued before 1 Jan 2027 00:00 UTC" in preview.id("preview-details").text
