@@ -86,6 +86,8 @@ async def show_tokens_page() -> Response:
         return json_response(
             {token.id: token_to_json_without_hash(token, public=viewer.public) async for token in tokens}
         )
+    if sees_people:
+        selected.sort(key=lambda token: (token.username, (token.token_name or token.purpose or token.id).casefold()))
     owners = sorted({token.username for token in visible})
     creators = sorted({token.creator for token in visible if token.creator})
     return await render_page(

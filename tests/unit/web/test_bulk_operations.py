@@ -108,7 +108,9 @@ async def test_key_type_migration_is_spread_over_days_and_drill_is_offered() -> 
         form = (await admin.get(link["href"])).form("operation-preview")
         assert (form.values["days"], form.values["new_key_type"]) == ("7", "EC256")
         preview = await admin.submit(form, key_types=("ec256",), new_key_type="EC384", days="2")
-        assert "Certificates 2 Owners 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
+        assert (
+            "Certificates 2 Owners 2 Total duration 2 days Certificates per day 1" in preview.id("preview-figures").text
+        )
         assert "Caddy/2 generates the key" in preview.id("unchanged-keys").text
         page = await admin.follow(await admin.submit(preview.form("operation-start"), typed="2"))
         assert "Certificates that still have an old key type: ECDSA P-256" in page.id("details").text

@@ -316,3 +316,11 @@ async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str
         form = page.form("token-revoke")
         assert (await admin.submit(form, typed="")).wrong() == {"typed": "type 'ann' to confirm"}
         assert (await admin.submit(form, typed=typed)).goes_to == "tokens?said=token-revoked"
+
+
+async def test_tokens_of_an_owner_are_sorted_by_name() -> None:
+    async with open_api() as api:
+        for scope, purpose in ((Scope.CREATE, "Web"), (Scope.READ, "backup"), (Scope.UPDATE, "CI")):
+            api.token(scope, purpose=purpose)
+        page = await (await administrator(api)).get("tokens")
+        assert [cell.text for cell in page.id("token-list").all("th", scope="row")] == ["backup", "CI", "Web"]
