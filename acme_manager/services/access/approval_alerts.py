@@ -52,7 +52,7 @@ def _build_pending_alert(approvals: Approvals, request: ApprovalRequest) -> Aler
         key=f"question {_build_alert_key(request)}",
         severity=Severity.WARN,
         title=f"{request.owner} requests approval for {request.name}",
-        detail=f"{detail} Waiting for {format_truncated_name_list(request.outstanding_teams)}.",
+        detail=f"{detail} Needs the approval of: {format_truncated_name_list(request.outstanding_teams)}.",
         since=from_unix_milliseconds(request.requested_at),
         page=_PAGE,
         action="Review",
@@ -67,7 +67,7 @@ def _format_outcome_title(request: ApprovalRequest) -> str:
         return f"{subject} no longer needs approval: request the certificate again"
     deciders = format_truncated_name_list(request.list_deciders(request.status))
     if request.status is ApprovalStatus.DENIED:
-        return f"The approval request for {subject} was denied by {deciders}"
+        return f"The request of {request.owner} for {request.name} was denied by {deciders}"
     return f"The approval of {subject} was withdrawn by {deciders}"
 
 
