@@ -19,10 +19,11 @@ from tests.unit.web.test_isolation import SECRETS, snapshot
 KEY = {"X-API-Key": "looks"}
 FORMS = {
     *("cluster-forget", "host-remove", "token-create", "token-replace", "token-revoke"),
-    *("token-rotate", "host-lock-out"),
+    *("token-rotate", "token-limit", "host-lock-out"),
     *("private-ca", "private-ca-revoke", "root-add", "root-retire"),
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete"),
+    *("acme-client-refuse", "acme-clients-clear"),
 }
 
 
