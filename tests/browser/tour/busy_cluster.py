@@ -37,6 +37,7 @@ def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
     yield from _team_and_receiver_scenes(admin)
     yield from _role_scenes(stage, visitors, owner, data)
     yield from _team_member_scenes(site, visitors)
+    yield Scene("operation-finished", admin, "operation?id=1", wait_for("Finished"))
     yield from _cluster_scenes(site, admin)
 
 

@@ -6,8 +6,11 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from playwright.sync_api import Page, Route
+
 from tests.browser.backstage import Backstage
-from tests.browser.tour.scene import Scene, Visitors, click, expand, fill, submit
+from tests.browser.person import PHONE
+from tests.browser.tour.scene import Scene, Visitors, click, expand, fill, submit, wait_for
 from tests.integration.site import eventually
 from tests.parts.embedded import open_embedded_cluster
 from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
@@ -62,10 +65,16 @@ def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
         yield Scene(f"new-{address}", admin, address)
     yield Scene("new-dns-propagation", admin, "dns?tab=propagation")
 
+    yield Scene("new-phone-menu", admin, "", lambda page: page.set_viewport_size(PHONE), click(".sidebar-toggle"))
+    disconnected = visitors.add(node.url, API_KEY)
+    disconnected.page.route("**/ui/events**", _abort)
+    yield Scene("new-connection-lost", disconnected, "hosts", _block_updates, wait_for("Connection lost"))
+
     owner = visitors.add(node.url, site.call(node.new_token, "billing"))
     yield Scene("new-owner-home", owner, "")
     yield Scene("private-request", owner, "certificate-request", click("[name=usage][value=client]"), expand)
     site.call(_issue_client_certificate, node)
+    yield Scene("private-home", owner, "")
     yield Scene("private-certificate", owner, _CLIENT_CERTIFICATE, expand)
     yield Scene("private-certificate-deployments", owner, f"{_CLIENT_CERTIFICATE}&tab=deployments")
     yield Scene("private-certificate-installation", owner, f"{_CLIENT_CERTIFICATE}&tab=installation")
@@ -78,6 +87,14 @@ def scenes(site: Backstage[Node], visitors: Visitors) -> Iterator[Scene]:
     yield Scene("private-root-added", admin, f"root-add?issuer={CLIENT_ISSUER}", submit("Create root"))
     retire_old_root = submit("Create root"), click("a[href^=root-retire]")
     yield Scene("private-root-retire", admin, f"root-add?issuer={CLIENT_ISSUER}", *retire_old_root)
+
+
+def _abort(route: Route) -> None:
+    route.abort("aborted")
+
+
+def _block_updates(page: Page) -> None:
+    page.route(f"{page.url}*", _abort)
 
 
 async def _issue_client_certificate(node: Node) -> None:
