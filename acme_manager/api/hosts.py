@@ -176,8 +176,8 @@ async def take_report() -> Response:
 async def submit_discovered_certificates() -> Response:
     """Submit discovered certificates.
 
-    Adds certificates from any CA, such as the results of a network scan, to the Discovery page. Any scope is
-    sufficient, including `report`.
+    Adds certificates from any CA, such as the results of a network scan, to the discovered certificates. Any
+    scope is sufficient, including `report`.
 
     A certificate is removed from that page when no source (such as a scanner) has reported it for 30 days. A
     certificate from a Certificate Transparency log is removed when it expires. At most 50,000 are kept for each owner.

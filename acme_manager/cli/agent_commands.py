@@ -112,7 +112,7 @@ AGENT = CliCommand(
         _define_agent_command(
             "report",
             "PATH…",
-            "Send certificates found in files to the server's Discovery page.",
+            "Add certificates found in files to the server's discovered certificates.",
             "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
             flags=("password-file",),
             examples=("/etc/ssl/private scan.xml",),

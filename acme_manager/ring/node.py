@@ -484,8 +484,7 @@ class Ring(Cluster):
             return None
         unreachable = ", ".join(name for name in voters if name not in reachable)
         return NoQuorum(
-            f"only {len(reachable)} of {len(voters)} voting nodes can be reached, which is no quorum; unreachable: "
-            f"{unreachable}"
+            f"no quorum: only {len(reachable)} of {len(voters)} voting nodes can be reached (unreachable: {unreachable})"
         )
 
     # --- events from membership

@@ -315,7 +315,7 @@ class DiscoveryInventory:
                 return self.reclassify_for_viewer(entry, access)
         raise NotFound(
             "discovery has not found this certificate recently, or you lack permission to view it: "
-            "see the Discovery page for the current list"
+            "check the current list of discovered certificates"
         )
 
     def reclassify_for_viewer(self, entry: DiscoveryEntry, access: CertificateAccessFilter) -> DiscoveryEntry:
