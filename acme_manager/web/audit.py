@@ -27,6 +27,7 @@ from acme_manager.domain.titles import build_certificate_page_url, build_page_ur
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest, StillStarting, TokenNotFound
 from acme_manager.services.audit.segments import AuditPage
+from acme_manager.web.audit_text import format_audit_detail, format_audit_title
 from acme_manager.web.certificate import DELETE_AUDIT_ACTION
 from acme_manager.web.page import (
     format_error_for_template,
@@ -101,7 +102,8 @@ async def show_audit_log_page() -> Response:
         audit_page=audit_page,
         filters=filters,
         event_options=_list_event_options(filters["action"]),
-        events=AUDIT_ACTIONS,
+        format_title=format_audit_title,
+        format_detail=format_audit_detail,
         describe_object=partial(_describe_object, viewer),
         date_ranges=_build_date_range_presets(current_services().clock.now().astimezone(get_browser_time_zone())),
         error=error,

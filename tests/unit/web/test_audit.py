@@ -8,9 +8,10 @@ from typing import Any
 
 import acme_manager
 from acme_manager.api.middleware import WRONG_API_KEY_ACTION
-from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION
+from acme_manager.domain.audit import AUDIT_ACTIONS, KEY_READ_ACTION, AuditRecord
 from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
+from acme_manager.web.audit_text import format_audit_detail, format_audit_title
 from tests.unit.api.test_audit import actions, audited
 from tests.unit.api.world import Api, open_api
 from tests.unit.web.browser import Browser, Page, administrator, owner
@@ -62,6 +63,21 @@ async def test_invalid_request_is_not_shown_as_denied() -> None:
         _login, forbidden, invalid = rows(await (await administrator(api)).get("audit"))
         assert "Denied" in forbidden
         assert "Rejected" in invalid
+        assert all("Tried to request a certificate" in row for row in (forbidden, invalid))
+
+
+def test_title_of_a_refused_action_never_says_that_it_happened() -> None:
+    titles = {name: format_audit_title(AuditRecord(at=0, actor="", action=name, status=403)) for name in AUDIT_ACTIONS}
+    assert [title for title in titles.values() if not title.startswith(("Tried to ", "Failed to "))] == []
+    assert titles["team.change"] == "Tried to create or edit a team"
+    assert format_audit_title(AuditRecord(at=0, actor="", action="token.revoke", status=200)) == "Revoked a token"
+
+
+def test_detail_shows_api_fields_as_words_but_keeps_values_and_configuration_keys() -> None:
+    detail = "min_severity: critical; owners: team_a; quiet_hours: 22:00-07:00"
+    shown = format_audit_detail(AuditRecord(at=0, actor="", action="receiver.change", detail=detail))
+    assert shown == "min severity: critical; owners: team_a; quiet hours: 22:00-07:00"
+    assert format_audit_detail(AuditRecord(at=0, actor="", action="config.reload", detail=detail)) == detail
 
 
 async def test_unreadable_entries_are_not_reported_as_missing() -> None:

@@ -1,0 +1,83 @@
+"""The title and the detail of an audit entry, as the web UI shows them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from acme_manager.domain.audit import AUDIT_ACTIONS, AuditRecord
+
+_INFINITIVES: Mapping[str, str] = {
+    "Aborted": "abort",
+    "Accepted": "accept",
+    "Added": "add",
+    "Added or edited": "add or edit",
+    "Answered": "answer",
+    "Applied": "apply",
+    "Approved": "approve",
+    "Changed": "change",
+    "Cleared": "clear",
+    "Closed": "close",
+    "Created": "create",
+    "Created or edited": "create or edit",
+    "Deleted": "delete",
+    "Denied": "deny",
+    "Detected": "detect",
+    "Dismissed": "dismiss",
+    "Downloaded": "download",
+    "Edited": "edit",
+    "Enrolled": "enroll",
+    "Finalized": "finalize",
+    "Ignored": "ignore",
+    "Imported": "import",
+    "Invited": "invite",
+    "Issued": "issue",
+    "Locked": "lock",
+    "Logged": "log",
+    "Opened": "open",
+    "Paused": "pause",
+    "Read": "read",
+    "Registered": "register",
+    "Removed": "remove",
+    "Renewed": "renew",
+    "Replaced": "replace",
+    "Requested": "request",
+    "Reset": "reset",
+    "Restored": "restore",
+    "Restricted": "restrict",
+    "Resumed": "resume",
+    "Resynced": "resync",
+    "Retired": "retire",
+    "Revoked": "revoke",
+    "Rotated": "rotate",
+    "Saved": "save",
+    "Sent": "send",
+    "Started": "start",
+    "Started to replace": "replace",
+    "Tested": "test",
+    "Transferred": "transfer",
+    "Viewed": "view",
+    "Withdrew": "withdraw",
+}
+"""The infinitive of each verb that starts a label in `AUDIT_ACTIONS`."""
+
+_LEADING_VERB = re.compile(rf"^({'|'.join(sorted(_INFINITIVES, key=len, reverse=True))})\b")
+_ACTIONS_WITH_API_FIELDS = frozenset({"receiver.change", "receiver.delete", "team.change", "team.remove"})
+_FIELD_NAME = re.compile(r"(?:^|; )[a-z_]+: ")
+
+
+def format_audit_title(entry: AuditRecord) -> str:
+    """Return "Revoked a certificate", for example, or "Tried to revoke a certificate" if the action did not succeed."""
+    if entry.action not in AUDIT_ACTIONS:
+        return entry.action
+    label = AUDIT_ACTIONS[entry.action].label
+    if not entry.refused:
+        return label
+    return _LEADING_VERB.sub(lambda verb: f"Tried to {_INFINITIVES[verb[0]]}", label)
+
+
+def format_audit_detail(entry: AuditRecord) -> str:
+    """Return the detail with the names of API fields as words: `min_severity` becomes "min severity"."""
+    if entry.action not in _ACTIONS_WITH_API_FIELDS:
+        return entry.detail
+    return _FIELD_NAME.sub(lambda name: name[0].replace("_", " "), entry.detail)
