@@ -120,7 +120,7 @@ async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
 async def submit_dismiss_queued_request(viewer: Viewer, form: Form) -> Response:
     """Remove a queued certificate request. Its approval requests stay."""
     await dismiss_queued_request(viewer, CertificateId.from_key(form.sent.get("key", "")))
-    return redirect_to("approvals", flash="dismissed")
+    return redirect_to("approvals", flash="queued-request-removed")
 
 
 def parse_approval_purpose(form: Form) -> str:

@@ -229,3 +229,16 @@ async def test_approvals_and_audit_log_show_the_name_of_a_token():
         assert token.id not in approvals
         await entries(api)
         assert "ann API token" in (await admin.get("audit")).text
+
+
+async def test_canceling_a_certificate_request_says_that_its_approval_request_stays():
+    async with member() as site:
+        api, shop = site.api, site.browser
+        await api.services.teams.save_team("pay", PROTECTING)
+        await request_certificate(shop)
+        page = await shop.get("approvals")
+        assert "Cancel certificate request" in page.id("queued").text
+        canceled = await shop.follow(await shop.submit(page.form("approval-dismiss")))
+        assert "Its approval requests are unchanged" in canceled.text
+        assert not api.services.queued_requests.list_all()
+        assert [request.status for request in api.services.approvals.list_requests()] == ["pending"]
