@@ -35,7 +35,7 @@ from acme_manager.config.model import (
 )
 from acme_manager.config.schema import list_section_keys
 from acme_manager.config.ui import OidcConfig, UiConfig
-from acme_manager.dns.providers import DnsProviderInfo, ProviderSupportTier
+from acme_manager.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo
 from acme_manager.dns.registry import DnsProviderRegistry
 from acme_manager.dns.sources.acmesh import AcmeShProviderSource
 from acme_manager.dns.sources.builtin import BuiltInProviderSource
@@ -127,12 +127,12 @@ def _build_builtin_provider_rows(_present: Rows) -> Rows:
         [
             provider.summary,
             f"[`{provider.name}`](#{provider.name})",
-            "" if provider.tier is ProviderSupportTier.MAPPED else provider.tier,
+            SUPPORT_TIER_LABELS[provider.tier],
         ]
         for provider in _list_dns_providers()
         if provider.source not in _LIBRARIES
     ]
-    return [["Provider", "`dns_challenge`", "Tested"], *rows]
+    return [["Provider", "`dns_challenge`", "Test status"], *rows]
 
 
 def _build_popular_provider_rows(_present: Rows) -> Rows:

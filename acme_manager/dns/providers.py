@@ -207,6 +207,14 @@ class ProviderSupportTier(enum.StrEnum):
     OWN = "own"  # a plugin in the configuration, which its author tests
 
 
+SUPPORT_TIER_LABELS = {
+    ProviderSupportTier.VERIFIED: "Tested",
+    ProviderSupportTier.RECORDED: "Tested with a mock",
+    ProviderSupportTier.MAPPED: "Untested",
+    ProviderSupportTier.OWN: "Custom plugin",
+}
+"""The tiers as the web UI, the command line and the manual name them."""
+
 _GENERAL_SETTING_PATTERN = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
 
 

@@ -9,11 +9,11 @@ from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import get_effective_challenge
-from acme_manager.api.views.dns import SUPPORT_TIER_LABELS, run_dns_provider_test, summarize_dns_setup
+from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
 from acme_manager.config.model import VAULT_PKI
 from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
-from acme_manager.dns.providers import is_credential_variable
+from acme_manager.dns.providers import SUPPORT_TIER_LABELS, is_credential_variable
 from acme_manager.domain.names import guess_dns_zone
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.forms import Form, form_handler

@@ -19,7 +19,7 @@ from acme_manager.config.plugins import DNS
 from acme_manager.dns.challenge import split_challenge_type_and_provider
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.preflight import run_txt_record_write_test
-from acme_manager.dns.providers import DnsProviderInfo, ProviderSupportTier, is_credential_variable
+from acme_manager.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo, ProviderSupportTier, is_credential_variable
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.condition import ConditionRemedy
 from acme_manager.domain.http_challenge import to_display_challenge_name
@@ -32,11 +32,6 @@ _MAX_LISTED_PROBLEMS = 8
 JsonObject = dict[str, Any]
 _DNS_TEST_TIMEOUT_SECONDS = 90.0
 _name = attrgetter("name")
-SUPPORT_TIER_LABELS = {
-    ProviderSupportTier.VERIFIED: "Tested",
-    ProviderSupportTier.RECORDED: "Tested with a mock",
-    ProviderSupportTier.MAPPED: "Untested",
-}
 
 
 class DnsSetupSummary(msgspec.Struct, frozen=True, kw_only=True):
