@@ -22,7 +22,7 @@ from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.receiver_urls import ReceiverType, describe_destination, guess_receiver_type
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.services.notifications.notifier import NotificationAttempt
-from acme_manager.services.notifications.stored_receiver import StoredReceiver
+from acme_manager.services.notifications.stored_receiver import StoredReceiver, list_receiver_name_errors
 
 routes = Blueprint("receivers", __name__, url_prefix="/api/v1/receivers")
 
@@ -171,7 +171,11 @@ async def save_receiver_with_audit(
     def build_receiver(current: StoredReceiver | None) -> StoredReceiver:
         nonlocal previous
         previous = current
-        return _apply_params(name, current, get_params(current))
+        try:
+            return _apply_params(name, current, get_params(current))
+        except InvalidRequest as error:  # the store, which validates the name, gets no receiver
+            all_errors = [*list_receiver_name_errors(name), *error.validation_errors]
+            raise InvalidRequest(str(error), error.where, all_errors) from None
 
     receiver = await current_services().receivers.save_receiver(name, build_receiver)
     current_services().notifier.forget_receiver(name)

@@ -187,7 +187,8 @@ class PkiFile:
             return f"contains a {' and a '.join(other_kinds)}, but no {kind.value}"
         if not self.content.strip():
             return "is empty"
-        return f"contains no {kind.value} in PEM, DER, PKCS#7 or PKCS#12 format"
+        formats = "PEM, DER, PKCS#7 or PKCS#12" if self._decrypt else "PEM, DER or PKCS#7"
+        return f"contains no {kind.value} in {formats} format"
 
     def _iter_complete_blocks(self, *kinds: PkiObjectKind) -> Iterator[_EncodedPkiObject]:
         """Yield the blocks of these kinds. An incomplete block is a problem only for a caller that needs its kind."""

@@ -74,13 +74,17 @@ REVOCATION_REASON_TEXTS: Mapping[RevocationReason, tuple[str, str]] = {
 """The reasons for subscribers (RFC 5280 section 5.3.1): label, and when to use it. Other codes are for CAs."""
 
 
+# The rows with these conditions say "Expired on host" once the certificate on the host has expired.
+_TAB_LABELS = dict.fromkeys((ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED), "Outdated or expired on host")
+
+
 def count_conditions_by_label(
     counts: Mapping[ConditionCode, int],
 ) -> Sequence[tuple[Sequence[ConditionCode], Severity, str, int]]:
     """Return the condition codes, severity, label and certificate count for each label, worst first."""
     codes_by_label: dict[str, list[ConditionCode]] = {}
     for code, (_, label) in CONDITION_BADGES.items():
-        codes_by_label.setdefault(label, []).append(code)
+        codes_by_label.setdefault(_TAB_LABELS.get(code, label), []).append(code)
     return [
         (codes, CONDITION_BADGES[codes[0]][0], label, sum(map(counts.__getitem__, codes)))
         for label, codes in codes_by_label.items()

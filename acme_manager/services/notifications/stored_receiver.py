@@ -35,14 +35,20 @@ class StoredReceiver(NotificationReceiver):
     revision: str = ""
 
 
-def validate_receiver(receiver: StoredReceiver) -> None:
-    """Raise InvalidRequest with all validation errors. The fields are named as in the API."""
+def list_receiver_name_errors(name: str) -> ValidationErrorCollector:
+    """Return the validation errors of a receiver's name."""
     errors = ValidationErrorCollector()
-    if not _NAME.fullmatch(receiver.name):
+    if not _NAME.fullmatch(name):
         errors.add_error(
             "name",
             "invalid 'name' parameter: use 1 to 63 letters, digits, '.', '_' and '-', and start with a letter or digit",
         )
+    return errors
+
+
+def validate_receiver(receiver: StoredReceiver) -> None:
+    """Raise InvalidRequest with all validation errors. The fields are named as in the API."""
+    errors = list_receiver_name_errors(receiver.name)
     is_webhook = receiver.type is ReceiverType.WEBHOOK
     url = receiver.to if is_webhook else normalize_apprise_url(receiver.to)
     errors.run_and_collect(validate_receiver_url, receiver.type, url)

@@ -160,6 +160,7 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
         record_attempts(api, key, attempt("failed", "ordered", error="no such zone"))
         page = await alice.get(address)
         assert "no such zone" in page.said
+        assert page.text.lower().count("no such zone") == 1
         again = "certificate-request?owner=alice&domain=example.com&issuer=test"
         assert page.root.all("a", class_="button", href=again)
         assert (await alice.json(address)).json["attempts"][0]["error"] == "no such zone"

@@ -259,6 +259,7 @@ async def test_certificate_status_and_deployment_status_do_not_hide_each_other()
         ):
             (row,) = (await admin.get(f"certificates?{query}")).root.one("tbody").all("tr")
             assert row.text.startswith(expected)
+        assert "Outdated or expired on host" in (await admin.get("certificates")).id("certificate-list").text
         assert "valid.example alice Valid Expired on host" in (await admin.get("find?q=valid.example")).text
         for record, action in ((valid, "View affected hosts"), (failing, "Renew now")):
             page = await admin.get(f"certificate?owner=alice&issuer=test&domain={record.domain}")

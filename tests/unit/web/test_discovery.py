@@ -122,4 +122,4 @@ async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_t
         admin = await administrator(api)
         assert not (await admin.get("findings")).root.all("form", action="findings")
         page = await admin.submit((await admin.get("findings-add")).form("findings-add"), text="hello")
-        assert "text contains no certificate" in page.wrong()["text"]
+        assert "text contains no certificate in PEM, DER or PKCS#7 format" in page.wrong()["text"]

@@ -103,3 +103,11 @@ async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
         assert (
             "No receivers yet" in (await browser.follow(await browser.submit(page.form("receiver-delete")))).root.text
         )
+
+
+async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
+    async with open_api() as api:
+        admin = await administrator(api)
+        for receiver_type, field in (("slack", "url"), ("email", "smtp_server"), ("pagerduty", "integration_key")):
+            form = (await admin.get(f"receiver-edit?type={receiver_type}")).form("receiver-edit")
+            assert {"name", field} <= (await admin.submit(form)).wrong().keys()
