@@ -79,7 +79,7 @@ groups:
           severity: critical
         annotations:
           summary: "A certificate outage has begun, or is predicted within a day"
-          description: "Time until clients get TLS errors unless somebody intervenes: {{ $value | humanizeDuration }}. Open the Overview page, or call GET /api/v1/forecast, to see the first affected certificate, the cause and the fix."
+          description: "Time until clients get TLS errors unless the problem is fixed: {{ $value | humanizeDuration }}. Open the Overview page, or call GET /api/v1/forecast, to see the first affected certificate, the cause and the fix."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-outage-is-predicted'
 
       # One alert per cause, not per certificate: when a CA or a DNS server fails, thousands of renewals do.

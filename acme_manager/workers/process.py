@@ -104,7 +104,7 @@ def _format_failed_checks(results: HealthResults) -> str:
 
 _SAMPLE_INTERVAL_SECONDS = 0.1
 _DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_DELAY_WARNING_SECONDS = 1.0  # a lease lasts 3 s, and is renewed each second
+_DELAY_WARNING_SECONDS = 1.0  # half of a renewed lease, which lasts 2 s (ring/election/leases.py)
 
 
 async def measure_event_loop_delay(histogram: Histogram) -> None:

@@ -110,14 +110,14 @@ tests:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
               summary: "A certificate outage has begun, or is predicted within a day"
-              description: "Time until clients get TLS errors unless somebody intervenes: 3h 0m 0s."
+              description: "Time until clients get TLS errors unless the problem is fixed: 3h 0m 0s."
       - alertname: VisitorsNoticeSoon
         eval_time: 330m # it has expired, and the alert stays
         exp_alerts:
           - exp_labels: {severity: critical, job: acme-manager}
             exp_annotations:
               summary: "A certificate outage has begun, or is predicted within a day"
-              description: "Time until clients get TLS errors unless somebody intervenes: -30m 0s."
+              description: "Time until clients get TLS errors unless the problem is fixed: -30m 0s."
 
   # A CRL expires after four hours, and needs attention after one.
   - interval: 1m
