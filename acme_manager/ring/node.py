@@ -484,7 +484,8 @@ class Ring(Cluster):
             return None
         unreachable = ", ".join(name for name in voters if name not in reachable)
         return NoQuorum(
-            f"no quorum: only {len(reachable)} of {len(voters)} voting nodes can be reached (unreachable: {unreachable})"
+            f"no quorum: only {len(reachable)} of {len(voters)} voting nodes can be reached "
+            f"(unreachable: {unreachable})"
         )
 
     # --- events from membership
