@@ -19,7 +19,7 @@ from acme_manager.dns.credentials import DnsCredentialsReader, iter_provider_ref
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.plugin import PluginDnsProvider
 from acme_manager.dns.preflight import ProgressPrinter, run_txt_record_write_test
-from acme_manager.dns.providers import SUPPORT_TIER_LABELS, DnsProviderInfo, ProviderSupportTier
+from acme_manager.dns.providers import DnsProviderInfo, ProviderSupportTier
 from acme_manager.dns.registry import DnsProviderRegistry, create_provider_sources, get_provider_documentation_link
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.names import clean_pasted_name, parse_identifier
@@ -37,9 +37,9 @@ _TIERS = (
     ProviderSupportTier.MAPPED,
 )
 _TIER_DESCRIPTIONS = {
-    ProviderSupportTier.VERIFIED: "the tests use a real DNS server, and a test CA validates the records",
-    ProviderSupportTier.RECORDED: "the tests use a mock of the provider's documented API",
-    ProviderSupportTier.MAPPED: "provided by a third-party library, and not tested with ACME Manager",
+    ProviderSupportTier.VERIFIED: "tested against a real DNS server, with validation by a test CA",
+    ProviderSupportTier.RECORDED: "tested against a mock of the provider's documented API",
+    ProviderSupportTier.MAPPED: "provided by a third-party library; not tested with ACME Manager",
 }
 
 
@@ -163,25 +163,28 @@ async def check_provider(
 def format_tier_totals(providers: Iterable[DnsProviderInfo]) -> str:
     """Return the number of providers in each tier, without aliases."""
     counts = Counter(provider.tier for provider in providers if not provider.same_as)
-    return ", ".join(f"{counts[tier]} {SUPPORT_TIER_LABELS[tier].lower()}" for tier in _TIERS if counts[tier])
+    return ", ".join(f"{counts[tier]} {tier}" for tier in _TIERS if counts[tier])
 
 
 def format_provider_table(providers: Iterable[DnsProviderInfo]) -> Iterable[str]:
     """Yield one line per provider, in columns, and the totals."""
     sorted_providers = sorted(providers, key=lambda provider: provider.name)
     name_width = max(len(provider.name) for provider in sorted_providers)
-    tier_width = max(map(len, SUPPORT_TIER_LABELS.values()))
     for provider in sorted_providers:
         notes = [provider.summary]
         if provider.same_as:
             notes.append(f"the same as {provider.same_as}")
         if provider.extra:
             notes.append(f"requires {provider.extra}")
-        tier = SUPPORT_TIER_LABELS[provider.tier]
-        yield f"{provider.name:{name_width}}  {tier:{tier_width}}  {provider.source:9} {', '.join(notes)}".rstrip()
-    yield from (f"{SUPPORT_TIER_LABELS[tier]}: {description}." for tier, description in _TIER_DESCRIPTIONS.items())
-    yield f"{format_tier_totals(sorted_providers)}."
-    yield "-dns.show NAME prints a .env template for a provider."
+        yield f"{provider.name:{name_width}}  {provider.tier:9} {provider.source:9} {', '.join(notes)}".rstrip()
+    yield (
+        f"{format_tier_totals(sorted_providers)}. verified: {_TIER_DESCRIPTIONS[ProviderSupportTier.VERIFIED]}. "
+        f"recorded: {_TIER_DESCRIPTIONS[ProviderSupportTier.RECORDED]}."
+    )
+    yield (
+        f"mapped: {_TIER_DESCRIPTIONS[ProviderSupportTier.MAPPED]}. -dns.show NAME prints a .env template for a "
+        "provider."
+    )
     yield from (
         f"To add {extra}: {format_install_command(extra)}"
         for extra in sorted({provider.extra for provider in sorted_providers} - {""})
@@ -192,7 +195,7 @@ def format_provider_env_template(provider: DnsProviderInfo) -> Iterator[str]:
     """Yield the lines of a `.env` template with every variable of a provider. Rarely needed ones are commented out."""
     alias_note = f", the same as {provider.same_as}" if provider.same_as else ""
     yield f"# {provider.summary}. In config.yml: dns_challenge: {provider.name}{alias_note}"
-    yield f"# Source: {provider.source}. {SUPPORT_TIER_LABELS[provider.tier]}: {_TIER_DESCRIPTIONS[provider.tier]}."
+    yield f"# {provider.source}, {provider.tier}: {_TIER_DESCRIPTIONS[provider.tier]}."
     if provider.extra:
         yield f"# To add {provider.extra}: {format_install_command(provider.extra)}"
     yield f"# Documentation of the variables: {get_provider_documentation_link(provider)}"

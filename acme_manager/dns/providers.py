@@ -213,7 +213,7 @@ SUPPORT_TIER_LABELS = {
     ProviderSupportTier.MAPPED: "Untested",
     ProviderSupportTier.OWN: "Custom plugin",
 }
-"""The tiers as the web UI, the command line and the manual name them."""
+"""The tiers as the web UI and the manual name them. `-dns.list` prints the values, which scripts read."""
 
 _GENERAL_SETTING_PATTERN = re.compile(r".*_(?:CA_BUNDLE|REGION|TTL|TIMEOUT|INTERVAL)")
 

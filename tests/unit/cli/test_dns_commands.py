@@ -12,9 +12,9 @@ def test_the_providers_are_listed_with_their_tier_and_the_totals(capsys: pytest.
     assert server.main(["-dns.list"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) > 200
-    assert any(line.split()[:3] == ["rfc2136", "Tested", "built"] for line in lines)
-    assert any(line.split()[:3] == ["ovh", "Untested", "lego"] for line in lines)
-    assert any(" tested, " in line and " tested with a mock, " in line for line in lines)
+    assert any(line.split()[:3] == ["rfc2136", "verified", "built"] for line in lines)
+    assert any(line.split()[:3] == ["ovh", "mapped", "lego"] for line in lines)
+    assert " verified, " in lines[-2]
 
 
 def test_all_variables_of_a_provider_are_shown(capsys: pytest.CaptureFixture[str]) -> None:

@@ -146,7 +146,7 @@ def test_provider_listing_shows_required_extra_without_duplicates() -> None:
     assert any(line.startswith("abion ") and line.endswith("requires lego") for line in lines)
     assert lines[-1] == f"To add lego: {format_install_command('lego')}"
     mapped = sum(entry.tier is ProviderSupportTier.MAPPED and not entry.same_as for entry in listed)
-    assert any(f"{mapped} untested" in line for line in lines)
+    assert any(f"{mapped} mapped" in line for line in lines)
 
 
 def test_updates_with_gss_tsig_are_left_to_lego(monkeypatch: pytest.MonkeyPatch) -> None:
