@@ -13,6 +13,7 @@ import trio
 from structlog.testing import capture_logs
 
 from acme_manager.errors import Unavailable
+from acme_manager.ring.config import RingConfig
 from acme_manager.ring.node import Ring, open_ring
 from acme_manager.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.ring.seeds import Seed, SeedLookup
@@ -20,6 +21,9 @@ from acme_manager.ring.settings import RingAddress, RingSettings
 from acme_manager.ring.transport import UdpTcpTransport
 from tests.fakes.fences import MemoryFence
 from tests.parts.program import EVERYWHERE, PATIENCE, free_port
+
+# The three nodes share one process, which a busy machine can delay for longer than the default lease.
+_LEASE_SECONDS = 9.0
 
 
 class SystemTime:
@@ -47,6 +51,7 @@ async def _run(
         seeds=tuple(Seed(SeedLookup.LITERAL, other, port) for other in hosts),
         guess_seeds=False,
         envelope=envelope,
+        config=RingConfig(lease=_LEASE_SECONDS),
     )
     with trio.CancelScope() as scope, UdpTcpTransport.bind(host, port) as transport:
         async with open_ring(
@@ -85,6 +90,7 @@ async def all_have(nodes: list[Running], key: str, value: bytes) -> None:
 )
 async def test_three_nodes_share_writes_and_survive_their_leader(envelope: GossipEnvelope) -> None:
     async with three(envelope) as nodes:
+        started_at = trio.current_time()
         leader = await agreed(nodes)
         for number in range(500):
             leader.ring.put(f"certificate/{number}", bytes(400))
@@ -98,7 +104,7 @@ async def test_three_nodes_share_writes_and_survive_their_leader(envelope: Gossi
         with trio.fail_after(PATIENCE):
             while len(leader.ring.get_statistics()["voters"]) < 3:  # noqa: ASYNC110 the leader adds one at a time
                 await trio.sleep(0.02)
-        await trio.sleep(3.2)  # who has just started may not vote for another
+        await trio.sleep_until(started_at + _LEASE_SECONDS + 0.2)  # a node may not change its vote just after its start
         with capture_logs() as logs:
             leader.scope.cancel()  # immediately, but the node still releases its lease
             new = await agreed([node for node in nodes if node is not leader])
