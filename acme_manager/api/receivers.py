@@ -18,7 +18,7 @@ from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.config.model import MIN_SEVERITIES, NotificationReceiver
-from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.audit import describe_field_changes, describe_save
 from acme_manager.domain.receiver_urls import ReceiverType, describe_destination, guess_receiver_type
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.services.notifications.notifier import NotificationAttempt
@@ -179,7 +179,7 @@ async def save_receiver_with_audit(
 
     receiver = await current_services().receivers.save_receiver(name, build_receiver)
     current_services().notifier.forget_receiver(name)
-    current_request().set_audit_detail(_describe_change(previous, receiver))
+    current_request().set_audit_detail(describe_save(_describe_change(previous, receiver), is_new=previous is None))
     return receiver, previous is None
 
 

@@ -17,7 +17,7 @@ from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing
 from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import json_response
-from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.audit import describe_field_changes, describe_save
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, ValidationError, raise_validation_errors
@@ -142,7 +142,8 @@ async def change_team_with_audit(owner: str, update: Callable[[Team], Team]) -> 
     def audited_update(current: Team) -> Team:
         before = _get_team_audit_fields(current) if owner in current_services().teams.list_teams() else None
         team = update(current)
-        request.set_audit_detail(describe_field_changes(before, _get_team_audit_fields(team)) or "nothing")
+        changes = describe_field_changes(before, _get_team_audit_fields(team)) or "nothing"
+        request.set_audit_detail(describe_save(changes, is_new=before is None))
         return team
 
     await current_services().teams.update_team(owner, audited_update)

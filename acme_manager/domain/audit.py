@@ -53,6 +53,11 @@ def describe_field_changes(before: Mapping[str, Any] | None, after: Mapping[str,
     )
 
 
+def describe_save(changes: str, *, is_new: bool) -> str:
+    """Return the detail of an action that either creates or edits an object. The first word says which."""
+    return f"{CREATED_DETAIL_PREFIX if is_new else EDITED_DETAIL_PREFIX}{changes}"
+
+
 def _format_field_value(value: Any) -> str:
     return value if isinstance(value, str) else " ".join(sorted(value))
 
@@ -154,6 +159,8 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 
 
 KEY_READ_ACTION = "key.read"
+CREATED_DETAIL_PREFIX = "created; "
+EDITED_DETAIL_PREFIX = "edited; "
 
 _MINUTE_MS = 60_000
 _DAY_MS = 86_400_000
@@ -288,7 +295,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
     "token.expire": AuditActionDescription("Removed an expired token", _TOKEN),
     "token.acme_key": AuditActionDescription("Viewed EAB credentials", _TOKEN),
-    "team.change": AuditActionDescription("Created or edited a team", _OWNER, "the changed fields"),
+    "team.change": AuditActionDescription(
+        "Created or edited a team", _OWNER, "`created` or `edited`, and the changed fields"
+    ),
     "team.remove": AuditActionDescription("Deleted a team", _OWNER, "the team's settings"),
     "team.answer": AuditActionDescription("Answered an approval request", _APPROVAL, "yes or no"),
     "approval.request": AuditActionDescription("Requested approval", _CERTIFICATE, "the protected names"),
@@ -353,7 +362,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.invite": AuditActionDescription("Created an enrollment token", "the certificate to install"),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
     "receiver.change": AuditActionDescription(
-        "Added or edited a receiver", "name of the receiver", "the changed fields"
+        "Added or edited a receiver", "name of the receiver", "`created` or `edited`, and the changed fields"
     ),
     "receiver.delete": AuditActionDescription("Deleted a receiver", "name of the receiver", "the receiver's settings"),
     "notification.test": AuditActionDescription("Sent a test notification", "name of the receiver"),

@@ -33,6 +33,8 @@ from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
 
+_BLOCKING_STATUSES = (ApprovalStatus.DENIED, ApprovalStatus.WITHDRAWN, ApprovalStatus.NOT_REQUIRED)
+
 
 class ApprovalRow(msgspec.Struct, frozen=True, kw_only=True):
     """A request as a table shows it, with the buttons that the viewer may use."""
@@ -46,6 +48,18 @@ class ApprovalRow(msgspec.Struct, frozen=True, kw_only=True):
     may_withdraw: bool
 
 
+class QueuedRequestRow(msgspec.Struct, frozen=True):
+    """A queued certificate request. `blocking_status` is that of an approval request that ended without approval."""
+
+    request: QueuedRequest
+    blocking_status: ApprovalStatus | None
+
+    @property
+    def is_waiting(self) -> bool:
+        """True unless the request has failed, or is blocked by one of its approval requests."""
+        return not self.request.error and self.blocking_status is None
+
+
 @routes.get("/approvals")
 async def show_approvals_page() -> Response:
     """Show the requests that the viewer is involved in."""
@@ -53,7 +67,6 @@ async def show_approvals_page() -> Response:
     viewer.require_scope(Scope.READ, viewer.owner, "")
     requests = sorted(list_visible_approval_requests(viewer), key=_approval_sort_key)
     counts = Counter(request.status for request in requests)
-    denied_ids = {request.id for request in requests if request.status is ApprovalStatus.DENIED}
     status = current_request().args.get("status", "")
     requests = [request for request in requests if status in {"", request.status}]
     offset = get_query_number("offset")
@@ -62,8 +75,7 @@ async def show_approvals_page() -> Response:
         viewer,
         [build_approval_response(request) for request in requests],
         rows=[_build_approval_row(viewer, request) for request in requests[offset : offset + PAGE_SIZE]],
-        queued=list_visible_queued_requests(viewer),
-        denied_ids=denied_ids,
+        queued_rows=list_queued_request_rows(viewer),
         counts=counts,
         selected_status=status,
         offset=offset,
@@ -112,8 +124,10 @@ async def show_withdraw_request_form(viewer: Viewer, form: Form, error: BaseExce
 async def submit_withdraw_request(viewer: Viewer, form: Form) -> Response:
     """Withdraw a pending request, or an approval."""
     _require_withdrawal_scope(viewer)
-    await withdraw_with_audit(form["id"], to_approval_participant(viewer), form["reason"])
-    return redirect_to("approvals", flash="withdrawn")
+    participant = to_approval_participant(viewer)
+    was_pending = current_services().approvals.get_request(form["id"], participant).status is ApprovalStatus.PENDING
+    await withdraw_with_audit(form["id"], participant, form["reason"])
+    return redirect_to("approvals", flash="request-withdrawn" if was_pending else "withdrawn")
 
 
 @form_handler(routes, "approval-dismiss", "certificate.dismiss")
@@ -155,6 +169,23 @@ def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest
         for request in list_visible_approval_requests(viewer)
         if request.id in queued.approval_ids
     ]
+
+
+def list_queued_request_rows(viewer: Viewer) -> Sequence[QueuedRequestRow]:
+    """Return the queued certificate requests that the viewer may see, each with the status that blocks it."""
+    queued_requests = list_visible_queued_requests(viewer)
+    status_by_id = {
+        request.id: request.status
+        for owner in {queued.owner for queued in queued_requests}
+        for request in current_services().approvals.list_requests(owner)
+    }
+    rows = []
+    for queued in queued_requests:
+        statuses = {status_by_id.get(approval_id) for approval_id in queued.approval_ids}
+        rows.append(
+            QueuedRequestRow(queued, next((status for status in _BLOCKING_STATUSES if status in statuses), None))
+        )
+    return rows
 
 
 def _require_withdrawal_scope(viewer: Viewer) -> None:

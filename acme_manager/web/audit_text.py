@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from acme_manager.domain.audit import AUDIT_ACTIONS, AuditRecord
+from acme_manager.domain.audit import AUDIT_ACTIONS, CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX, AuditRecord
 
 _INFINITIVES: Mapping[str, str] = {
     "Aborted": "abort",
@@ -63,6 +63,10 @@ _INFINITIVES: Mapping[str, str] = {
 
 _LEADING_VERB = re.compile(rf"^({'|'.join(sorted(_INFINITIVES, key=len, reverse=True))})\b")
 _ACTIONS_WITH_API_FIELDS = frozenset({"receiver.change", "receiver.delete", "team.change", "team.remove"})
+_LABELS_BY_DETAIL_PREFIX: Mapping[str, Mapping[str, str]] = {
+    "receiver.change": {CREATED_DETAIL_PREFIX: "Added a receiver", EDITED_DETAIL_PREFIX: "Edited a receiver"},
+    "team.change": {CREATED_DETAIL_PREFIX: "Created a team", EDITED_DETAIL_PREFIX: "Edited a team"},
+}
 _FIELD_NAME = re.compile(r"(?:^|; )[a-z_]+: ")
 
 
@@ -70,7 +74,8 @@ def format_audit_title(entry: AuditRecord) -> str:
     """Return "Revoked a certificate", for example, or "Tried to revoke a certificate" if the action did not succeed."""
     if entry.action not in AUDIT_ACTIONS:
         return entry.action
-    label = AUDIT_ACTIONS[entry.action].label
+    prefix = _find_detail_prefix(entry)
+    label = _LABELS_BY_DETAIL_PREFIX[entry.action][prefix] if prefix else AUDIT_ACTIONS[entry.action].label
     if not entry.refused:
         return label
     return _LEADING_VERB.sub(lambda verb: f"Tried to {_INFINITIVES[verb[0]]}", label)
@@ -80,4 +85,12 @@ def format_audit_detail(entry: AuditRecord) -> str:
     """Return the detail with the names of API fields as words: `min_severity` becomes "min severity"."""
     if entry.action not in _ACTIONS_WITH_API_FIELDS:
         return entry.detail
-    return _FIELD_NAME.sub(lambda name: name[0].replace("_", " "), entry.detail)
+    return _FIELD_NAME.sub(
+        lambda name: name[0].replace("_", " "), entry.detail.removeprefix(_find_detail_prefix(entry))
+    )
+
+
+def _find_detail_prefix(entry: AuditRecord) -> str:
+    """Return the start of the detail that says whether the object was created or edited; empty if there is none."""
+    prefixes = _LABELS_BY_DETAIL_PREFIX.get(entry.action, ())
+    return next((prefix for prefix in prefixes if entry.detail.startswith(prefix)), "")

@@ -73,7 +73,7 @@ FIELD_LABELS: Mapping[str, str] = {
     "labels": "Labels",
     "bundle": "Bundle",
     "reason": "Reason",
-    "purpose": "Note for the approvers",
+    "purpose": "Purpose of the request",
     "confirm": "Confirmation",
     "serial": "Serial number",
     "whose_key": "Key",

@@ -14,7 +14,6 @@ from acme_manager.api.listing import encode_certificate_metadata
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_encoded_json_list
 from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.approvals import list_visible_queued_requests
 from acme_manager.api.views.certificate_table import (
     COLUMNS,
     DEPLOYMENT_COLUMN,
@@ -29,12 +28,14 @@ from acme_manager.domain.go_json import JsonFragments, append_json_members
 from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.domain.key_labels import format_key_type
 from acme_manager.domain.labels import parse_label_filter
-from acme_manager.domain.titles import reveal_hidden_whitespace
+from acme_manager.domain.titles import build_page_url, reveal_hidden_whitespace
 from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
-from acme_manager.services.catalogue.views import CatalogueQuery, FilterFacets
+from acme_manager.services.catalogue.views import CataloguePage, CatalogueQuery, FilterFacets
+from acme_manager.web.approvals import list_queued_request_rows
 from acme_manager.web.bulk_operations import quote_owner_name
+from acme_manager.web.certificate import DELETE_AUDIT_ACTION
 from acme_manager.web.filters import count_conditions_by_label
 from acme_manager.web.login import set_cookie
 from acme_manager.web.page import render_page, wants_json
@@ -107,7 +108,8 @@ async def show_certificates_page() -> Response:
         "certificates/list.html",
         viewer,
         results=result,
-        queued=[request for request in list_visible_queued_requests(viewer) if not request.error],
+        pending_count=sum(row.is_waiting for row in list_queued_request_rows(viewer)),
+        deletions_link="" if viewer.public else build_page_url("audit", action=DELETE_AUDIT_ACTION, q=query.q),
         query=query,
         query_error=query_error,
         filters=filters,
@@ -122,6 +124,7 @@ async def show_certificates_page() -> Response:
         column_options=[(column.key, column.label) for column in list_available_columns(viewer.sees_all)[1:]],
         page_size_options=[(size, size) for size in sorted({*PAGE_SIZES, query.limit})],
         bulk_selector=query_to_bulk_selector(query),
+        all_matches_fields=_build_fields_for_all_matches(query, result, is_filtered=bool(filters)),
         count_hosts=current_services().reports.count_hosts_with_certificate,
         lookalikes=current_services().owners.find_confusable_owners() if viewer.sees_all else {},
         find_lookalike_names=lambda certificate: current_services().certificates.find_confusable_names(
@@ -250,6 +253,22 @@ def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]]
     if query.labels:
         fields["labels"] = [name if value is None else f"{name}={value}" for name, value in query.labels]
     return fields or None
+
+
+def _build_fields_for_all_matches(
+    query: CatalogueQuery, page: CataloguePage, *, is_filtered: bool
+) -> Mapping[str, str] | None:
+    """Return the fields of a bulk form that select all matches.
+
+    Return None if the matches fill several pages, and bulk operations don't support one of the filters.
+    """
+    if not is_filtered:
+        return {"all": "on"}
+    selector = query_to_bulk_selector(query)
+    if selector:
+        return {name: ",".join(values) for name, values in selector.items()}
+    serials = [entry.certificate.serial for entry in page.rows if entry.certificate.serial]
+    return {"serials": ",".join(serials)} if len(serials) == page.total else None
 
 
 def _parse_expiry_range(text: str) -> tuple[float, float] | None:

@@ -18,9 +18,9 @@ def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, a
     admin.page.get_by_role("button", name="Create team").click()
 
     alice.go("certificate-request?issuer=pebble")
-    expect(alice.page.get_by_label("Note for the approvers")).to_be_hidden()
+    expect(alice.page.get_by_label("Purpose of the request")).to_be_hidden()
     alice.page.get_by_role("textbox", name="Domains").fill(NAME)
-    alice.page.get_by_label("Note for the approvers").fill("New checkout service")
+    alice.page.get_by_label("Purpose of the request").fill("New checkout service")
     assert violations(alice.page) == []
     alice.page.get_by_role("button", name="Request approval").click()
     expect(alice.page.locator("h1 .status")).to_have_text("Pending approval")

@@ -80,3 +80,23 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         )  # for the same certificates
         assert "Changed the labels of 2 certificates" in more.said
         assert labels_in(api) == {"a": "team=web", "b": "team=web", "c": ""}
+
+
+@pytest.mark.parametrize(
+    ("address", "total"),
+    [("certificates?label=env%3Dprod", 2), ("certificates?sort=expires&q=web", 2), ("certificates", 3)],
+)
+async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_the_filtered_list(address, total) -> None:
+    async with open_api() as api:
+        await create_certificates(api, web1="env=prod", web2="env=prod", db="env=test")
+        admin = await administrator(api)
+        page = await admin.get(address)
+        all_matches = page.form("operation-new").values
+        assert all_matches.get("list_query") == page.form("operation-preview").values.get("list_query")
+        transfer_page = await admin.post("certificates-owner", all_matches)
+        labels_page = await admin.post("certificates-labels", all_matches)
+        done = await admin.submit(labels_page.form("certificates-label"), add="team=web")
+        assert f"Changed the labels of {total} certificates" in done.said
+        for shown, text in ((transfer_page, "Cancel"), (labels_page, "Cancel"), (done, "Back to certificates")):
+            assert [link["href"] for link in shown.root.all("a") if link.text == text] == [address]
+        assert not (await admin.get("certificates?q=web&limit=1")).has_form("operation-new")

@@ -72,7 +72,10 @@ async def test_certificate_is_issued_once_it_is_approved():
         await pay.submit(await pay.open_confirmation(page, "approval-deny"))
         await process_queue(api)
         assert "Denied" in (await shop.follow(sent)).root.one("h1").text
-        assert "No certificate has been issued. Denied" in (await shop.get("approvals")).id("queued").text
+        denied = await shop.get("approvals")
+        assert "No certificate has been issued. Denied" in denied.id("unsuccessful").text
+        assert "need approval" not in denied.text
+        assert "pending approval" not in (await shop.get("certificates")).text
         assert issued_names(api) == []
         await pay.submit((await pay.get("approvals")).form("approval-approve"))
         await process_queue(api)
@@ -80,7 +83,8 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert not api.services.queued_requests.list_all()
         by_requester = {(it["action"], it["status"]) for it in await entries(api) if it["actor"] == "oidc alice"}
         assert {("approval.request", 202), ("certificate.request", 202)} <= by_requester
-        await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
+        withdrawn = await pay.submit(await pay.open_confirmation(await pay.get("approvals"), "approval-withdraw"))
+        assert "The approval has been withdrawn." in (await pay.follow(withdrawn)).text
         assert "was withdrawn" in (await shop.get()).text
 
 
@@ -131,7 +135,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         assert issued_names(api) == []
         admin = await administrator(api)
         page = await admin.get("approvals")
-        assert error in page.id("queued").text
+        assert error in page.id("unsuccessful").text
         await admin.submit(page.form("approval-dismiss"))
         assert not api.services.queued_requests.list_all()
 
@@ -147,9 +151,11 @@ async def test_nothing_is_issued_after(event):
             await api.services.tokens.revoke_token(token.id)
             await approve_all(api)
         elif event == "request withdrawn":
-            await shop.submit(await shop.open_confirmation(pending, "approval-withdraw"))
+            withdrawn = await shop.submit(await shop.open_confirmation(pending, "approval-withdraw"))
+            assert "The approval request has been withdrawn." in (await shop.follow(withdrawn)).text
         else:
             await api.services.teams.remove_team("pay")
+            assert "pending approval" not in (await shop.get("certificates")).text
         await process_queue(api)
         assert issued_names(api) == []
         assert all(queued.error for queued in api.services.queued_requests.list_all())

@@ -13,7 +13,7 @@ from acme_manager.domain.token import Scope
 from acme_manager.errors import StorageUnavailable
 from acme_manager.web.audit_text import format_audit_detail, format_audit_title
 from tests.unit.api.test_audit import actions, audited
-from tests.unit.api.world import Api, open_api
+from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.web.browser import Browser, Page, administrator, owner
 from tests.unit.web.test_login import configure
 
@@ -215,3 +215,19 @@ async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope(
             page = await (await owner(api, *scopes)).get("audit?action=certificate.delete")
             links = [link.text for link in page.id("entries").one("tbody").all("a")]
             assert links == [*restore_links, "alice/test/a.example"]
+
+
+async def test_title_says_whether_a_receiver_or_team_was_created_or_edited() -> None:
+    async with open_api() as api, audited(api):
+        for severity in ("warning", "critical"):
+            receiver = {"url": "ntfys://example.com/a", "min_severity": severity}
+            await api.client.put("/api/v1/receivers/hook", json=receiver, headers=ADMIN)
+            await api.client.put("/api/v1/team/shop", json={"contact": f"{severity}@example.com"}, headers=ADMIN)
+        text = " ".join(rows(await (await administrator(api)).get("audit")))
+        for title in (
+            "Added a receiver hook type:",
+            "Edited a receiver hook min severity:",
+            "Created a team",
+            "Edited a team",
+        ):
+            assert title in text

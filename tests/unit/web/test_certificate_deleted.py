@@ -61,3 +61,16 @@ async def test_revoked_certificate_cannot_be_restored() -> None:
         await api.services.removal.delete(EXAMPLE, revoke=True)
         page = await (await administrator(api)).get(f"certificate?{OF_EXAMPLE}")
         assert not page.has_form("certificate-restore")
+
+
+async def test_list_and_search_without_matches_lead_to_the_deletion() -> None:
+    async with open_with_certificate() as (api, _), audited(api):
+        admin = await administrator(api)
+        await admin.submit(await form_on(admin, "certificate-delete"), confirm="example.com")
+        for address, text, is_found in (
+            ("certificates", "Deleted certificates", True),
+            ("certificates?q=example.com", "Search deleted certificates", True),
+            ("certificates?q=other.example", "Search deleted certificates", False),
+        ):
+            (link,) = (link for link in (await admin.get(address)).root.all("a") if link.text == text)
+            assert ("Restore…" in (await admin.get(link["href"])).text) == is_found

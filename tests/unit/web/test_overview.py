@@ -452,3 +452,19 @@ async def test_certificates_of_a_test_ca_are_offered_for_replacement() -> None:
         page = await (await administrator(api)).get()
         assert "2 certificates of issuer test came from the issuer's previous CA" in page.text
         assert "If the previous CA was a staging or test CA, replace" in page.text
+
+
+async def test_number_of_alerts_is_not_followed_by_the_deployment_summary() -> None:
+    async with open_api() as api:
+        seed(api, 3)
+        await api.services.dependencies.run_probe(lacking)
+        page = await (await administrator(api)).get()
+        assert page.id("status").text.endswith(" attention")
+
+
+async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
+    async with open_api() as api:
+        public(api.services.settings)
+        page = await Browser(api).get("certificates?q=gone")
+        assert "No matching certificates" in page.text
+        assert "deleted certificates" not in page.text.lower()
