@@ -82,7 +82,7 @@ from acme_manager.agent.trust_store import TrustFileUpdater
 from acme_manager.agent.verification.verifier import DeploymentVerificationResult, DeploymentVerifier
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import MAX_UNDONE_ITEMS
-from acme_manager.domain.names import normalize_name
+from acme_manager.domain.names import is_spiffe_id, normalize_name
 from acme_manager.domain.times import format_approximate_duration
 from acme_manager.errors import ConfigInvalid
 from acme_manager.net.tls import get_trust_store_fingerprint
@@ -335,7 +335,7 @@ class AgentRunner:
         self.metrics.server_unreachable.set(0)
         by_identity: dict[str, Certificate] = {}
         for certificate in certificates:
-            if any(map(_UNSAFE_PATH_PART.search, (certificate.name or "-", certificate.issuer, certificate.domain))):
+            if has_unsafe_file_name(certificate):
                 _log.warning(
                     "certificate from the server ignored, because its name would create files outside certificate_dir. "
                     "To install it, recreate it on the server with a name that is a plain file name",
@@ -603,6 +603,14 @@ def _compute_run_exit_code(command_errors: Sequence[str], problems: Sequence[str
     if command_errors:
         return COMMAND_FAILED
     return INCOMPLETE if problems else OK
+
+
+def has_unsafe_file_name(certificate: Certificate) -> bool:
+    """Return True if a certificate from the server could create files outside `certificate_dir`."""
+    parts = [certificate.name or "-", certificate.issuer]
+    if not (certificate.name and is_spiffe_id(certificate.domain)):  # those files are named after `name`
+        parts.append(certificate.domain)
+    return any(map(_UNSAFE_PATH_PART.search, parts))
 
 
 def certificate_identity(certificate: Certificate | CertificateStateEntry) -> str:

@@ -12,7 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import require_token_or_api_key
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, File, Nothing, describe_route
 from acme_manager.api.request import current_services, is_browser_request, redirect_to_page
-from acme_manager.api.responses import build_struct_from_attributes, json_response
+from acme_manager.api.responses import TRANSFER_TIMEOUT_SECONDS, build_struct_from_attributes, json_response
 from acme_manager.config.model import IssuerConfig
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.rate_limits import RateLimitKind
@@ -148,6 +148,21 @@ async def root(name: str) -> Response:
     """
     bundle = await current_services().private_cas.get_trust_bundle(name)
     return Response(bundle.roots, content_type="application/x-x509-ca-cert")
+
+
+@routes.get("/<name>/crl.pem")
+@describe_route({200: File}, security=(), problems=(404, 503))
+async def download_crl_bundle(name: str) -> Response:
+    """Download the CRLs of a private CA.
+
+    Returns one PEM file with the certificate revocation lists of the roots and intermediates, for servers that verify
+    client certificates. The CRLs expire, so download the file daily.
+    """
+    bundle = await current_services().private_cas.get_trust_bundle(name)
+    headers = {"Content-Disposition": 'attachment; filename="crl.pem"'}
+    response = Response(bundle.revoked, headers=headers, content_type="application/x-pem-file")
+    response.timeout = TRANSFER_TIMEOUT_SECONDS
+    return response
 
 
 async def build_issuer_responses(

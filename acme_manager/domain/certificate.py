@@ -200,8 +200,8 @@ def _parse_certificate_identifiers(domain: str, san: str) -> tuple[Identifier, .
 class CertificateParams:
     """The body of POST and PUT `/api/v1/certificate`: the settings of a certificate.
 
-    - `domain`: the primary name: a DNS name, a `*.` wildcard, a Unicode name or an IP address. From a URL, only the
-      host is used.
+    - `domain`: the primary name: a DNS name, a `*.` wildcard, a Unicode name, an IP address, or a SPIFFE ID, which
+      requires `name`. From a URL, only the host is used.
     - `san`: additional names, separated by commas, semicolons, spaces or line breaks.
     - `name`: an optional identifier for the certificate, which lets you change `issuer` and `domain` later.
     - `csr`: a CSR in PEM, optionally base64-encoded, with exactly these names. Without it, the server generates a key.

@@ -17,6 +17,7 @@ import unicodedata
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
+from urllib.parse import quote
 
 import attrs
 import idna
@@ -128,6 +129,30 @@ def parse_identifier(text: str, field: str = "domain") -> Identifier:
         return _parse_non_plain_identifier(text)
     except ValueError as error:
         raise InvalidRequest(f"invalid '{field}' parameter: {error}", field) from error
+
+
+def is_spiffe_id(text: str) -> bool:
+    """Return True if a text is a well-formed SPIFFE ID."""
+    return _SPIFFE_ID.fullmatch(text) is not None
+
+
+def derive_certificate_name(domain: str) -> str:
+    """Return a certificate name for a SPIFFE ID, such as `example.com-payments`. Empty for any other primary name.
+
+    A certificate without a name is stored under its primary name, which therefore can't contain slashes.
+    """
+    if not is_spiffe_id(domain):
+        return ""
+    return re.sub(r"/|\.{2,}", "-", domain.removeprefix(SPIFFE_SCHEME))
+
+
+def quote_domain_for_api_path(domain: str) -> str:
+    """Return a primary name as a segment of an API path.
+
+    No route matches the slashes of a SPIFFE ID, even escaped. The API finds such a certificate by the query parameter
+    `name`, so a placeholder is enough.
+    """
+    return "-" if is_spiffe_id(domain) else quote(domain, safe="")
 
 
 def normalize_name(name: str) -> str:

@@ -44,7 +44,7 @@ def validate_storage_path(key: str) -> None:
 
 def build_certificate_path(prefix: str, certificate_id: CertificateId) -> str:
     """Return the path of a certificate. Raises InvalidRequest naming the part that can't be in a path."""
-    _validate_certificate_id(certificate_id)
+    validate_certificate_id(certificate_id)
     return f"{strip_slashes(prefix)}/{certificate_id.key}"
 
 
@@ -62,7 +62,7 @@ def build_private_key_backup_path(prefix: str, certificate_id: CertificateId) ->
 
     It is below the owner, for policies that hide other owners' secrets from a host, and deeper than any certificate.
     """
-    _validate_certificate_id(certificate_id)
+    validate_certificate_id(certificate_id)
     owner, subpath = certificate_id.key.split("/", 1)
     folder = "by-name" if certificate_id.name else "by-issuer"
     return f"{strip_slashes(prefix)}/{owner}/{_INTERNAL_FOLDER}/keys/{folder}/{subpath}"
@@ -79,7 +79,7 @@ class RecordKind(msgspec.Struct, frozen=True):
         elements = [f"{build_internal_records_prefix(certificate_prefix)}/{folder}"]
         for name, part in zip(names, parts, strict=False):
             if isinstance(name, CertificateId):
-                _validate_certificate_id(name)
+                validate_certificate_id(name)
                 elements.append(name.key)
             else:
                 _validate_path_element(name, part)
@@ -174,7 +174,8 @@ def _split_path_below_prefix(prefix: str, key: str) -> list[str]:
     return parts if all(parts) else []
 
 
-def _validate_certificate_id(certificate_id: CertificateId) -> None:
+def validate_certificate_id(certificate_id: CertificateId) -> None:
+    """Raise InvalidRequest, naming the field, if a part of a certificate's ID can't be in a storage path."""
     for part in ("owner", "name") if certificate_id.name else ("owner", "issuer", "domain"):
         _validate_path_element(getattr(certificate_id, part), part)
     reject_reserved_owner(certificate_id.owner, "owner")

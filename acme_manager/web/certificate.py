@@ -208,11 +208,13 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
     services = current_services()
     record = entry.certificate
     is_from_private_ca = services.issuers.is_private_ca(record.actual_issuer)
+    issuer_url = f"../api/v1/issuers/{quote(record.actual_issuer, safe='')}"
     return {
         "fingerprint": stored.chain[0].fingerprint if stored.chain else record.leaf_sha256,
         "additional_properties": [(field.label, getattr(record, field.name)) for field in ADDITIONAL_FIELDS],
         "is_private_ca": services.issuers.is_private_ca(record.next_issuer),
-        "root_link": f"../api/v1/issuers/{quote(record.actual_issuer, safe='')}/root.crt" if is_from_private_ca else "",
+        "root_link": f"{issuer_url}/root.crt" if is_from_private_ca else "",
+        "crl_link": f"{issuer_url}/crl.pem" if is_from_private_ca else "",
         "lifetime": CertificateLifetimeBar(format_certificate_title(record), entry.timeline)
         if entry.timeline
         else None,
@@ -385,7 +387,8 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
     """Return a deleted certificate, with its deletion from the audit log, or None. Raises StorageUnavailable."""
     if viewer.public:
         return None
-    with suppress(CertificateNotFound, StorageDenied), limit_storage_wait():
+    # InvalidRequest: the ID can't be a storage path. Earlier releases recorded failed attempts under such IDs.
+    with suppress(CertificateNotFound, InvalidRequest, StorageDenied), limit_storage_wait():
         version = await current_services().removal.find_restorable_version(certificate_id, viewer.read_access)
         key = current_services().certificates.resolve_id(certificate_id).key
         record = None if version.stored is None else version.stored.certificate

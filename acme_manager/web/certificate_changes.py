@@ -27,6 +27,7 @@ from acme_manager.domain.certificate import (
     certificate_to_json,
 )
 from acme_manager.domain.condition import ConditionRemedy
+from acme_manager.domain.names import derive_certificate_name
 from acme_manager.domain.request import PreflightResult, parse_revocation_reason
 from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
@@ -102,7 +103,7 @@ async def show_certificate_request_form(viewer: Viewer, form: Form, error: BaseE
 @show_certificate_request_form.on_submit("certificate.request")
 async def submit_certificate_request(viewer: Viewer, form: Form) -> Response:
     """Start issuing the certificate, and go to its page, which shows the progress."""
-    form = apply_purpose(form)
+    form = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, form)
     check_owner_of_new_certificate(owner)
     if needs_dns_challenge(form):
@@ -133,7 +134,7 @@ async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response
     """Show the form again with the preflight results. While the user types, the page's script uses only those."""
     choices = await _get_request_form_choices(viewer, form)
     issuers = await group_issuers_by_purpose(choices)
-    requested = apply_purpose(form)
+    requested = _apply_default_name(apply_purpose(form))
     owner = _authorize_requested_owner(viewer, requested)
     if needs_dns_challenge(requested):
         requested = await preselect_dns_challenge(viewer, requested, choices)
@@ -149,6 +150,11 @@ async def show_request_preflight_results(viewer: Viewer, form: Form) -> Response
     return await render_page(_REQUEST_TEMPLATE, viewer, **context)
 
 
+def _apply_default_name(form: Form) -> Form:
+    """Name the certificate after its primary name if that is a SPIFFE ID, and the user has entered no name."""
+    return form.with_values(name=form["name"] or derive_certificate_name(parse_form_domains(form)[0]))
+
+
 async def _get_request_form_choices(viewer: Viewer, form: Form) -> RequestFormChoices:
     caller = viewer.get_acting_token(_authorize_requested_owner(viewer, form))
     return await current_services().request_choices.list_choices(caller, any_owner=viewer.admin)
@@ -162,7 +168,7 @@ def _authorize_requested_owner(viewer: Viewer, form: Form) -> str:
 
 
 def _build_requested_certificate_id(owner: str, form: Form) -> CertificateId:
-    return parse_certificate_id({**form, "owner": owner, "domain": parse_form_domains(form)[0]})
+    return parse_certificate_id({**_apply_default_name(form), "owner": owner, "domain": parse_form_domains(form)[0]})
 
 
 def _build_request_form_context(form: Form, choices: RequestFormChoices, issuers: IssuersByPurpose) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from markupsafe import Markup
 from acme_manager.api.endpoint import ServerEndpoint
 from acme_manager.domain.certificate import Certificate, is_server_certificate
 from acme_manager.domain.chain import build_download_file_name
+from acme_manager.domain.names import quote_domain_for_api_path
 from acme_manager.domain.service_snippets import (
     AGENT_CERTIFICATE_FOLDER,
     APACHE,
@@ -228,7 +229,8 @@ def _double_quote(path: str) -> str:
 
 def _build_curl_download_commands(certificate: Certificate, endpoint: ServerEndpoint) -> str:
     """Return commands that keep the token out of process arguments, and keep the old files if the server is down."""
-    issuer, domain, name = (quote(part, safe="") for part in (certificate.issuer, certificate.domain, certificate.name))
+    issuer, name = (quote(part, safe="") for part in (certificate.issuer, certificate.name))
+    domain = quote_domain_for_api_path(certificate.domain)
     url = f"{endpoint.url}/api/v1/certificate/{issuer}/{domain}" + (f"?name={name}" if name else "")
     response_file, chain_file, key_file = (
         build_download_file_name(certificate, extension) for extension in (".json", ".fullchain.pem", ".key")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 from collections.abc import Iterator
@@ -31,6 +32,7 @@ from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_time
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
+_SPIFFE_SCHEME = "spiffe://"
 _SETTING_FIELDS = (
     *("domain", "san", "issuer", "name", "csr", "key_type", "reuse_key", "bundle", "days", "profile"),
     *("renewal_days", "dns_challenge", "http_challenge", "labels"),
@@ -103,6 +105,9 @@ def request_certificate(
             "an admin API key owns no certificates", "Add --owner OWNER, with the name of a team or service."
         )
     body = {**_encode_names(domains), **_encode_settings(settings)}
+    if body["domain"].startswith(_SPIFFE_SCHEME) and not body.get("name"):
+        body["name"] = re.sub(r"/|\.{2,}", "-", body["domain"].removeprefix(_SPIFFE_SCHEME))  # as the web UI does
+        print_note(f"A certificate for a SPIFFE ID needs a name: using --name {body['name']}.")
     if "issuer" not in body:
         body["issuer"] = _choose_issuer(client, owner)
     has_wildcard = any("*" in domain for domain in domains)

@@ -68,6 +68,7 @@ from acme_manager.config.warnings import (
 )
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.labels import validate_labels
+from acme_manager.domain.names import derive_certificate_name
 from acme_manager.domain.renewal_plan import parse_renewal_window
 from acme_manager.domain.sanitize import contains_private_key
 from acme_manager.errors import ConfigInvalid, InvalidRequest, ValidationError
@@ -297,6 +298,9 @@ def _validate_certificate_settings(
     """Yield the key and an error message for each conflict among the settings of one certificate."""
     if certificate.dns_challenge and certificate.http_challenge:
         yield "", "'dns_challenge' and 'http_challenge' are mutually exclusive"
+    suggested_name = derive_certificate_name(certificate.domain)
+    if suggested_name and not certificate.name:
+        yield "name", f"is required if 'domain' is a SPIFFE ID: add a name for the files, such as '{suggested_name}'"
     if problem := _describe_command_syntax_error(certificate.post_cmd_run, common):
         yield "post_cmd_run", problem
     days = certificate.days or common.cert_days

@@ -47,6 +47,7 @@ from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_certificate_from_json
 from acme_manager.domain.host_report import HostDeploymentStatus
+from acme_manager.domain.names import quote_domain_for_api_path
 from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.domain.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.times import parse_http_date
@@ -563,7 +564,7 @@ def _build_certificate_id_params(certificate: Certificate | CertificateStateEntr
 
 def _build_certificate_api_path(certificate: Certificate | CertificateStateEntry) -> str:
     """Return the path of a certificate, with its name if it has one."""
-    path = f"/certificate/{quote(certificate.issuer, safe='')}/{quote(certificate.domain, safe='')}"
+    path = f"/certificate/{quote(certificate.issuer, safe='')}/{quote_domain_for_api_path(certificate.domain)}"
     return f"{path}?name={quote(certificate.name, safe='')}" if certificate.name else path
 
 

@@ -170,7 +170,7 @@ class PreflightChecker:
         return [
             *check_names_valid(request),
             *await run_in_thread_if(len(zones) > _MAX_INLINE_ZONES, check_domain_typos, request, zones),
-            *check_name_and_labels(request),
+            *check_name_and_labels(request, is_new=self.deps.state.certificates.get(request.certificate.key) is None),
             *check_request_key(request, self.deps.context.settings.common, self.revoked),
             *check_caller_authorized(request, self.authorization),
             *(result for results in results_by_check for result in results),

@@ -42,6 +42,7 @@ from acme_manager.services.preflight.validation import (
     check_certificate_name,
     check_csr_or_key_type,
     check_lifetime_and_renewal_window,
+    check_new_certificate_id,
 )
 from acme_manager.services.settings import Settings
 
@@ -109,9 +110,13 @@ def check_domain_typos(request: PreflightRequest, known_domains: Collection[str]
     return results
 
 
-def check_name_and_labels(request: PreflightRequest) -> list[PreflightResult]:
-    """Check the fields that no other check covers."""
+def check_name_and_labels(request: PreflightRequest, *, is_new: bool) -> list[PreflightResult]:
+    """Check the fields that no other check covers, and that a new certificate can be stored under its ID."""
     errors = collect_validation_failures("request", check_certificate_name, request.params.name)
+    certificate_id = request.certificate.id
+    has_complete_id = certificate_id.owner and certificate_id.issuer and request.names and not request.name_errors
+    if is_new and has_complete_id and not errors:
+        errors += collect_validation_failures("request", check_new_certificate_id, certificate_id)
     errors += collect_validation_failures("request", validate_labels, request.params.labels)
     return errors or [PreflightResult(check="request", ok=True, detail="the certificate's name and labels are valid")]
 

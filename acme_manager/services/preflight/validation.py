@@ -13,12 +13,19 @@ from msgspec.structs import replace
 
 from acme_manager.config.model import CommonConfig
 from acme_manager.domain.bulk_operation import BulkOperationRequirements
-from acme_manager.domain.certificate import REQUEST_FIELDS, Certificate, CertificateParams, encode_quoted_text
+from acme_manager.domain.certificate import (
+    REQUEST_FIELDS,
+    Certificate,
+    CertificateId,
+    CertificateParams,
+    encode_quoted_text,
+)
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, parse_csr, parse_key_type, validate_csr_names
 from acme_manager.domain.labels import parse_labels, validate_labels
 from acme_manager.domain.names import (
     Identifier,
     IdentifierType,
+    derive_certificate_name,
     parse_identifier,
     parse_san,
     validate_names_share_challenge_type,
@@ -39,6 +46,7 @@ from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.domain.validation_errors import ValidationErrorCollector
 from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.issuers.issuers import IssuerRegistry
+from acme_manager.storage.keys import validate_certificate_id
 
 # Longer texts are parsed in a thread.
 _MAX_INLINE_SAN_CHARACTERS = 1000
@@ -91,13 +99,8 @@ def check_certificate_params(
     fields = {name: getattr(params, name) for name in REQUEST_FIELDS} | {"domain": domain.value}
     fields["reuse_key"] = _resolve_reuse_key(params, stored)
     requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)
-    if stored is None and count_utf8_bytes(requested.id.key) > MAX_CERTIFICATE_KEY_BYTES:
-        field = "name" if params.name else "domain"
-        raise InvalidRequest(
-            f"'{field}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
-            f"is limited to {MAX_CERTIFICATE_KEY_BYTES} bytes. Give the certificate a short 'name'",
-            field,
-        )
+    if stored is None:
+        check_new_certificate_id(requested.id)
     issuers.solver_for(replace(requested, issuer=ordering_issuer))
     check_token_restrictions(caller, params.issuer, requested.identifiers)
     return requested
@@ -132,6 +135,25 @@ def check_certificate_name(name: str) -> None:
     else:
         return
     raise InvalidRequest(f"invalid 'name' parameter: name \"{name}\" {problem}", "name")
+
+
+def check_new_certificate_id(certificate_id: CertificateId) -> None:
+    """Check that a new certificate can be stored under this ID. Raises InvalidRequest."""
+    suggested_name = derive_certificate_name(certificate_id.domain)
+    if suggested_name and not certificate_id.name:
+        raise InvalidRequest(
+            "missing 'name' parameter: a certificate whose primary name is a SPIFFE ID needs a name. "
+            f"Set 'name', for example to '{suggested_name}'",
+            "name",
+        )
+    validate_certificate_id(certificate_id)
+    if count_utf8_bytes(certificate_id.key) > MAX_CERTIFICATE_KEY_BYTES:
+        field = "name" if certificate_id.name else "domain"
+        raise InvalidRequest(
+            f"'{field}' is too long: the certificate's ID (owner/name, or owner/issuer/domain if it has no name) "
+            f"is limited to {MAX_CERTIFICATE_KEY_BYTES} bytes. Give the certificate a short 'name'",
+            field,
+        )
 
 
 def check_lifetime_and_renewal_window(params: CertificateParams, common: CommonConfig) -> None:

@@ -14,7 +14,8 @@ from acme_manager.services.private_ca.publication import PublishedCaState
 from tests.unit.domain.test_pem_files import make_certificate, pem
 
 ROOT = PrivateCaAuthority(issuer_id="root", certificate=make_certificate("Root", by="Root"), is_default=True)
-_PUBLISHED = PublishedCaState(authorities=[ROOT], trust=TrustBundle(roots=pem(ROOT.certificate), revoked=""))
+_CRL = "-----BEGIN X509 CRL-----\n-----END X509 CRL-----\n"
+_PUBLISHED = PublishedCaState(authorities=[ROOT], trust=TrustBundle(roots=pem(ROOT.certificate), revoked=_CRL))
 
 
 class RecordingPrivateCas:

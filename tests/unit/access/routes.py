@@ -678,6 +678,7 @@ PRIVATE_CA = tuple(
     for route in (
         Route("GET /api/v1/issuers/<name>/trust", EVERYBODY),
         Route("GET /api/v1/issuers/<name>/root.crt", EVERYBODY),
+        Route("GET /api/v1/issuers/<name>/crl.pem", EVERYBODY),
         Route("POST /api/v1/issuers/<name>/revocations", ADMINISTRATOR, json={"serial": "01"}),
         Route(
             "POST /api/v1/issuers/<name>/revocations/restore",

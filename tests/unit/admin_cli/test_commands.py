@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
+from acme_manager.domain.names import derive_certificate_name
 from tests.integration.site import case
 from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access import scene as scenes
@@ -84,6 +85,10 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             assert "--issuer test" in await cli.text("certificate request a.shop.example", SHOP, expect=2)
             wildcard = "certificate request '*.shop.example' --issuer other"
             assert "a wildcard needs DNS-01" in await cli.text(wildcard, SHOP, expect=2)
+        with case("a SPIFFE ID gets the same name as in the web UI"):
+            spiffe_id = "spiffe://shop.example/a..b/worker"
+            result = await cli.run(f"certificate request {spiffe_id} --issuer test --dry-run", SHOP, expect=4)
+            assert f"--name {derive_certificate_name(spiffe_id)}." in result.stderr
         with case("a request prints no private key"):
             line = "certificate request a.shop.example b.shop.example --issuer test --name site --label env=prod"
             record = await cli.json(line, SHOP)

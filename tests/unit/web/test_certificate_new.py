@@ -14,7 +14,7 @@ from acme_manager.domain.audit import AuditSearchCriteria
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.names import parse_identifier
 from acme_manager.domain.token import Scope
-from acme_manager.errors import IssuerRateLimited, StorageUnavailable
+from acme_manager.errors import InvalidRequest, IssuerRateLimited, StorageUnavailable
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.certificates.choices import RequestChoiceService
 from tests.fakes.ca import MemoryCa
@@ -364,4 +364,16 @@ async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
         assert (await alice.get(f"{FORM}?issuer=private")).form(FORM).values["usage"] == "client"
         sent = await send(alice, usage="client", domain="worker", challenge="http:kvring")
         assert sent.goes_to == "certificate?owner=alice&issuer=private&domain=worker&usage=client&said=requested"
+        sent = await send(alice, usage="client", domain="spiffe://example.com/payments/worker")
+        assert sent.goes_to == "certificate?owner=alice&name=example.com-payments-worker&usage=client&said=requested"
         assert api.world.ca.placed == []
+
+
+async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_and_dismissed() -> None:
+    async with open_api() as api:
+        certificate_id = CertificateId("alice", "test", "spiffe://example.com/worker")
+        with pytest.raises(InvalidRequest), api.world.services.attempts.record_attempt(certificate_id, "requested"):
+            raise InvalidRequest("contains a slash", "domain")
+        alice = await owner(api)
+        page = await alice.get("certificate?owner=alice&issuer=test&domain=spiffe://example.com/worker")
+        assert "dismissed" in (await alice.submit(page.form("certificate-dismiss"))).goes_to

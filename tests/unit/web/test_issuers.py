@@ -52,7 +52,7 @@ async def test_page_shows_status_and_features_of_each_issuer() -> None:
         assert (link["href"], link.text) == ("certificates?issuer=test", "1")
 
 
-async def test_private_ca_has_a_root_download_and_no_acme_settings() -> None:
+async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> None:
     async with open_api() as api:
         config, admin = settings_of(api).config, await administrator(api)
         assert "root certificate" not in (await open_issuer_page(admin, "test")).text
@@ -62,8 +62,11 @@ async def test_private_ca_has_a_root_download_and_no_acme_settings() -> None:
         page = await open_issuer_page(admin, "test")
         for element in (page, issuer_rows(await admin.get("issuers"))["test"]):
             assert "Private CA" in element.text
-            (link,) = [link for link in element.all("a") if link.text == "Download root certificate"]
-            assert (await api.client.get(link["href"].removeprefix(".."))).status_code == 200
+            for text, pem_label in (("Download root certificate", "CERTIFICATE"), ("Download CRL", "X509 CRL")):
+                (link,) = [link for link in element.all("a") if link.text == text]
+                response = await api.client.get(link["href"].removeprefix(".."))
+                assert response.status_code == 200
+                assert (await response.get_data(as_text=True)).startswith(f"-----BEGIN {pem_label}-----")
         assert [label for label in ("Directory", "Account", "ARI", "challenge") if label in page.text] == []
         assert "Revoke a certificate" in page.text
         assert "Retire" not in (await admin.get("private-ca?issuer=test")).id("roots").text

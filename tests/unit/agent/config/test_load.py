@@ -225,6 +225,7 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
         ({}, [{}, {"domain": "A.example"}], "certificate[1]"),
         ({}, [{"dns_challenge": "x", "http_challenge": "y"}], "certificate[0]"),
         ({"cert_days": 30}, [{"renewal_days": "20-30"}], "certificate[0].renewal_days"),
+        ({}, [{"domain": "spiffe://a.example/worker"}], "certificate[0].name"),
         ({}, [{"post_cmd_run": "'"}], "certificate[0].post_cmd_run"),
     ],
 )

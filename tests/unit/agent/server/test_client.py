@@ -133,13 +133,15 @@ async def test_order_in_progress_is_distinguished_from_a_failure(status: int, ki
 
 
 async def test_missing_certificate_counts_as_deleted_and_names_are_escaped() -> None:
-    servers = Servers(httpx.Response(404, json={}), httpx.Response(204))
+    servers = Servers(httpx.Response(404, json={}), httpx.Response(204), httpx.Response(204))
     async with manager(servers) as api:
         await api.delete_certificate(Certificate(issuer="c a", domain="*.a"), revoke=True)
         await api.delete_certificate(Certificate(issuer="ca", domain="a", name="n&m"), revoke=False)
+        await api.delete_certificate(Certificate(issuer="ca", domain="spiffe://a/b", name="n"), revoke=False)
     assert [str(request.url).removeprefix(FIRST_URL) for request in servers.requests] == [
         "/certificate/c%20a/%2A.a?revoke=true",
         "/certificate/ca/a?name=n%26m&revoke=false",
+        "/certificate/ca/-?name=n&revoke=false",
     ]
 
 
