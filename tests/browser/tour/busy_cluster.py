@@ -157,7 +157,7 @@ def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     yield Scene("token-create-error", admin, "token-create", submit("Create token"), status=400)
     prefilled = f"token-create?certificate={'/'.join(SHOP.values())}"
     yield Scene("token-created", admin, prefilled, submit("Create token"))
-    for action in ("replace", "rotate", "revoke"):
+    for action in ("replace", "rotate", "limit", "revoke"):
         yield Scene(f"token-{action}", admin, f"token-{action}?{token}")
     yield Scene("token-revoke-error", admin, f"token-revoke?{token}", submit("Revoke token"), status=400)
 
