@@ -44,9 +44,12 @@ routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
 
 _ENTRIES_PER_PAGE = 50
 _CHANGES_FILTER = "changes"
+DELETIONS_FILTER = "deletions"
+_DELETION_ACTIONS = frozenset({DELETE_AUDIT_ACTION, "certificate.revoke"})
 _EVENT_FILTER_OPTIONS = (
     (_CHANGES_FILTER, "Changes"),
     ("certificate", "Certificates"),
+    (DELETIONS_FILTER, "Deleted or revoked"),
     ("key", "Private keys"),
     ("approval", "Approvals"),
     ("host", "Hosts"),
@@ -193,10 +196,13 @@ def _apply_ui_audit_filters(query: AuditSearchCriteria) -> AuditSearchCriteria:
     """Apply the filters that the UI interprets differently from the API.
 
     `from` and `to` are inclusive days in the browser's time zone: people enter days, API clients exact times. The
-    action `changes` selects all actions except the routine actions that change nothing.
+    action `changes` selects all actions except the routine actions that change nothing. The action `deletions`
+    selects the deletions and revocations of certificates, because revoking a certificate also deletes it.
     """
-    if query.action == _CHANGES_FILTER:
-        is_visible = query.seen or bool
+    is_visible = query.seen or bool
+    if query.action == DELETIONS_FILTER:
+        query = replace(query, action="", seen=lambda entry: entry.action in _DELETION_ACTIONS and is_visible(entry))
+    elif query.action == _CHANGES_FILTER:
         query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE_ACTIONS and is_visible(entry))
     args = current_request().args
     zone = get_browser_time_zone()

@@ -201,7 +201,7 @@ async def test_every_event_filter_matches_an_action() -> None:
     async with open_api() as api:
         options = (await (await administrator(api)).get("audit")).id("in-action").all("option")
     prefixes = {action.partition(".")[0] for action in AUDIT_ACTIONS}
-    assert {option["value"] for option in options} - prefixes == {"", "changes"}
+    assert {option["value"] for option in options} - prefixes == {"", "changes", "deletions"}
 
 
 async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope() -> None:

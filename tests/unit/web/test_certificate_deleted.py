@@ -74,3 +74,15 @@ async def test_list_and_search_without_matches_lead_to_the_deletion() -> None:
         ):
             (link,) = (link for link in (await admin.get(address)).root.all("a") if link.text == text)
             assert ("Restore…" in (await admin.get(link["href"])).text) == is_found
+
+
+async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> None:
+    async with open_with_certificate() as (api, _), audited(api):
+        admin = await administrator(api)
+        await admin.submit(await form_on(admin, "certificate-revoke"), confirm="example.com", reason="superseded")
+        await api.settle()
+        links = (await admin.get("certificates?q=example.com")).root.all("a")
+        (link,) = (link for link in links if link.text == "Search deleted certificates")
+        found = (await admin.get(link["href"])).id("entries").text
+        assert "Revoked a certificate" in found
+        assert "Logged in" not in found
