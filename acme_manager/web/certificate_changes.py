@@ -269,6 +269,7 @@ async def _render_certificate_removal_form(
         form=rebase_form(form, _build_removal_baseline_form(certificate), error),
         certificate=certificate,
         is_revoking=revoking,
+        is_from_private_ca=current_services().issuers.is_private_ca(certificate.actual_issuer),
         deployments=deployments,
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
         requesting_hosts={host for host in configured_hosts if can_request_certificates(tokens[host])},

@@ -169,3 +169,21 @@ async def test_pages_explain_second_host_for_host_generated_key() -> None:
         for card in (adding.id("key-on-host"), (await admin.get(PAGE)).id("install")):
             assert "Copy the private key" in card.text
             assert "certificate_backup" in card.text
+
+
+async def test_private_ca_pages_link_to_the_setup_of_the_verifying_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_api() as api:
+        await api.world.certificates.request(ALICE, certificate_params())
+        certificate = api.services.certificates.list(ALL_CERTIFICATES)[0]
+        leaf = replace((await api.services.certificates.get_chain(certificate.id))[0], usages=("client auth",))
+
+        async def chain(*_: object) -> list[ChainCertificate]:
+            return [leaf]
+
+        monkeypatch.setattr(type(api.services.certificates), "get_chain", chain)
+        admin = await administrator(api)
+        revoke_page = PAGE.replace("certificate?", "certificate-revoke?")
+        assert "until they load a new CRL" not in (await admin.get(revoke_page)).text
+        monkeypatch.setattr(type(api.services.issuers), "is_private_ca", lambda *_: True)
+        assert "until they load a new CRL" in (await admin.get(revoke_page)).text
+        assert "Configure the verifying server" in (await admin.get(PAGE)).id("client-usage").text
