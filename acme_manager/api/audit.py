@@ -18,8 +18,15 @@ from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, 
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
-from acme_manager.domain.audit import AuditChainBreak, AuditRecord, AuditSearchCriteria, audit_entry_to_json
+from acme_manager.domain.audit import (
+    AuditChainBreak,
+    AuditRecord,
+    AuditSearchCriteria,
+    audit_entry_to_json,
+    parse_approval_decision,
+)
 from acme_manager.domain.bulk_operation import parse_rfc3339_to_milliseconds
+from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
@@ -173,16 +180,27 @@ async def search_audit() -> Response:
 def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
     """Parse the query string into a search of the entries that the caller may see. Raises InvalidRequest.
 
-    A limited token sees its own actions, and the actions on certificates that are visible to the token.
+    A limited token sees its own actions, the actions on certificates that are visible to the token, and the decisions
+    on its owner's approval requests for the token's names and issuers.
     """
     request = current_request()
     is_visible = current_services().certificates.is_visible
     args = request.args
     actor = request.actor
+
+    def is_entry_visible(entry: AuditRecord) -> bool:
+        if entry.actor == actor:
+            return True
+        decision = parse_approval_decision(entry, entry.owner)
+        if decision is None:
+            return is_visible(access, entry.object)
+        name, issuer = decision
+        return access.covers(Certificate(owner=entry.owner, issuer=issuer, domain=name))
+
     return AuditSearchCriteria(
         **{name: args.get(name, "") for name in ("q", "action", "actor", "object")},
         owner=access.owner,
-        seen=(lambda entry: entry.actor == actor or is_visible(access, entry.object)) if access.is_restricted else None,
+        seen=is_entry_visible if access.is_restricted else None,
         since=parse_rfc3339_to_milliseconds(args.get("since", ""), "since"),
         until=parse_rfc3339_to_milliseconds(args.get("until", ""), "until"),
     )

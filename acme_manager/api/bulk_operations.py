@@ -18,7 +18,7 @@ from acme_manager.api.paging import PageQuery, paged_json_response, parse_page
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
-from acme_manager.domain.audit import describe_list_change
+from acme_manager.domain.audit import describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, DrillResult
 from acme_manager.domain.request import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
@@ -243,8 +243,26 @@ async def change_labels_with_audit(params: LabelParams) -> BulkChangeResult:
     if params.preview:
         request.audit_action = None
     result = await current_services().quick_changes.change_labels(params)
+    request.audit_detail += f"; changed: {result.changed} of {result.selected} selected; {_describe_filters(params)}"
     request.failure = result.error_summary
     return result
+
+
+def _describe_filters(params: OperationParams) -> str:
+    """Describe the filters that select the certificates, such as `owners: web; names: *.example.com`."""
+    if params.all:
+        return "all certificates"
+    filters = {
+        "issuers": params.issuers,
+        "owners": params.owners,
+        "names": params.names,
+        "key types": params.key_types,
+        "labels": params.labels,
+        "marked for early renewal": "yes" if params.ari else "",
+        "issued before": params.issued_before,
+        "serial numbers": params.serials,
+    }
+    return describe_field_changes(None, filters)
 
 
 @routes.post("/transfer")

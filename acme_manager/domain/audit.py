@@ -25,6 +25,8 @@ MAX_AUDIT_TEXT_CHARACTERS = 256
 
 _PEM_TO_END = re.compile(r"-----BEGIN .*", re.DOTALL)
 _REDACTED = "[cut out]"
+_APPROVAL_DECISION_ACTIONS = frozenset({"approval.approve", "approval.deny", "approval.withdraw", "team.answer"})
+_LEADING_ISSUER_FIELD = re.compile(r"issuer: (.*?); status before: ")
 
 
 def sanitize_audit_text(text: object) -> str:
@@ -128,6 +130,21 @@ def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
 _TEXT_FIELDS = tuple(field.name for field in attrs.fields(AuditRecord) if field.default == "")
 
 
+def parse_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, str] | None:
+    """Return the name and the issuer if the entry is a successful decision on an approval request of this owner.
+
+    The issuer is empty if the entry does not record it.
+    """
+    if entry.action not in _APPROVAL_DECISION_ACTIONS or not entry.status or entry.refused:
+        return None
+    name = entry.object.removeprefix(f"{requester}/")
+    is_of_longer_owner_name = "/" in name.partition("://")[0]
+    if name == entry.object or is_of_longer_owner_name:
+        return None
+    issuer = _LEADING_ISSUER_FIELD.match(entry.detail)
+    return name, issuer[1] if issuer else ""
+
+
 class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
     """Search criteria. A criterion that is empty, 0 or None matches everything. Times are in Unix milliseconds."""
 
@@ -139,6 +156,24 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
     seen: Callable[[AuditRecord], bool] | None = None  # filters the owner's entries; None: all
     since: int = 0
     until: int = 0  # inclusive
+
+    def redact_for_owner(self, entry: AuditRecord) -> AuditRecord:
+        """Return another team's decision on the owner's approval request as an entry of the owner.
+
+        The copy names the team, but not its token, user or IP address. All other entries are returned unchanged.
+        """
+        if self.owner is None or entry.owner in {self.owner, ""} or parse_approval_decision(entry, self.owner) is None:
+            return entry
+        return AuditRecord(
+            number=entry.number,
+            at=entry.at,
+            actor=f"team {entry.owner}",
+            owner=self.owner,
+            action=entry.action,
+            object=entry.object,
+            status=entry.status,
+            detail=entry.detail,
+        )
 
     def matches(self, entry: AuditRecord) -> bool:
         """Return whether an entry matches."""
@@ -268,7 +303,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Revoked a certificate", _CERTIFICATE, "the bulk operation, and who started it"
     ),
     "certificate.delete": AuditActionDescription("Deleted a certificate", _CERTIFICATE),
-    "certificate.label": AuditActionDescription("Changed labels in bulk", "", "the added and removed labels"),
+    "certificate.label": AuditActionDescription(
+        "Changed labels in bulk", "", "the added and removed labels, the number of certificates and the filters"
+    ),
     "certificate.transfer": AuditActionDescription(
         "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"
     ),

@@ -282,8 +282,9 @@ class _AuditSearchProgress:
             if len(self.matches) >= self._limit:
                 return True
             self._last = entry
-            if self._query.matches(entry):
-                self.matches.append(entry)
+            redacted = self._query.redact_for_owner(entry)
+            if self._query.matches(redacted):
+                self.matches.append(redacted)
         return False
 
     def to_page(self, *, complete: bool, error: str = "") -> AuditPage:

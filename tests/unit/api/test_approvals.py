@@ -107,3 +107,27 @@ async def test_question_routes_keep_working():
         for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
             assert (await api.client.post(QUESTION, json=decision | {"agree": agree}, headers=pay)).status_code == 204
             assert [request.status for request in api.services.approvals.list_requests()] == [status]
+
+
+async def test_requester_sees_decisions_in_the_audit_log_within_its_restrictions():
+    async with open_api() as api, audited(api):
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
+        (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
+        for action, decider in (("withdraw", api.token(Scope.READ, username="pay")), ("deny", ADMIN), ("approve", pay)):
+            await api.client.post(f"{APPROVALS}/{request['id']}/{action}", headers=decider)
+        await api.client.post(f"{APPROVALS}/{request['id']}/withdraw", headers=pay)
+        decisions = [("approval.approve", "team pay"), ("approval.deny", "API key"), ("approval.withdraw", "team pay")]
+        for username, restrictions, expected in (
+            ("shop", {}, decisions),
+            ("shop", {"domains": ("*.pay.example",), "issuers": ("test",)}, decisions),
+            ("shop", {"domains": ("*.shop.example",)}, []),
+            ("shop", {"issuers": ("other",)}, []),
+            ("sho", {}, []),
+        ):
+            reader = api.token(Scope.READ, username=username, limits_reading=True, **restrictions)
+            seen = [entry for entry in await entries(api, headers=reader) if entry["action"] != "approval.request"]
+            assert sorted((entry["action"], entry["actor"]) for entry in seen) == expected
+        by_team, _ = await entries(api, "?actor=team", shop)
+        assert by_team.keys() == {"number", "at", "actor", "owner", "action", "object", "status", "detail"}
+        assert await entries(api, "?q=t-pay", shop) == []

@@ -7,6 +7,7 @@ import trio
 
 from acme_manager.errors import StorageDenied
 from acme_manager.services.bulk_operations import actions
+from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
 from tests.unit.web.browser import administrator
@@ -100,3 +101,11 @@ async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_th
         for shown, text in ((transfer_page, "Cancel"), (labels_page, "Cancel"), (done, "Back to certificates")):
             assert [link["href"] for link in shown.root.all("a") if link.text == text] == [address]
         assert not (await admin.get("certificates?q=web&limit=1")).has_form("operation-new")
+
+
+async def test_audit_entry_names_the_count_and_the_selection() -> None:
+    async with open_api() as api, audited(api):
+        await create_certificates(api, a="env=test", b="env=prod")
+        await api.client.post(PATH, json={"names": ["*.example.com"], "add": ["env=prod"]}, headers=ADMIN)
+        (entry,) = await entries(api, "?action=certificate.label")
+        assert entry["detail"] == "+env=prod; changed: 1 of 2 selected; names: *.example.com"
