@@ -74,6 +74,12 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert "Denied" in (await shop.follow(sent)).root.one("h1").text
         denied = await shop.get("approvals")
         assert "No certificate has been issued. Denied" in denied.id("unsuccessful").text
+        assert "Dismiss" in denied.id("unsuccessful").text
+        assert "Cancel certificate request" not in (await shop.follow(sent)).text
+        repeated = await request_certificate(shop)
+        assert "was denied" in repeated.text
+        assert "was denied" not in repeated.id("preflight-results").text
+        assert "Denied a request" in (await shop.get("audit")).text
         assert "need approval" not in denied.text
         assert "pending approval" not in (await shop.get("certificates")).text
         assert issued_names(api) == []
