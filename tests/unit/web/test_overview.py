@@ -113,6 +113,7 @@ async def test_key_figures_and_chart_columns_link_to_the_certificates_that_they_
             ("Expiring in 30 days 4 2 with a problem", {"expired", "failing", "soon", "also-soon"}),
             ("Failed renewals 1 including overdue renewals", {"failing"}),
         ]
+        assert "In total, 2 certificates have expired." in page.id("status").text
         assert host_figure.text == "Hosts with problems 1 out of 1; 0 offline"
         assert "lb-1" in (await alice.get(host_figure["href"])).text
         columns = page.id("expiry").one("svg").all("a")
