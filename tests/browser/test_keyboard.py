@@ -20,7 +20,7 @@ def test_keyboard_reaches_main_controls_and_escape_closes_menus(alice: Person, f
     expect(page.get_by_role("link", name="Skip to content")).to_be_in_viewport()
     page.keyboard.press("Enter")
     expect(page.locator("#content")).to_be_focused()
-    tab_to(page, page.get_by_role("link", name="Request a certificate").first, most=2)
+    tab_to(page, page.get_by_role("link", name="Request a certificate").first, most=4)  # the last of the actions
 
     summary = page.locator("#account-menu summary")
     summary.focus()
