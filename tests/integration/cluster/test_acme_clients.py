@@ -296,14 +296,31 @@ async def test_clients_get_certificates_from_any_node_and_through_the_death_of_t
         pytest.skip(f"all else works, but {left_out}")
 
 
+LIBRARY_CHECKS = {  # a command that fails if the client's library is missing, and how to install the library
+    "Ansible": (
+        "ansible-galaxy collection list | grep -q community.crypto",
+        "install the Debian package ansible, which has the collection community.crypto",
+    ),
+    "acme-client": (
+        "node --require acme-client --eval ''",
+        "run `npm install acme-client`, and set NODE_PATH to the folder node_modules",
+    ),
+}
+
+
 @pytest.mark.long
-async def test_clients_with_large_installations_work_as_documented(tmp_path: Path) -> None:
+@pytest.mark.parametrize("client", LARGE)
+async def test_clients_with_large_installations_work_as_documented(tmp_path: Path, client: str) -> None:
+    command, advice = LIBRARY_CHECKS[client]
+    check = await trio.run_process(["timeout", "60", "sh", "-c", command], check=False, capture_stderr=True)
+    if check.returncode:
+        pytest.skip(advice)
     async with (
         open_acme_cluster(tmp_path) as acme_cluster,
         acme_cluster.cluster.nodes[0].client(acme_cluster.token) as api,
     ):
         recipes = Recipes(api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts")
-        left_out = await recipes.follow_all(LARGE)
+        left_out = await recipes.follow_all({client: LARGE[client]})
     if left_out:
         pytest.skip(left_out)
 
