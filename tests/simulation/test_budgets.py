@@ -144,7 +144,6 @@ def crowd() -> list[Job]:
     return [Job((f"h{n}.crowd.example", f"*.h{n}.crowd.example"), 60 * DAY, max_retry_jitter=HOUR) for n in range(120)]
 
 
-@pytest.mark.long
 def test_weeks_of_thousands_of_names_pass_without_a_refusal() -> None:
     world, short_lived, one_domain = World(), fleet(), crowd()
     greedy = Job(("greedy.example",), SECOND)

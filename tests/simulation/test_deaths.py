@@ -169,13 +169,7 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
 
 
 @pytest.mark.parametrize("others", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.parametrize(
-    "scenario_name",
-    [
-        pytest.param(scenario_name, marks=pytest.mark.long) if "slow" in scenario_name else scenario_name
-        for scenario_name in ERRANDS
-    ],
-)
+@pytest.mark.parametrize("scenario_name", ERRANDS)
 def test_started_work_is_finished_whenever_the_leader_dies(scenario_name: str, others: bool) -> None:
     def run(fatal: int) -> int:
         return trio.run(lambda: live(ERRANDS[scenario_name], fatal, others=others), clock=virtual_clock())

@@ -14,10 +14,16 @@ def test_mass_revocation_replaces_fleet_within_rate_limits(capsys: pytest.Captur
     assert re.search(r"minutes until the last was replaced +[0-4]\.\d", report)
 
 
-@pytest.mark.long
-def test_a_large_fleet_is_replaced_at_a_steady_pace_of_more_than_fourteen_a_second() -> None:
-    outcome = simulate(8000)
+@pytest.mark.parametrize(
+    ("certificates", "ramp_up_twelfths", "min_share_of_peak"),
+    [(1000, 8, 0.25), pytest.param(8000, 5, 0.7, marks=pytest.mark.long)],
+)
+def test_fleet_is_replaced_at_more_than_fourteen_certificates_a_second(
+    certificates: int, ramp_up_twelfths: int, min_share_of_peak: float
+) -> None:
+    outcome = simulate(certificates)
     assert (outcome.refusals, outcome.refused) == ([], 0)
-    steady = outcome.paces[5:-1]  # the first minutes show how much the CA takes, the last ones have the slowest orders
-    assert min(steady) > 14
-    assert min(steady) > 0.7 * max(steady)
+    # The client first learns how many requests the CA accepts. The last twelfth has the slowest orders.
+    paces = outcome.paces[ramp_up_twelfths:-1]
+    assert min(paces) > 14
+    assert min(paces) > min_share_of_peak * max(paces)

@@ -25,37 +25,38 @@ A_MONTH = Plan(certificates=80, seed=2, length=30 * DAY, crowd=10)
 _SHORT_LIVED = {"certificates": 20, "share_of_ari": 1, "share_of_short_lived": 1}
 
 
-@pytest.mark.long
-def test_a_season_passes_without_an_expired_certificate_or_a_refusal() -> None:
-    outcome = simulate(A_SEASON)
+@pytest.mark.parametrize(
+    ("plan", "min_counts"),
+    [
+        pytest.param(A_SEASON, {"handovers": 12, "killed orders": 4, "retries": 1, "ARI renewals": 21}, id="season"),
+        pytest.param(
+            A_YEAR,
+            {"handovers": 45, "killed orders": 10, "retries": 5, "ARI renewals": 501, "failed renewals": 21},
+            id="year",
+            marks=pytest.mark.long,
+        ),
+    ],
+)
+def test_months_pass_without_an_expired_certificate_or_a_refusal(plan: Plan, min_counts: Mapping[str, int]) -> None:
+    outcome = simulate(plan)
     assert find_violations(outcome) == []
-    # It was not an easy one.
-    assert outcome.handovers >= 12
-    assert outcome.killed_orders >= 4
-    assert outcome.renewal_reasons["retry"] >= 1
-    assert outcome.renewal_reasons["ari"] > 20
+
+    # The remaining assertions verify that the simulation has caused enough faults.
+    counts = {
+        "handovers": outcome.handovers,
+        "killed orders": outcome.killed_orders,
+        "retries": outcome.renewal_reasons["retry"],
+        "ARI renewals": outcome.renewal_reasons["ari"],
+        "failed renewals": sum(renewal.refusals for renewal in outcome.book.renewals),
+    }
+    for name, min_count in min_counts.items():
+        assert counts[name] >= min_count, name
+    assert {renewal.before.lifetime for renewal in outcome.book.renewals} == set(LIFETIMES.values())
     assert {until < outcome.end for _, until in outcome.promises} == {True, False}
     assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
     assert any(
         life.member.for_good and life.leaf and life.leaf.end < outcome.end for life in outcome.book.lives.values()
     )
-
-
-@pytest.mark.long
-def test_a_year_passes_without_an_expired_certificate_or_a_refusal() -> None:
-    outcome = simulate(A_YEAR)
-    assert find_violations(outcome) == []
-    # It was not an easy one.
-    assert {renewal.before.lifetime for renewal in outcome.book.renewals} == set(LIFETIMES.values())
-    assert outcome.handovers >= 45
-    assert outcome.killed_orders >= 10
-    assert outcome.renewal_reasons["retry"] >= 5
-    assert outcome.renewal_reasons["ari"] > 500
-    assert any(renewal.before.moved_at for renewal in outcome.book.renewals)
-    assert any(
-        life.member.for_good and life.leaf and life.leaf.end < outcome.end for life in outcome.book.lives.values()
-    )
-    assert sum(renewal.refusals for renewal in outcome.book.renewals) > 20
 
 
 class _WithGoodCas(year._Year):
@@ -152,13 +153,8 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     ),
 }
 
-SLOW = {"limits are not obeyed", "all draw the same instant", "people are told to sleep whatever fails"}
 
-
-@pytest.mark.parametrize(
-    ("broken", "instead", "changes", "expected_violation"),
-    [pytest.param(*how, id=rule, marks=pytest.mark.long if rule in SLOW else ()) for rule, how in BROKEN.items()],
-)
+@pytest.mark.parametrize(("broken", "instead", "changes", "expected_violation"), BROKEN.values(), ids=BROKEN)
 def test_simulation_detects_broken_rule(
     broken: str, instead: Any, changes: Mapping[str, Any], expected_violation: str
 ) -> None:
