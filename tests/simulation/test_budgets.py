@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 from random import Random
 
 import attrs
-import pytest
 
 from acme_manager.config.model import CommonConfig, Config, IssuerConfig, VaultConfig
 from acme_manager.domain.budget import PlannedOrder
