@@ -19,7 +19,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.additions import merge_crl_additions, parse_crl
 from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.services.private_ca.shared_run import CoalescedCall
+from acme_manager.util.coalesced_call import CoalescedCall
 
 _MAX_CACHE_AGE = timedelta(minutes=1)  # until a CRL is noticed that the engine has built without a request from a node
 _REBUILD_AT_LIFETIME_FRACTION_LEFT = 1 / 2  # by default, engines let their CRLs expire

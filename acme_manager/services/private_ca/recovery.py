@@ -24,7 +24,7 @@ from acme_manager.services.private_ca.additions import LARGE_CRL_BYTES
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState, read_engine_certificate
 from acme_manager.services.private_ca.records import EXPIRED_SERIALS_RETENTION, MAX_CONCURRENCY, PrivateCaRecords
 from acme_manager.services.private_ca.revoker import PrivateCaRevoker
-from acme_manager.services.private_ca.shared_run import CoalescedCall
+from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, run_in_thread_if
 
 _log = structlog.get_logger(__name__)

@@ -17,7 +17,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.services.private_ca.additions import store_crl_additions
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState, read_engine_certificate
 from acme_manager.services.private_ca.records import MAX_CONCURRENCY, PrivateCaRecords
-from acme_manager.services.private_ca.shared_run import CoalescedCall
+from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import map_concurrently, temporarily_append
 
 # The engine holds these requests while it builds a CRL. They must not take all four connections to storage.
