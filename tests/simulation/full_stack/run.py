@@ -1,0 +1,61 @@
+"""Runs the workload of `tests/consistency` on the simulated cluster during faults, and checks the history."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import attrs
+import trio
+
+from acme_manager.util.concurrency import run_in_background
+from tests.consistency.checker import MAX_READ_STALENESS_SECONDS, Violation
+from tests.consistency.history import History
+from tests.consistency.workload import Workload
+from tests.simulation.full_stack.cluster import API_KEY, ISSUER, Cluster, run_scenario
+from tests.simulation.full_stack.faults import FAULTS
+
+_FAULTS_PER_SEED = 3
+_WRITERS = 2
+_PAUSE_SECONDS = 3.0  # between the requests of a client; requests cause most of the CPU time
+_CALM_SECONDS = 3.0  # after the last fault, so that leftover work of a former leader can do its damage
+
+
+@attrs.frozen
+class Result:
+    """The history of a run, and its violations."""
+
+    history: History
+    violations: Sequence[Violation]
+
+
+def choose_faults(seed: int) -> list[str]:
+    """Return the names of the faults for a seed. Consecutive seeds start with different faults."""
+    names = list(FAULTS)
+    return [names[seed % len(names)], *random.Random(seed).choices(names, k=_FAULTS_PER_SEED - 1)]
+
+
+def simulate(seed: int, faults: Sequence[str], write_trace: Callable[[str], None] | None = None) -> Result:
+    """Inject the named faults one after the other. Raises ClusterStuckError if the cluster does not recover."""
+    return run_scenario(partial(_inject_faults, faults), seed, write_trace)
+
+
+async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
+    workload = Workload(
+        {node.name: node.client for node in cluster.nodes},
+        cluster.create_rng("workload"),
+        api_key=API_KEY,
+        issuer=ISSUER,
+        zone="example.com",
+        writers=_WRITERS,
+        pause=_PAUSE_SECONDS,
+    )
+    await workload.set_up()
+    async with run_in_background(workload.run):
+        for name in faults:
+            cluster.trace(f"fault: {name} begins")
+            await FAULTS[name](cluster, workload)
+            await cluster.wait_until_healthy()
+        await trio.sleep(_CALM_SECONDS)
+    return Result(workload.history, await workload.check_when_converged(MAX_READ_STALENESS_SECONDS))
