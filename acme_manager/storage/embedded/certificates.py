@@ -160,7 +160,10 @@ async def has_clock_changed_since_election(admin_client: BaoAdminClient) -> bool
 
     The certificate with which the node receives forwarded requests is valid from that moment, for 30 years.
     """
-    since = datetime.fromisoformat((await admin_client.send_request("GET", "sys/leader"))["active_time"])
+    active_time = (await admin_client.send_request("GET", "sys/leader")).get("active_time")
+    if active_time is None:  # the node has just lost the leadership
+        return False
+    since = datetime.fromisoformat(active_time)
     return (
         not timedelta()
         <= datetime.fromtimestamp((await admin_client.fetch_health()).server_time_utc, UTC) - since + _CLOCK_TOLERANCE

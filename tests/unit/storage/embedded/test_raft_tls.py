@@ -7,6 +7,7 @@ import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
@@ -72,3 +73,9 @@ async def test_raft_certificate_is_deterministic_and_always_valid() -> None:
 )
 async def test_an_active_node_whose_clock_was_corrected_is_noticed(since: int, expected: bool) -> None:
     assert await has_clock_changed_since_election(cast("BaoAdminClient", FakeAdminClient(NOW + since))) is expected
+
+
+async def test_node_that_has_just_lost_the_leadership_reports_no_clock_change() -> None:
+    standby = FakeAdminClient()
+    standby.send_request = AsyncMock(return_value={"ha_enabled": True, "raft_applied_index": 40})
+    assert not await has_clock_changed_since_election(cast("BaoAdminClient", standby))
