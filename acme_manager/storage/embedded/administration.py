@@ -20,6 +20,7 @@ from acme_manager.storage.embedded.decisions import (
     describe_remedy_for_down_servers,
     find_reason_to_delay_creation,
     format_name_list,
+    plan_voter_changes,
 )
 from acme_manager.storage.embedded.node import CRITICAL_PEER_TIMEOUT_SECONDS, StorageNode
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
@@ -115,7 +116,11 @@ async def create_storage_without_missing_members(node: StorageNode) -> Sequence[
 
 
 async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
-    """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict."""
+    """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict.
+
+    Also restores an odd number of voters. The leader's maintenance would do so only seconds later, and until then,
+    stopping another node could lose the quorum.
+    """
     try:
         state = await fetch_raft_state(admin_client)
     except (VaultNoResponseError, VaultResponseError) as error:
@@ -135,6 +140,10 @@ async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
             "storage status` shows it as down"
         )
     await admin_client.send_request("POST", "sys/storage/raft/remove-peer", {"server_id": target.id})
+    remaining_servers = [server for server in state.servers.values() if server.id != target.id]
+    for change, server_id in plan_voter_changes(remaining_servers):
+        with suppress(VaultResponseError):  # the maintenance has made the same change first, or will retry it
+            await admin_client.send_request("POST", f"sys/storage/raft/{change}", {"server_id": server_id})
 
 
 async def have_other_nodes_quorum(node: StorageNode) -> bool:
