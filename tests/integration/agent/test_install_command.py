@@ -36,12 +36,14 @@ ADDRESS = f"127.{os.getpid() >> 16 & 127 | 64}.{os.getpid() >> 8 & 255}.{os.getp
 IMPORTS = f"""
 from acme_manager.cli import agent, setup_host
 from acme_manager.agent import run, subcommands
-from acme_manager.agent.verification import listeners
+from acme_manager.agent.verification import listeners, service_config
+from tests.parts.zygote import NO_SERVICE_CONFIGS
 
+service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
 read_all = listeners._read_listening_sockets
 listeners._read_listening_sockets = lambda process: (row for row in read_all(process) if row[1][0] == {ADDRESS!r})
 """
-"""The agent sees what the test has started, and none of the other services on this machine."""
+"""The agent sees what the test has started, and neither the other services of this machine nor their certificates."""
 PLAIN = f"""\
     server {{
         listen {ADDRESS}:80 default_server;
