@@ -1,10 +1,10 @@
 """Runs the tests as several parallel pytest processes, so that some compute while others wait for real servers.
 
-A single run leaves half of a two-core machine idle. pytest-xdist would split more finely, but tests here kill process
-groups, which would include its workers. The first run's output is shown live, the others' once all have exited. The
-summary lines are repeated at the end, those of failed runs last. The first argument may name a selection; other
-arguments are options for all runs. `all` is `python` plus `programs`, where some tests run a second time on HashiCorp
-Vault if that is installed.
+A single run leaves half of a two-core machine idle. pytest-xdist is not an option: tests here kill process groups,
+which would include its workers. A selection consists of groups, and the processes of one group share the group's tests
+(tests/work_queue.py). The first run's output is shown live, the others' once all have exited. The summary lines are
+repeated at the end, those of failed runs last. The first argument may name a selection; other arguments are options for
+all runs. `all` is `python` plus `programs`, where some tests run a second time on HashiCorp Vault if that is installed.
 """
 
 from __future__ import annotations
@@ -25,16 +25,22 @@ from typing import IO, NoReturn
 import attrs
 
 
+@attrs.frozen
+class Group:
+    """The pytest arguments that select some tests, and the number of processes that share these tests."""
+
+    arguments: tuple[str, ...]
+    processes: int = 1
+
+
 def _without(*folders: str) -> tuple[str, ...]:
     return tuple(f"--ignore={folder}" for folder in folders)
 
 
-# Five runs mostly wait, and five only compute. Three of the latter need only Python, so CI starts them while it
-# installs the programs for the others. They run at low priority, so that all runs finish at about the same time.
-# The two longest computing runs of a selection should take equally long, or one core is idle at the end.
-_CLUSTERS = ("tests/integration/cluster",)
-_HOSTS = ("tests/integration/agent",)
-_SERVERS = tuple(f"tests/integration/{folder}" for folder in ("api", "dev", "dns", "issuance", "storage"))
+# An integration test mostly waits, and uses about a quarter of a core. More processes would delay the servers that the
+# tests wait for, without finishing earlier on two cores.
+_INTEGRATION = Group(("tests/integration",), processes=6)
+_TOUR = "tests/browser/test_tour.py"
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
@@ -51,34 +57,34 @@ _SLOW = (  # whole applications, agents and programs, and clusters or fleets in 
     "--ignore-glob=tests/unit/ring/test_*.py",
 )
 SELECTIONS = {
-    "quick": ((*_SERVICES, *_SLOW), ("tests/unit", *_without(*_SERVICES), *_SLOW)),
+    "quick": (Group((*_SERVICES, *_SLOW)), Group(("tests/unit", *_without(*_SERVICES), *_SLOW))),
     "usual": (
-        ("tests/integration/api", *_NODE_INTERFACES),
-        _NODE_INTERNALS,
-        _AGENT,
-        _WEB,
-        _OTHERS,
+        Group(("tests/integration/api", *_NODE_INTERFACES)),
+        Group(_NODE_INTERNALS),
+        Group(_AGENT),
+        Group(_WEB),
+        Group(_OTHERS),
     ),
-    "python": (_NODE_INTERFACES, _NODE_INTERNALS, _VIRTUAL),
+    # These groups need only Python, so CI starts them while it installs the programs for the other groups.
+    "python": (Group(_NODE_INTERFACES), Group(_NODE_INTERNALS), Group(_VIRTUAL, processes=2)),
     "programs": (
-        ("tests/integration", *_without(*_CLUSTERS, *_HOSTS, *_SERVERS)),
-        _HOSTS,
-        _SERVERS,
-        _CLUSTERS,
-        ("tests/browser",),
-        (*_AGENT, *_WEB),
-        _OTHERS,
+        _INTEGRATION,
+        Group(("tests/browser", *_without(_TOUR))),
+        Group((_TOUR,)),
+        Group((*_AGENT, *_WEB)),
+        Group(_OTHERS),
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
-# Only runs that share the machine with waiting runs have low priority. Among runs that all compute, such a run would
-# do most of its work alone at the end, while the other core is idle.
+# Runs that only compute have low priority while they share the machine with waiting runs, whose servers have timeouts.
+# Among runs that all compute, such a run would do most of its work alone at the end, while the other core is idle.
 _LOW_PRIORITY = {"python": SELECTIONS["python"], "all": SELECTIONS["python"]}
 _WITH_VAULT = ("all", "programs")
-# The storage contract through a standby, logins, and the manual. Nodes use Vault only through that contract, so
-# clusters with agents run on Vault only in long runs.
-_ON_VAULT = tuple(f"tests/integration/storage/test_{name}.py" for name in ("cluster", "docs", "login"))
-_ON_VAULT_TOO = (
+# The storage contract through a standby, logins, the manual, a fleet of agents, and the PKI engine.
+_ON_VAULT = (
+    "tests/integration/storage/test_cluster.py",
+    "tests/integration/storage/test_docs.py",
+    "tests/integration/storage/test_login.py",
     "tests/integration/agent/test_fleet.py",
     "tests/integration/agent/test_new_key_after_revocation.py",
     "tests/integration/issuance/test_crl_warnings.py",
@@ -139,17 +145,18 @@ def main() -> int:
     runs: list[Run] = []
     selection, *options = sys.argv[1:] or ["usual"]
     vault = shutil.which("vault") if selection in _WITH_VAULT else None
-    try:
-        low_priority = _LOW_PRIORITY.get(selection, ())
-        runs.extend(start([*part, *options], nice=part in low_priority) for part in SELECTIONS[selection])
-        if vault:
-            more = _ON_VAULT_TOO if "--long" in options else ()
-            runs.append(start([*_ON_VAULT, *more, *options], vault=vault))
-        runs[0].follow()
-        statuses = [run.process.wait() for run in runs]
-    except KeyboardInterrupt:
-        stop_runs(runs)
-        statuses = [signal.SIGINT]
+    with tempfile.TemporaryDirectory(prefix="claims-") as claims_folder:
+        try:
+            for group in SELECTIONS[selection]:
+                nice = group in _LOW_PRIORITY.get(selection, ())
+                runs.extend(start_group(group, options, claims_folder, nice=nice))
+            if vault:
+                runs.append(start([*_ON_VAULT, *options], vault=vault))
+            runs[0].follow()
+            statuses = [run.process.wait() for run in runs]
+        except KeyboardInterrupt:
+            stop_runs(runs)
+            statuses = [signal.SIGINT]
     for run in runs:
         run.show()
     if report_missing(runs) and selection == "python":
@@ -176,6 +183,15 @@ def report_missing(runs: list[Run]) -> bool:
     for (program, how), count in sorted(skip_counts.items()):
         print(f"  {count:3} for {program}: {how}")
     return bool(skip_counts)
+
+
+def start_group(group: Group, options: list[str], claims_folder: str, *, nice: bool) -> Iterator[Run]:
+    """Start the processes of a group. Several processes claim their tests in a new subfolder of `claims_folder`."""
+    arguments = [*group.arguments, *options]
+    if group.processes > 1:
+        arguments += ["-p", "tests.work_queue", f"--claims={tempfile.mkdtemp(dir=claims_folder)}"]
+    for _ in range(group.processes):
+        yield start(arguments, nice=nice)
 
 
 def start(arguments: list[str], *, nice: bool = False, vault: str = "") -> Run:

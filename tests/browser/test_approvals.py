@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from playwright.sync_api import expect
 
 from tests.browser.axe import violations
@@ -10,7 +9,6 @@ from tests.browser.axe import violations
 NAME = "checkout.example.test"
 
 
-@pytest.mark.long
 def test_certificate_appears_on_the_requesters_open_page_after_approval(admin, alice):
     admin.go("team")
     admin.page.get_by_label("Team name").fill("checkout")

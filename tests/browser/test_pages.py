@@ -1,7 +1,7 @@
 """Accessibility and layout of every page.
 
 Administrators open the main pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on
-a phone in dark mode. `--long` opens all their pages, and test_tour.py checks every state in every variant.
+a phone in dark mode. `--long` opens all their pages, and test_tour.py checks every state.
 """
 
 from __future__ import annotations

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from playwright.sync_api import expect
 
 from acme_manager.domain.ca_hierarchy import certificate_to_pem
@@ -14,7 +13,6 @@ from tests.parts.mutual_tls import mutual_tls
 from tests.parts.node import API_KEY
 
 
-@pytest.mark.long
 def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tmp_path):
     with backstage(lambda: mutual_tls(tmp_path, embedded=True)) as behind:
         site = behind.value

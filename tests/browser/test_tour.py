@@ -10,13 +10,21 @@ from tests.browser.tour import visit_scenes
 from tests.browser.tour.scene import show_variants
 
 
-@pytest.mark.long
-def test_no_scene_has_a_violation(browser, tmp_path):
+@pytest.mark.parametrize(
+    "checked_variants",
+    [
+        pytest.param({"desktop-light"}, id="desktop"),
+        pytest.param({"desktop-dark", "phone-dark", "phone-light"}, id="dark and phone", marks=pytest.mark.long),
+    ],
+)
+def test_no_scene_has_a_violation(browser, tmp_path, checked_variants):
     problems = []
     visited_paths = set()
     for name, person in visit_scenes(browser, tmp_path):
         visited_paths.add(urlsplit(person.page.url).path.rpartition("/")[2])
         for variant in show_variants(person):
+            if variant not in checked_variants:
+                continue
             rules = ["color-contrast"] if variant.endswith("dark") else []  # dark mode changes only colours
             problems += [f"{name}, {variant}: {violation}" for violation in violations(person.page, *rules)]
         problems += [f"{name}: {problem}" for problem in too_wide_for_phone(person)]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-import pytest
-
 from tests.parts.admin_cli import run_cli
 from tests.parts.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
@@ -13,7 +11,6 @@ from tests.parts.node import AS_ADMINISTRATOR
 SPIFFE_ID = "spiffe://example.com/payments/worker"
 
 
-@pytest.mark.long
 async def test_client_certificate_from_request_to_revocation(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     environ = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path / "contexts")}

@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-import pytest
 import trio
 
 from acme_manager.domain.keys import parse_leaf_certificate
@@ -77,7 +76,6 @@ async def issue_and_replace(running: Node) -> int:
     return int(parse_leaf_certificate(first.json()["cert"]).serial, 16)
 
 
-@pytest.mark.long
 async def test_cleanup_removes_expired_versions_and_keeps_foreign_data(tmp_path: Path) -> None:
     async with (
         openbao(tmp_path) as bao,

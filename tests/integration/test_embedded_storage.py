@@ -11,7 +11,6 @@ from typing import Any
 
 import attrs
 import pyrage
-import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
@@ -51,7 +50,6 @@ def read_cmdline_and_environ(pid: int) -> bytes:
     return b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("cmdline", "environ"))
 
 
-@pytest.mark.long
 async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
     port, flags = steady_port("embedded"), Flags(ring_instance_addr="127.0.0.1")
     async with bind(tmp_path, ZONES, records=RECORDS) as dns, pebble(tmp_path, dns=dns.at, http_port=port) as ca:

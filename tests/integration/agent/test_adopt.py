@@ -58,7 +58,6 @@ async def serve(host: WebHost, servers: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443")
-@pytest.mark.long
 async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context

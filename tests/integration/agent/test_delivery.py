@@ -59,7 +59,6 @@ def end(pids: Path) -> None:
             os.kill(int(pid), signal.SIGKILL)
 
 
-@pytest.mark.long
 async def test_leftover_proxy_process_is_detected_and_the_command_is_retried(host: Host, tmp_path: Path) -> None:
     """Both processes listen on the port, so the first probe may reach either."""
     port, pids, hook_log = free_port(), tmp_path / "pids", tmp_path / "told"

@@ -196,7 +196,6 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         assert (await ask(tmp_path, acm, "deploy", first, **env))["cause"] == "unavailable"
 
 
-@pytest.mark.long
 async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Path) -> None:
     playbook, copied = tmp_path / "play.yml", tmp_path / "copied.pem"
     task = {"ansible.builtin.copy": {"src": "{{ fullchain_file }}", "dest": str(copied), "mode": "0600"}}

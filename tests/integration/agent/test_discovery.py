@@ -50,7 +50,6 @@ def connections() -> Iterator[set[tuple[str, int]]]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve ports 80 and 443, and see who does")
-@pytest.mark.long
 async def test_certbot_acme_sh_and_manual_certificates_are_discovered_and_taken_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

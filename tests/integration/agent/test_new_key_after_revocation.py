@@ -97,7 +97,6 @@ async def test_revocation_key_replacement_and_lockout_take_effect(tmp_path):
             assert not await site.accepts(clients[-1])
 
 
-@pytest.mark.long
 async def test_a_running_agent_replaces_its_key_without_waiting_for_its_next_run(tmp_path):
     async with mutual_tls(tmp_path, common={"rate_limit_enabled": True, "rate_limit_max_requests": 1}) as site:
         worker = agent_of(tmp_path, site.node.url, site.node.token)
@@ -117,7 +116,6 @@ async def test_a_running_agent_replaces_its_key_without_waiting_for_its_next_run
             await eventually(has_new_key)
 
 
-@pytest.mark.long
 async def test_the_server_replaces_a_key_that_it_generated_despite_the_rate_limit(tmp_path):
     common = {"rate_limit_enabled": True, "rate_limit_max_requests": 1, "server_managed_keys": True}
     async with mutual_tls(tmp_path, common=common) as site:
@@ -137,7 +135,6 @@ async def test_the_server_replaces_a_key_that_it_generated_despite_the_rate_limi
         assert new["private_key"] != old["private_key"]
 
 
-@pytest.mark.long
 async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_acme_ca(tmp_path):
     entry = {"issuer": "pebble", "domain": "www.example.test"}
     path = "/api/v1/certificate/pebble/www.example.test"

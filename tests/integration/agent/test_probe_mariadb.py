@@ -15,7 +15,6 @@ from tests.parts.program import Program, find_program, free_port
 ADDRESS = "127.0.0.2"  # MariaDB doesn't count the errors of 127.0.0.1
 
 
-@pytest.mark.long
 @pytest.mark.skipif(bool(why_no_hosts()), reason="only root can create namespaces")
 async def test_probes_do_not_get_the_host_blocked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     find_program("mariadbd")

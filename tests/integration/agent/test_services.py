@@ -145,7 +145,6 @@ def served_certificates(system: DebianContainer, before: Mapping[tuple[str, str]
     }
 
 
-@pytest.mark.long
 def test_each_service_shows_its_renewed_certificate(machine: DebianContainer) -> None:
     machine.run(PREPARE)
     url, token = re.findall(r"(?m)^  API(?: token)? {2,}(\S+)$", machine.run("cat /srv/server"))

@@ -60,7 +60,6 @@ def machine(tmp_path: Path) -> Iterator[DebianContainer]:
         ("caddy", "caddy", "caddy/Caddyfile"),
     ],
 )
-@pytest.mark.long
 def test_undo_restores_the_web_server_and_the_agent(
     machine: DebianContainer, name: str, service: str, file: str
 ) -> None:

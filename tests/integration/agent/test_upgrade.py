@@ -9,8 +9,6 @@ import re
 import shlex
 import sys
 
-import pytest
-
 from tests.integration.agent.test_services import UNIT, booted_machine, until
 
 NAME = "demo.example.test"  # the first certificate in development mode
@@ -53,7 +51,6 @@ with httpx.Client(base_url=sys.argv[1], follow_redirects=True, timeout=60, verif
 """
 
 
-@pytest.mark.long
 def test_agent_is_installed_and_upgraded_with_a_client_certificate(tmp_path):
     with booted_machine(tmp_path, "systemd-nspawn", "nginx", "apt-get") as machine:
         machine.run(f"{PREPARE}{OFFER.format('1.9.0')}systemctl start nginx")

@@ -67,7 +67,6 @@ async def first_answer(node: Node, key: str) -> int:
     return answers[0]
 
 
-@pytest.mark.long
 async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(tmp_path: Path, run: Run) -> None:
     async with open_cluster(tmp_path, flags=("-check-config-interval=1s",)) as cluster:
         (first, *others), moved = cluster.nodes, trio.Event()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import signal
 
-import pytest
-
 from tests.integration.site import eventually
 from tests.parts.agent import agent_of
 from tests.parts.cluster import open_cluster
@@ -14,7 +12,6 @@ from tests.parts.node import AS_ADMINISTRATOR
 NAME = "pay.example.test"
 
 
-@pytest.mark.long
 async def test_agents_request_survives_leader_change_and_restart_and_is_issued_after_approval(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         leader = await cluster.wait_until_formed()

@@ -15,8 +15,6 @@ from tests.parts.embedded import GAP, CommandFailed, Traffic, open_embedded_clus
 from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.program import PATIENCE
 
-pytestmark = pytest.mark.long
-
 
 async def test_a_snapshot_brings_a_new_cluster_to_the_same_state(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:

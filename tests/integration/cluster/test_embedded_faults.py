@@ -16,8 +16,6 @@ from tests.parts.node import Node
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, openbao
 from tests.parts.program import PATIENCE, free_port
 
-pytestmark = pytest.mark.long
-
 
 async def test_writes_continue_when_active_node_fails(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
@@ -134,7 +132,7 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         second.program.start()
         await cluster.until_said("127.0.0.1 belongs to a different storage cluster than 127.0.0.2")
         await second.program.stop()
-        assert "joins" in await cluster.command(second, "storage", "reset")
+        assert "Start the server to rejoin the cluster" in await cluster.command(second, "storage", "reset")
         third.program.start()
         second.program.start()
         await cluster.until_whole()

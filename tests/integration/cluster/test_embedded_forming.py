@@ -11,8 +11,6 @@ import trio
 from tests.integration.cluster.asking import until_written
 from tests.parts.embedded import open_embedded_cluster
 
-pytestmark = pytest.mark.long
-
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_nodes_killed_during_formation_still_form_one_cluster(tmp_path: Path, seed: int) -> None:

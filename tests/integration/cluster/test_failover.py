@@ -250,7 +250,6 @@ async def reads(node: Node, certificate: dict[str, Any]) -> bool:
     return answer.is_success
 
 
-@pytest.mark.long
 async def test_all_nodes_restart_with_the_same_data_and_one_leader(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         async with cluster.nodes[0].client() as client:

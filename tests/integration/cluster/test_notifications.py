@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import trio
 
 from tests.integration.site import case, eventually
@@ -16,7 +15,6 @@ from tests.parts.node import AS_ADMINISTRATOR
 DOWN = {"Issuer pebble is unavailable": 1, "Issuer web is unavailable": 1}
 
 
-@pytest.mark.long
 async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> None:
     async with mailbox() as box:
         brisk = {"http_client_retry_max": 1, "http_client_retry_wait_min": 0.1, "http_client_retry_wait_max": 0.1}
@@ -50,7 +48,6 @@ async def test_each_alert_notifies_once_across_leader_crash(tmp_path: Path) -> N
                 await eventually(all_notified)
 
 
-@pytest.mark.long
 async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_path: Path) -> None:
     async with mailbox() as box, open_cluster(tmp_path, common={"notifications": box.receivers[1:]}) as cluster:
         title = "The cluster has no leader"
@@ -75,7 +72,6 @@ async def test_one_node_notifies_about_missing_leader_during_storage_outage(tmp_
         assert box.posts[before + 1 :] == [(f"Resolved: {title}", f"{id}-over")]
 
 
-@pytest.mark.long
 async def test_stored_receiver_is_notified_by_a_new_leader_and_without_storage(tmp_path: Path) -> None:
     quick_checks = {
         "notifications": [

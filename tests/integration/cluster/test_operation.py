@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 import trio
 
 from tests.integration.cluster.asking import metadata, no_order_is_left
@@ -24,7 +23,6 @@ OPERATIONS = "/api/v1/operations"
 METADATA = "/api/v1/certificate/metadata"
 
 
-@pytest.mark.long
 async def test_a_fleet_is_replaced_once_and_its_old_certificates_revoked_though_the_leader_dies_halfway(
     tmp_path: Path,
 ) -> None:

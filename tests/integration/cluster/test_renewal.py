@@ -15,7 +15,6 @@ from pathlib import Path
 
 import attrs
 import httpx
-import pytest
 import trio
 
 from acme_manager.domain.renewal_plan import compute_jitter_fraction
@@ -68,7 +67,6 @@ class Watcher(Reader):
         return None
 
 
-@pytest.mark.long
 async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewing_them(tmp_path: Path) -> None:
     life = round(LIFE * slowness())
     async with open_cluster(tmp_path, validity=life) as cluster:

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtensionOID
 
@@ -26,7 +25,6 @@ KEY = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W"
 DOMAIN = f"www.{ZONE}"
 
 
-@pytest.mark.long
 async def test_a_window_that_moves_is_seen_on_every_node_and_leads_to_a_renewal(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context

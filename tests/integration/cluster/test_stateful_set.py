@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pyrage
-import pytest
 import trio
 
 from acme_manager.util.concurrency import run_in_background
@@ -13,7 +12,7 @@ from tests.parts.kubernetes_api import SERVICE
 from tests.parts.mounts import MOUNTS
 from tests.parts.stateful_set import Pods, open_pods
 
-pytestmark = [pytest.mark.long, MOUNTS]
+pytestmark = MOUNTS
 
 
 async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path) -> None:

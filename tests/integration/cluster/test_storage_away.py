@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-import pytest
 import trio
 
 from acme_manager.util.concurrency import map_concurrently
@@ -25,7 +24,6 @@ async def test_a_sealed_vault_stops_writes_and_nothing_else(tmp_path: Path) -> N
                 await scenario(cluster)
 
 
-@pytest.mark.long
 async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_down(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster:
         for sealed_seconds in (9, 11, 13, 15):  # the leader steps down 9 to 15 s after the seal

@@ -7,8 +7,6 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from acme_manager.storage.keys import IDENTITY
 from tests.integration.cluster.asking import certificate_request, new_token, path_of, tokens_shown_by
 from tests.integration.site import case, eventually
@@ -18,7 +16,6 @@ from tests.parts.openbao import TOKENS, OpenBao, openbao
 from tests.parts.program import PATIENCE
 
 
-@pytest.mark.long
 async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster, openbao(tmp_path) as other:
         first, second, _ = cluster.nodes

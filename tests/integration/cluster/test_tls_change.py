@@ -86,7 +86,6 @@ async def member_urls_reported_by(node: Node) -> set[str]:
     "common",
     [pytest.param(KEYS, id="a ring with a key"), pytest.param({}, id="a ring without one")],
 )
-@pytest.mark.long
 async def test_no_request_fails_while_a_cluster_changes_to_https(tmp_path: Path, common: dict[str, Any]) -> None:
     async with (
         open_cluster(tmp_path, common=common, flags=("-check-config-interval=400ms",)) as cluster,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -19,10 +20,8 @@ from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.parts.node import AS_ADMINISTRATOR, COMMAND
 from tests.parts.program import PATIENCE
 
-pytestmark = pytest.mark.long
-
 ROOT = Path(__file__).parents[3]
-EARLIER_RELEASE = "4922e806"  # writes format 16
+EARLIER_RELEASE = "4922e806fe355de419ee775895c315f20931b224"  # writes format 16
 CERTIFICATE = "/api/v1/certificate"
 AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
@@ -32,7 +31,10 @@ def earlier_release(tmp_path):
     """The source of the earlier release, from the history of this checkout."""
     archive = subprocess.run(["git", "-C", ROOT, "archive", EARLIER_RELEASE], capture_output=True, check=False)
     if archive.returncode:
-        pytest.skip(f"this checkout lacks commit {EARLIER_RELEASE}")
+        reason = f"this checkout lacks commit {EARLIER_RELEASE}: run `git fetch --unshallow`"
+        if os.environ.get("CI"):
+            pytest.fail(f"{reason}\n{archive.stderr.decode()}")
+        pytest.skip(reason)
     folder = tmp_path / "earlier"
     folder.mkdir()
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)

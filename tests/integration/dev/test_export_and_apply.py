@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import httpx
-import pytest
 
 from tests.integration.dev.server import READY, dev_server
 from tests.parts.admin_cli import run_cli
@@ -23,7 +22,6 @@ async def run_on(server, *arguments, stdin=""):
     return result
 
 
-@pytest.mark.long
 async def test_export_of_one_server_reproduces_it_on_another(tmp_path):
     async with dev_server(tmp_path / "first") as first, dev_server(tmp_path / "second") as second:
         await first.listen(until=READY)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import datetime
 
 import httpx
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -60,7 +59,6 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
             assert "until" not in (await site.api.get("/api/v1/forecast")).json()
 
 
-@pytest.mark.long
 async def test_clients_are_accepted_while_the_clock_of_the_ca_is_ahead(tmp_path):
     async with mutual_tls(tmp_path) as site:
         worker = await site.issue("worker")

@@ -1,6 +1,7 @@
-"""A CRL with 100,000 entries, in embedded storage: revocation, a bulk operation, the agent, nginx, and a restore.
+"""A long CRL in embedded storage: revocation, a bulk operation, the agent, nginx, and a restore.
 
-It takes about a quarter of an hour. With `-s`, it prints how long revocation, backup and restore take.
+With `--long`, the CRL has 100,000 entries, and the test takes about a quarter of an hour. With `-s`, the test prints
+how long revocation, backup and restore take.
 """
 
 from __future__ import annotations
@@ -26,8 +27,6 @@ from tests.integration.issuance.test_revocation_survives_restore import back_up,
 from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
 
-ENTRIES = 100_000
-BULK_CERTIFICATES = 1000
 STEP_TIMEOUT_SECONDS = 1800
 TRUST_URL = f"/api/v1/issuers/{CLIENT_ISSUER}/trust"
 
@@ -51,7 +50,7 @@ async def storage_client(site: MutualTls) -> AsyncIterator[httpx.AsyncClient]:
         yield client
 
 
-async def fill_crl(site: MutualTls) -> set[int]:
+async def fill_crl(site: MutualTls, entries: int) -> set[int]:
     """Revoke certificates directly in the engine, which is faster than issuing and revoking them through the API."""
     now = SystemClock().now()
     async with storage_client(site) as storage:
@@ -67,7 +66,7 @@ async def fill_crl(site: MutualTls) -> set[int]:
             pem = certificate_to_pem(builder.sign(key, SHA256()))
             (await storage.post("pki/revoke", json={"certificate": pem})).raise_for_status()
 
-        serials = {x509.random_serial_number() for _ in range(ENTRIES)}
+        serials = {x509.random_serial_number() for _ in range(entries)}
         await map_concurrently(revoke, serials, max_concurrency=8)
     return serials
 
@@ -86,19 +85,21 @@ async def revoke_in_bulk(site: MutualTls) -> None:
             await trio.sleep(1)
 
 
-@pytest.mark.long
-async def test_crl_holds_100000_entries(tmp_path):
+@pytest.mark.parametrize(
+    ("entries", "bulk_certificates"), [(1000, 20), pytest.param(100_000, 1000, marks=pytest.mark.long)]
+)
+async def test_long_crl_is_served_installed_and_restored(tmp_path, entries, bulk_certificates):
     async with mutual_tls(tmp_path, embedded=True) as site:
         good = await site.issue("good")
         stolen = await site.issue("stolen")
         bulk = await map_concurrently(
-            site.issue, [f"{number}.bulk.test" for number in range(BULK_CERTIFICATES)], max_concurrency=4
+            site.issue, [f"{number}.bulk.test" for number in range(bulk_certificates)], max_concurrency=4
         )
-        with step(f"{ENTRIES} revocations in the engine"):
-            revoked = await fill_crl(site)
+        with step(f"{entries} revocations in the engine"):
+            revoked = await fill_crl(site, entries)
         with step("one more revocation"):
             await site.revoke(stolen)
-        with step(f"a bulk revocation of {BULK_CERTIFICATES}"):
+        with step(f"a bulk revocation of {bulk_certificates}"):
             await revoke_in_bulk(site)
         revoked |= {client.leaf.serial_number for client in (stolen, *bulk)}
         assert await served_serials(site) == revoked

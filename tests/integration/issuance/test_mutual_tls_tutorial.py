@@ -7,8 +7,6 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-import pytest
-
 from acme_manager.config.load import load_config
 from acme_manager.domain.server_identity import ServerIdentity
 from scripts.manual import Block, blocks
@@ -48,7 +46,6 @@ def stop_nginx(folder: Path) -> None:
         os.kill(int((folder / "nginx.pid").read_text()), signal.SIGTERM)
 
 
-@pytest.mark.long
 async def test_tutorial_ends_with_nginx_refusing_the_revoked_certificate(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         [node] = cluster.nodes

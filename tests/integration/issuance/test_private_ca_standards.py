@@ -231,7 +231,6 @@ async def verifying_servers(site, server):
         yield {name: f"https://127.0.0.1:{port}/" for name, port in ports.items()}
 
 
-@pytest.mark.long
 async def test_python_curl_go_and_java_connect_to_nginx_haproxy_and_apache(tmp_path):
     crl_port = free_port()
     async with mutual_tls(tmp_path, embedded=True, common={"crl_base_url": f"http://127.0.0.1:{crl_port}"}) as site:

@@ -8,7 +8,6 @@ from typing import Any
 
 import attrs
 import httpx
-import pytest
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
@@ -118,7 +117,6 @@ async def check_replacement_by_renewal_window(fleet: Fleet) -> None:
         assert get_runbook_entry("windows").format_title("ari") in [alert["title"] for alert in home["troubles"]]
 
 
-@pytest.mark.long
 async def test_bulk_replacement_reissues_selection_with_requested_key_types(tmp_path: Path) -> None:
     async with (
         open_site(tmp_path) as site,

@@ -7,7 +7,6 @@ import shutil
 import sys
 from pathlib import Path
 
-import pytest
 import trio
 from pyrage import x25519
 
@@ -76,7 +75,6 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, False]
 
 
-@pytest.mark.long
 async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_path):
     async with mutual_tls(tmp_path) as site:
         bao = site.bao
@@ -99,7 +97,6 @@ async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_p
         await after_the_restore(site, clients, forgotten)
 
 
-@pytest.mark.long
 async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_works(tmp_path):
     async with mutual_tls(tmp_path, embedded=True) as site:
         clients = await before_the_backup(site)

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import pytest
 
 from tests.integration.site import eventually
 from tests.parts.cluster import open_cluster, stop_gracefully
@@ -22,7 +21,6 @@ _OWNER = 7
 ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nothing listens there: the test does not need it
 
 
-@pytest.mark.long
 async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_ready(
     tmp_path: Path,
 ) -> None:

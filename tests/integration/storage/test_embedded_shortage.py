@@ -62,7 +62,6 @@ async def test_storage_starts_and_answers_on_a_full_disk(tmp_path: Path) -> None
                 assert (await storage.get(KEY)).value == {"a": "b"}
 
 
-@pytest.mark.long
 @MOUNTS
 async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small") as disk:

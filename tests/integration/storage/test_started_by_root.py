@@ -83,7 +83,6 @@ def folder() -> Iterator[Path]:
         yield Path(made)
 
 
-@pytest.mark.long
 async def test_root_commands_leave_storage_owned_by_the_server_user(folder: Path) -> None:
     program, flags, own = server(), installed(folder), folder / "own"
     own.mkdir(mode=0o700)

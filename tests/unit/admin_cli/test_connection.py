@@ -273,7 +273,6 @@ async def run_on_terminal(arguments: list[str], environ: dict[str, str], answers
         process.kill()
 
 
-@pytest.mark.long
 async def test_on_a_terminal_login_asks_and_orders_show_progress(tmp_path):
     home = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path)}
     async with open_tls_server(tmp_path) as (server, _, pin):

@@ -1,0 +1,61 @@
+"""A pytest plugin with which several pytest processes share one list of tests.
+
+All processes collect the same tests. A process claims a test by creating a file in a common folder, and passes over the
+tests that other processes have claimed. So the processes stay busy until the list ends, without any manual balancing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import pytest
+
+# These tests take minutes. They start first, so that no process works on alone after the others have finished.
+_SLOWEST_FIRST = (
+    "tests/integration/issuance/test_large_crl.py",
+    "tests/integration/agent/test_services.py",
+    "tests/integration/cluster/",
+    "tests/integration/agent/",
+    "tests/simulation/lifecycle/",
+    "tests/simulation/test_revocation.py",
+)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option `--claims`."""
+    parser.addoption("--claims", type=Path, help="the folder in which the processes of a group claim their tests")
+
+
+def pytest_runtestloop(session: pytest.Session) -> bool | None:
+    """Run the tests that this process can claim."""
+    if session.testsfailed or session.config.getoption("collectonly"):
+        return None  # pytest's own loop handles collection errors and runs nothing
+    folder = session.config.getoption("--claims")
+    claimed_items = (item for item in sorted(session.items, key=_get_rank) if _claim(item, folder))
+    item = next(claimed_items, None)
+    while item is not None:
+        next_item = next(claimed_items, None)  # pytest keeps the fixtures that the next test shares
+        item.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
+        if session.shouldfail:
+            raise session.Failed(session.shouldfail)
+        if session.shouldstop:
+            raise session.Interrupted(session.shouldstop)
+        item = next_item
+    return True
+
+
+def _get_rank(item: pytest.Item) -> int:
+    for rank, prefix in enumerate(_SLOWEST_FIRST):
+        if item.nodeid.startswith(prefix):
+            return rank
+    return len(_SLOWEST_FIRST)
+
+
+def _claim(item: pytest.Item, folder: Path) -> bool:
+    """Claim a test for this process. Return False if another process has claimed the test."""
+    try:
+        (folder / hashlib.sha256(item.nodeid.encode()).hexdigest()).touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
