@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from tests.bench.figures import say
 from tests.consistency.history import CHANGES, Outcome
 from tests.simulation.full_stack.faults import FAULTS
-from tests.simulation.full_stack.run import choose_faults, simulate
+from tests.simulation.full_stack.run import choose_faults, format_replay_command, simulate
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -61,7 +61,7 @@ def _run_seed(seed: int, faults: Sequence[str], *, trace: bool) -> bool:
         if not result.violations:
             return True
         say("\n".join(f"  {violation}" for violation in result.violations))
-    say(f"  replay: scripts/simulate full-stack --seed {seed} --faults {' '.join(faults)} --trace")
+    say(f"  replay: {format_replay_command(seed, faults)}")
     return False
 
 

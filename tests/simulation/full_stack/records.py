@@ -28,7 +28,7 @@ _DOMAIN = "host.example.com"
 _WEBHOOK = {"type": "webhook", "url": "https://receiver.test/", "signing_secret": "whsec_" + "A" * 32}
 
 
-class RecordScenario(ABC):
+class RecordCheck(ABC):
     """A change to one kind of record, and the requests that reveal whether a node knows about the change."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -45,11 +45,11 @@ class RecordScenario(ABC):
         """Make the change, and return as soon as the change is acknowledged."""
 
     @abstractmethod
-    async def check_writes(self, node: Node) -> None:
+    async def send_writes(self, node: Node) -> None:
         """Send writes, which must see the change immediately."""
 
     @abstractmethod
-    async def check_reads(self, node: Node) -> None:
+    async def send_reads(self, node: Node) -> None:
         """Send reads, which must see the change after the longest permitted staleness."""
 
     def expect_status(self, request: str, response: httpx.Response, statuses: Collection[int]) -> bool:
@@ -67,7 +67,7 @@ class RecordScenario(ABC):
         self.violations.append(violation)
 
 
-class Logout(RecordScenario):
+class Logout(RecordCheck):
     """A session is logged out. A copy of its cookie must be useless."""
 
     async def prepare(self, node: Node) -> None:
@@ -82,11 +82,11 @@ class Logout(RecordScenario):
         response = await self._submit_form(node, "/ui/logout")
         assert "ended" in response.headers["Location"]
 
-    async def check_writes(self, node: Node) -> None:
+    async def send_writes(self, node: Node) -> None:
         response = await self._submit_form(node, "/ui/team", owner=f"team-of-{node.name}")
         self._expect_login_prompt("a form with a logged-out session", response)
 
-    async def check_reads(self, node: Node) -> None:
+    async def send_reads(self, node: Node) -> None:
         self._expect_login_prompt(
             "a page request with a logged-out session", await node.client.get("/ui/teams", headers=self._cookie)
         )
@@ -101,7 +101,7 @@ class Logout(RecordScenario):
                 self.report(response, f"{request} was accepted, and led to {location}")
 
 
-class InstallCommands(RecordScenario):
+class InstallCommands(RecordCheck):
     """One install command is used, and must never work again. Another command is created, and must work."""
 
     async def prepare(self, node: Node) -> None:
@@ -119,11 +119,11 @@ class InstallCommands(RecordScenario):
         enrollment = await self._send_code(node, self._used_code, host="first")
         self._as_host = {"Authorization": f"Bearer {enrollment.raise_for_status().json()['token']}"}
 
-    async def check_writes(self, node: Node) -> None:
+    async def send_writes(self, node: Node) -> None:
         self.expect_status("a used install command", await self._send_code(node, self._used_code, host="second"), {409})
         self.expect_status("a new install command", await self._send_code(node, self._new_code), {200})
 
-    async def check_reads(self, node: Node) -> None:
+    async def send_reads(self, node: Node) -> None:
         response = await node.client.get(f"/api/v1/certificate/{ISSUER}/{_DOMAIN}", headers=self._as_host)
         self.expect_status("a download by an enrolled host", response, {200})
 
@@ -165,7 +165,7 @@ class _AcmeClient:
         return await node.client.post(path, content=body, headers={"Content-Type": "application/jose+json"})
 
 
-class AcmeAccounts(RecordScenario):
+class AcmeAccounts(RecordCheck):
     """One ACME account is deactivated, and must be refused. Another account is registered, and must work."""
 
     async def prepare(self, node: Node) -> None:
@@ -181,18 +181,18 @@ class AcmeAccounts(RecordScenario):
         response = await self._deactivated.post(node, self._deactivated.account_url, {"status": "deactivated"})
         response.raise_for_status()
 
-    async def check_writes(self, node: Node) -> None:
+    async def send_writes(self, node: Node) -> None:
         self.expect_status("an order of a deactivated account", await self._deactivated.place_order(node), {401, 403})
         self.expect_status("an order of a new account", await self._new.place_order(node), {201})
 
-    async def check_reads(self, node: Node) -> None:
+    async def send_reads(self, node: Node) -> None:
         response = await self._deactivated.post(node, f"{self._deactivated.account_url}/orders")
         self.expect_status("a list of a deactivated account's orders", response, {401, 403})
         response = await self._new.post(node, f"{self._new.account_url}/orders")
         self.expect_status("a list of a new account's orders", response, {200})
 
 
-class Receivers(RecordScenario):
+class Receivers(RecordCheck):
     """One receiver is created, and a partial update must find its URL. Another receiver is deleted."""
 
     async def prepare(self, node: Node) -> None:
@@ -202,13 +202,13 @@ class Receivers(RecordScenario):
         (await self._send(node, "PUT", "new", _WEBHOOK)).raise_for_status()
         (await self._send(node, "DELETE", "deleted")).raise_for_status()
 
-    async def check_writes(self, node: Node) -> None:
+    async def send_writes(self, node: Node) -> None:
         update = {"min_severity": "critical"}
         self.expect_status("a partial update of a new receiver", await self._send(node, "PUT", "new", update), {200})
         response = await self._send(node, "PUT", "deleted", update)
         self.expect_status("a partial update of a deleted receiver", response, {400})
 
-    async def check_reads(self, node: Node) -> None:
+    async def send_reads(self, node: Node) -> None:
         self.expect_status("a read of a new receiver", await self._send(node, "GET", "new"), {200})
         self.expect_status("a read of a deleted receiver", await self._send(node, "GET", "deleted"), {404})
 
@@ -216,70 +216,67 @@ class Receivers(RecordScenario):
         return await node.client.request(method, f"/api/v1/receivers/{name}", json=body, headers=_AS_ADMINISTRATOR)
 
 
-RECORD_KINDS = (Logout, InstallCommands, AcmeAccounts, Receivers)
-Disruption = Callable[[Cluster, Sequence[RecordScenario]], Awaitable[None]]
-
-
-async def find_record_violations(
-    disruption: Disruption, kinds: Iterable[type[RecordScenario]], cluster: Cluster
-) -> list[str]:
+async def find_record_violations(scenario_name: str, cluster: Cluster) -> list[str]:
     """Change records during a disruption, check again after the recovery, and return all violations."""
-    scenarios = [kind(cluster) for kind in kinds]
-    await _run_concurrently([scenario.prepare for scenario in scenarios], [await cluster.wait_for_leader()])
+    disruption, kinds = RECORD_SCENARIOS[scenario_name]
+    checks = [kind(cluster) for kind in kinds]
+    await _run_concurrently([check.prepare for check in checks], [await cluster.wait_for_leader()])
     await trio.sleep(_REPLICATION_SECONDS)
-    await disruption(cluster, scenarios)
+    await disruption(cluster, checks)
     await cluster.wait_until_healthy()
     await trio.sleep(MAX_READ_STALENESS_SECONDS)
-    for scenario in scenarios:
-        scenario.may_be_unavailable = False
-    await _run_concurrently([scenario.check_reads for scenario in scenarios], cluster.nodes)
-    await _run_concurrently([scenario.check_writes for scenario in scenarios], cluster.nodes)
-    return [violation for scenario in scenarios for violation in scenario.violations]
+    for check in checks:
+        check.may_be_unavailable = False
+    await _run_concurrently([check.send_reads for check in checks], cluster.nodes)
+    await _run_concurrently([check.send_writes for check in checks], cluster.nodes)
+    return [violation for check in checks for violation in check.violations]
 
 
-async def crash_leader(lost_ports: Sequence[int], cluster: Cluster, scenarios: Sequence[RecordScenario]) -> None:
+async def crash_leader(lost_ports: Sequence[int], cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
     """Kill the leader right after the changes, during which `lost_ports` are blocked."""
     leader = await cluster.wait_for_leader()
     with cluster.block(leader, lost_ports):
-        await _run_concurrently([scenario.change for scenario in scenarios], [leader])
+        await _run_concurrently([check.change for check in checks], [leader])
         cluster.crash(leader)
-    await _check_during_disruption(scenarios, cluster.list_other_nodes(leader))
+    await _check_during_disruption(checks, cluster.list_other_nodes(leader))
     cluster.start(leader)
 
 
-async def cut_off_follower(ports: Sequence[int], cluster: Cluster, scenarios: Sequence[RecordScenario]) -> None:
+async def cut_off_follower(ports: Sequence[int], cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
     """Block a follower's ports while the leader makes the changes."""
     leader = await cluster.wait_for_leader()
     follower = cluster.rng.choice(cluster.list_other_nodes(leader))
     with cluster.block(follower, ports):
-        await _run_concurrently([scenario.change for scenario in scenarios], [leader])
-        await _check_during_disruption(scenarios, [follower])
+        await _run_concurrently([check.change for check in checks], [leader])
+        await _check_during_disruption(checks, [follower])
 
 
-async def change_on_cut_off_follower(cluster: Cluster, scenarios: Sequence[RecordScenario]) -> None:
+async def change_on_cut_off_follower(cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
     """Make the changes on a follower that reaches only storage, and kill the follower. Only logouts work that way."""
     follower = cluster.rng.choice(cluster.list_other_nodes(await cluster.wait_for_leader()))
     with cluster.block(follower, [GOSSIP_PORT, API_PORT]):
-        await _run_concurrently([scenario.change for scenario in scenarios], [follower])
+        await _run_concurrently([check.change for check in checks], [follower])
         cluster.crash(follower)
-    await _check_during_disruption(scenarios, cluster.list_other_nodes(follower))
+    await _check_during_disruption(checks, cluster.list_other_nodes(follower))
     cluster.start(follower)
 
 
-DISRUPTIONS: dict[str, Disruption] = {
-    "crash": partial(crash_leader, ()),
-    "crash-with-gossip-lost": partial(crash_leader, (GOSSIP_PORT,)),
-    "follower-without-gossip": partial(cut_off_follower, (GOSSIP_PORT,)),
-    "follower-with-storage-only": partial(cut_off_follower, (GOSSIP_PORT, API_PORT)),
-    "follower-partitioned": partial(cut_off_follower, ALL_PORTS),
+_ALL_KINDS = (Logout, InstallCommands, AcmeAccounts, Receivers)
+RECORD_SCENARIOS = {
+    "crash": (partial(crash_leader, ()), _ALL_KINDS),
+    "crash-with-gossip-lost": (partial(crash_leader, (GOSSIP_PORT,)), _ALL_KINDS),
+    "follower-without-gossip": (partial(cut_off_follower, (GOSSIP_PORT,)), _ALL_KINDS),
+    "follower-with-storage-only": (partial(cut_off_follower, (GOSSIP_PORT, API_PORT)), _ALL_KINDS),
+    "follower-partitioned": (partial(cut_off_follower, ALL_PORTS), _ALL_KINDS),
+    "logout-on-cut-off-follower": (change_on_cut_off_follower, (Logout,)),
 }
 
 
-async def _check_during_disruption(scenarios: Sequence[RecordScenario], nodes: Sequence[Node]) -> None:
+async def _check_during_disruption(checks: Sequence[RecordCheck], nodes: Sequence[Node]) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_run_concurrently, [scenario.check_writes for scenario in scenarios], nodes)
+        nursery.start_soon(_run_concurrently, [check.send_writes for check in checks], nodes)
         await trio.sleep(MAX_READ_STALENESS_SECONDS)
-        await _run_concurrently([scenario.check_reads for scenario in scenarios], nodes)
+        await _run_concurrently([check.send_reads for check in checks], nodes)
 
 
 async def _run_concurrently(steps: Iterable[Callable[[Node], Awaitable[None]]], nodes: Sequence[Node]) -> None:

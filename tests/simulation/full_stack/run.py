@@ -18,7 +18,7 @@ from tests.simulation.full_stack.faults import FAULTS
 
 _FAULTS_PER_SEED = 3
 _WRITERS = 2
-_PAUSE_SECONDS = 3.0  # between the requests of a client; requests cause most of the CPU time
+_PAUSE_SECONDS = 5.0  # between the requests of a client; requests cause most of the CPU time
 _CALM_SECONDS = 3.0  # after the last fault, so that leftover work of a former leader can do its damage
 
 
@@ -34,6 +34,11 @@ def choose_faults(seed: int) -> list[str]:
     """Return the names of the faults for a seed. Consecutive seeds start with different faults."""
     names = list(FAULTS)
     return [names[seed % len(names)], *random.Random(seed).choices(names, k=_FAULTS_PER_SEED - 1)]
+
+
+def format_replay_command(seed: int, faults: Sequence[str]) -> str:
+    """Return the command that repeats a run with a trace."""
+    return f"scripts/simulate full-stack --seed {seed} --faults {' '.join(faults)} --trace"
 
 
 def simulate(seed: int, faults: Sequence[str], write_trace: Callable[[str], None] | None = None) -> Result:
