@@ -112,6 +112,7 @@ class Host:
                 "SSL_CERT_FILE": str(trusted),
                 "NODE_EXTRA_CA_CERTS": str(trusted),
                 "NODE_PATH": os.environ.get("NODE_PATH", ""),
+                "ANSIBLE_COLLECTIONS_PATH": os.environ.get("ANSIBLE_COLLECTIONS_PATH", ""),
             },
         )
 

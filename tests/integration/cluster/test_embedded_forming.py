@@ -12,7 +12,7 @@ from tests.integration.cluster.asking import until_written
 from tests.parts.embedded import open_embedded_cluster
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 async def test_nodes_killed_during_formation_still_form_one_cluster(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with open_embedded_cluster(tmp_path) as cluster:
