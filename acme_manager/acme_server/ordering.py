@@ -407,11 +407,14 @@ class AcmeOrderProcessor:
             finally:
                 running_ids.discard(order.id)
 
-        async with run_in_background() as nursery:
-            with suppress(Unavailable):  # this node is losing the leadership
-                await self._orders.restore_missing_orders(self._client_orders.list_in_progress())
-            with self._orders.replay_and_watch_changes(start_if_processing):
-                await trio.sleep_forever()
+        try:
+            async with run_in_background() as nursery:
+                with suppress(Unavailable):  # this node is losing the leadership
+                    await self._orders.restore_missing_orders(self._client_orders.list_in_progress())
+                with self._orders.replay_and_watch_changes(start_if_processing):
+                    await trio.sleep_forever()
+        finally:
+            self._orders.forget_accepted_orders()
 
     async def _process_order(self, order: AcmeOrder) -> None:
         try:
@@ -454,13 +457,12 @@ class AcmeOrderProcessor:
         while True:
             wait_seconds = _MIN_RETRY_DELAY_SECONDS
             try:
+                await self._raise_if_superseded(order)  # also at first: the order may be from an earlier term
                 stored = await self._request_certificate(order)
                 if leaf_matches_csr_key(stored.cert, csr):
                     return stored
-                await self._raise_if_superseded(order)
             except (OperationInProgress, OrderInProgress):
                 await self._wait_for_concurrent_operation(order)
-                await self._raise_if_superseded(order)
                 deadline = trio.current_time() + _RETRY_TIMEOUT_SECONDS
             except (RateLimited, IssuerRateLimited) as error:
                 wait_seconds = error.retry_after or _MAX_RATE_LIMIT_WAIT_SECONDS + 1

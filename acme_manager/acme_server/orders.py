@@ -40,7 +40,7 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         )
         self._waits = ChangeWaiters[str]()  # for the next change of an order
         self.close_when = self._waits.close_on_shutdown  # clients then ask another node
-        self._accepted_order_ids: set[str] = set()  # accepted by this process as leader, and still processing
+        self._accepted_order_ids: set[str] = set()  # accepted in this node's current term, and still processing
         self._awaited_order_ids: set[str] = set()  # as published by this node
 
     @override
@@ -102,6 +102,10 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         """Start processing an order whose client is connected. Runs on the leader. Raises NotLeader, NoQuorum."""
         self._accepted_order_ids.add(order.id)
         self.publish_order(order)
+
+    def forget_accepted_orders(self) -> None:
+        """Stop assuming that the clients of accepted orders are connected, because this node's term has ended."""
+        self._accepted_order_ids.clear()
 
     def has_lost_client(self, order_id: str) -> bool:
         """Return whether an order's client waits at no node, because it was connected to a leader that died.

@@ -232,7 +232,6 @@ async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
     await ask(after)
 
 
-@pytest.mark.long
 async def test_clients_get_certificates_from_any_node_and_through_the_death_of_the_leader(tmp_path: Path) -> None:
     async with open_acme_cluster(tmp_path) as acme_cluster:
         cluster, placed = acme_cluster.cluster, acme_cluster.cluster.to_ca.count(PLACED)
@@ -308,7 +307,6 @@ LIBRARY_CHECKS = {  # a command that fails if the client's library is missing, a
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("client", LARGE)
 async def test_clients_with_large_installations_work_as_documented(tmp_path: Path, client: str) -> None:
     command, advice = LIBRARY_CHECKS[client]
@@ -325,8 +323,7 @@ async def test_clients_with_large_installations_work_as_documented(tmp_path: Pat
         pytest.skip(left_out)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("turn", [1, -1])
+@pytest.mark.parametrize("turn", [1, pytest.param(-1, marks=pytest.mark.long)])
 async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_step(tmp_path: Path, turn: int) -> None:
     async with open_acme_cluster(tmp_path) as acme_cluster:
         for number, (step, after, expected) in enumerate(

@@ -9,6 +9,7 @@ from cryptography import x509
 from quart import Response
 
 from acme_manager.acme_server.jws import decode_base64url
+from acme_manager.acme_server.records import AcmeOrderStatus
 from acme_manager.api.forward import FORWARDER_EXTENSION as FORWARDER
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.encoding import encode_base64url
@@ -18,6 +19,7 @@ from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.issuers.issuers import ConfiguredIssuer
 from acme_manager.services.orders.records import OrderRecord
 from tests.fakes.ca import MemoryCa
+from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.world import URL, csr_for, open_acme_test_server
 from tests.unit.services.world import NOW, FixedClock, MovableClock
@@ -485,3 +487,49 @@ async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_a
         stored = await server.acme.order_processor._issue_with_retries(again)
         assert leaf_matches_csr_key(stored.cert, parse_csr(again.csr).der)
         assert len(server.world.ca.placed) == 1
+
+
+async def test_next_leader_places_no_order_for_a_client_that_has_ordered_again(autojump_clock: object) -> None:
+    reached = trio.Event()
+    resume = trio.Event()
+
+    async def slowly(step: str) -> None:
+        if step == "validate":
+            reached.set()
+            await resume.wait()
+
+    storage = MemoryStorage(FixedClock())
+    cluster = SingleNode()
+    clock = MovableClock()
+    async with open_acme_test_server(storage=storage, cluster=cluster, clock=clock, before=slowly, wait=0.0) as server:
+        client = await server.registered()
+        for _ in range(2):  # the client gives up, and comes back with another key
+            _, order = await client.order("www.example.com")
+            await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
+            await reached.wait()
+            clock.at += timedelta(seconds=1)
+        await trio.sleep(1)
+        resume.set()
+        latest, abandoned = server.acme.orders.list_account_orders(client.account.rpartition("/")[2])
+        assert (await server.acme.orders.wait_until_processed(latest, 20)).serial
+        assert server.acme.orders.get(abandoned.id).status is AcmeOrderStatus.PROCESSING
+
+    async with open_acme_test_server(storage=storage, cluster=cluster, clock=clock) as server:
+        await trio.sleep(60)
+        assert server.world.ca.placed == []
+        assert "superseded" in server.acme.orders.get(abandoned.id).error.detail
+
+
+async def test_node_that_leads_again_does_not_assume_that_a_client_is_still_connected(autojump_clock: object) -> None:
+    async def hangs(step: str) -> None:
+        if step == "validate":
+            await trio.sleep_forever()
+
+    async with open_acme_test_server(serve=False, wait=0.0, before=hangs) as server:
+        client = await server.registered()
+        _, order = await client.order("www.example.com")
+        response, _ = await client.post(order["finalize"], {"csr": csr_for("www.example.com")})
+        order_id = response.headers["Location"].rpartition("/")[2]
+        with trio.move_on_after(1):  # the term
+            await server.acme.order_processor()
+        assert server.acme.orders.has_lost_client(order_id)
