@@ -5,6 +5,7 @@ The node is the real one, in memory, with virtual time. Its last request may or 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -92,6 +93,7 @@ class Errand:
     habits: CaQuirks = attrs.field(factory=CaQuirks)
 
 
+MAX_DEFAULT_DEATHS = 42  # per errand without --long; polling a slow CA has hundreds of similar instants
 ERRANDS: Mapping[str, Errand] = {
     "new": Errand(ask=lambda world: world.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
     "new at a slow CA": Errand(
@@ -170,11 +172,15 @@ async def live(errand: Errand, fatal: int, *, others: bool) -> int:
 
 @pytest.mark.parametrize("others", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("scenario_name", ERRANDS)
-def test_started_work_is_finished_whenever_the_leader_dies(scenario_name: str, others: bool) -> None:
+def test_started_work_is_finished_whenever_the_leader_dies(
+    scenario_name: str, others: bool, pytestconfig: pytest.Config
+) -> None:
     def run(fatal: int) -> int:
         return trio.run(lambda: live(ERRANDS[scenario_name], fatal, others=others), clock=virtual_clock())
 
-    for fatal in range(1, run(-1) + 1):
+    instants = run(-1)
+    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / MAX_DEFAULT_DEATHS)
+    for fatal in range(1, instants + 1, step):
         try:
             run(fatal)
         except BaseException as error:
