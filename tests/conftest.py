@@ -140,14 +140,27 @@ def restored_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option `--long`, for tests that take minutes and rarely find more than the others."""
-    parser.addoption("--long", action="store_true", help="simulate whole years, and clusters a thousand times")
+    """Add the option `--long`."""
+    parser.addoption("--long", action="store_true", help="also run the tests with more seeds and larger sizes")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Draw more examples in a long run."""
     if config.getoption("--long"):
         settings.load_profile("long")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(name: str) -> Generator[None, object, object]:
+    """Fail the collection of a test function whose cases are all marked `long`, because CI would never run it."""
+    collected = yield
+    cases = collected if isinstance(collected, list) else []
+    if cases and all(case.get_closest_marker("long") for case in cases):
+        raise pytest.Collector.CollectError(
+            f"{name} would never run in CI, because all its cases are marked `long`. Remove the mark, or add a smaller "
+            "case and mark only the larger cases: pytest.param(..., marks=pytest.mark.long)"
+        )
+    return collected
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
