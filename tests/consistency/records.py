@@ -294,6 +294,10 @@ class ApprovalClient(RecordClient):
         """Create a token for the requester, and request approval."""
         return await self._requester.create(node) and await self._request(node) and bool(self.path)
 
+    async def approve(self, node: str) -> None:
+        """Approve the request."""
+        await self._decide(node, Action.APPROVE)
+
     async def restrict(self, node: str) -> None:
         """Deny the request."""
         await self._decide(node, Action.DENY)

@@ -15,8 +15,10 @@ Faults can strike at exact points in two ways: through `workload.api.after_ackno
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar
 
 import attrs
@@ -34,6 +36,8 @@ _MAX_CHANGES_PER_RECORD = 4  # few, so that later changes rarely hide a lost cha
 _RECENT_TOKENS = 8
 
 Client = TypeVar("Client", bound=RecordClient)
+Argument = TypeVar("Argument")
+Value = TypeVar("Value")
 
 
 class Workload:
@@ -97,12 +101,10 @@ class Workload:
 
     async def prepare_restrictions(self, node: str = "") -> Restrictions:
         """Create the records for a batch of restrictions, through `node` or any node. Raises trio.TooSlowError."""
-        return Restrictions(
-            revoked=await self.create(TokenClient, node),
-            rotated=await self.create(TokenClient, node),
-            restricted=[await self.create(kind, node) for kind in (TokenClient, TeamClient, ApprovalClient)],
-            created=self._add_record(TokenClient),
-        )
+        client_classes = (TokenClient, TokenClient, TokenClient, TeamClient, ApprovalClient)
+        revoked, rotated, *restricted = await _gather(partial(self.create, node=node), client_classes)
+        created = self._add_record(TokenClient)
+        return Restrictions(revoked=revoked, rotated=rotated, restricted=restricted, created=created)
 
     async def check_when_converged(self, timeout: float) -> list[Violation]:
         """Read the final states, and return the history's violations. Call this after `run`, with all faults healed.
@@ -113,7 +115,8 @@ class Workload:
         records = [record for record in self._records if record.path]
         while True:
             for record in records:
-                self.history.final_states[record.name] = {node: await self._read(record, node) for node in self._nodes}
+                states = await _gather(partial(self._read, record), self._nodes)
+                self.history.final_states[record.name] = dict(zip(self._nodes, states, strict=True))
             violations = check(self.history)
             unsettled = {violation.subject for violation in violations if violation.guarantee is Guarantee.DURABILITY}
             if not unsettled or trio.current_time() >= deadline:
@@ -189,6 +192,19 @@ class Workload:
         raise trio.TooSlowError(f"{request} keeps failing on {node or 'all nodes'}: {failure}")
 
 
+async def _gather(function: Callable[[Argument], Awaitable[Value]], arguments: Sequence[Argument]) -> list[Value]:
+    """Call a function with all arguments at the same time, and return the values in the order of the arguments."""
+    values: dict[int, Value] = {}
+
+    async def call(index: int) -> None:
+        values[index] = await function(arguments[index])
+
+    async with trio.open_nursery() as nursery:
+        for index in range(len(arguments)):
+            nursery.start_soon(call, index)
+    return [values[index] for index in range(len(arguments))]
+
+
 @attrs.frozen(kw_only=True)
 class Restrictions:
     """One change of every kind that a stale node would get wrong. Inject a fault before or after `apply`."""
@@ -207,14 +223,21 @@ class Restrictions:
             for record in self.restricted:
                 nursery.start_soon(record.restrict, node)
 
-    async def challenge(self, node: str) -> None:
-        """Send a node the requests that would bypass or undo the changes, all at the same time."""
+    async def challenge(self, *nodes: str) -> None:
+        """Send the requests that would bypass or undo the changes, all at the same time.
+
+        Every node gets the requests that use a record. The nodes take turns with the updates.
+        """
+        updated = [*self.restricted, self.created] if self.created.path else self.restricted
         async with trio.open_nursery() as nursery:
-            for token in (self.revoked, self.rotated, self.created):
-                nursery.start_soon(token.use, node)
-            if self.created.path:
-                nursery.start_soon(self.created.update, node)
-            for record in self.restricted:
+            for record, node in zip(updated, itertools.cycle(nodes)):
                 nursery.start_soon(record.update, node)
-                if not isinstance(record, ApprovalClient):  # its update is the same request as its use
-                    nursery.start_soon(record.use, node)
+            nursery.start_soon(self.use, *nodes)
+
+    async def use(self, *nodes: str) -> None:
+        """Use the tokens and the team on these nodes, all at the same time."""
+        async with trio.open_nursery() as nursery:
+            for record in (self.created, self.revoked, self.rotated, *self.restricted):
+                if not isinstance(record, ApprovalClient):  # a use of an approval request is also an update
+                    for node in nodes:
+                        nursery.start_soon(record.use, node)
