@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from itertools import permutations
+from itertools import permutations, product
 from pathlib import Path
 
 import attrs
@@ -28,6 +28,13 @@ _SUBNET = "192.0.2"
 _SERVICES = 100  # last octet of the services' address; hosts are numbered from 1
 _SWITCH = Path(__file__).with_name("softswitch.py")
 _SWITCH_TIMEOUT_SECONDS = 5.0
+# Packets of a blocked port are routed to a gateway that does not exist. Unlike with a `blackhole` rule, the sender gets
+# no error, as with a firewall that drops packets.
+_DROP_TABLE = 100
+_DROP_ROUTE = (
+    f"neighbour replace {_SUBNET}.254 lladdr 02:00:00:00:00:fe dev eth0 nud permanent",
+    f"route replace default via {_SUBNET}.254 table {_DROP_TABLE}",
+)
 
 Way = tuple[Place, Place]
 
@@ -59,6 +66,7 @@ class Network:
     _ports: Mapping[Place, str]
     _loss: dict[Way, float] = attrs.field(factory=dict)
     _delay: dict[Way, float] = attrs.field(factory=dict)
+    _port_rules: dict[Place, list[str]] = attrs.field(factory=dict)
 
     @property
     def everybody(self) -> Sequence[Place]:
@@ -77,6 +85,18 @@ class Network:
         """Drop all frames from `source` to `to`. The other direction still works."""
         await self._set(self._loss, 1.0, [(source, to)])
 
+    def block_port(self, host: Place, port: int) -> None:
+        """Drop all TCP and UDP packets with this source or destination port between a host and all other places."""
+        others = [place for place in self.everybody if place is not host]
+        destinations = {host: "all"} | dict.fromkeys(others, host.address)
+        for place, destination in destinations.items():
+            rules = [
+                f"to {destination} ipproto {protocol} {side} {port} table {_DROP_TABLE}"
+                for protocol, side in product((socket.IPPROTO_TCP, socket.IPPROTO_UDP), ("sport", "dport"))
+            ]
+            _ip(place, [*_DROP_ROUTE, *(f"rule add {rule}" for rule in rules)])
+            self._port_rules.setdefault(place, []).extend(rules)
+
     async def loss(self, share: float, among: Sequence[Place] = ()) -> None:
         """Drop a share of the frames in each direction between these places, by default between the hosts."""
         await self._set(self._loss, share, permutations(among or self.hosts, 2))
@@ -89,6 +109,9 @@ class Network:
         """Remove all faults."""
         self._loss.clear()
         self._delay.clear()
+        for place, rules in self._port_rules.items():
+            _ip(place, [f"rule delete {rule}" for rule in rules])
+        self._port_rules.clear()
         await self._send_plan()
 
     async def settle(self) -> None:
