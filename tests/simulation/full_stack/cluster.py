@@ -183,6 +183,14 @@ class Cluster:
         node.process = None
         node.server = None
 
+    async def restart_from_storage(self) -> None:
+        """Kill and start all nodes, which reveals changes that were lost in storage but not in the nodes' memory."""
+        for node in self.nodes:
+            self.crash(node)
+        for node in self.nodes:
+            self.start(node)
+        await self.wait_until_healthy()
+
     async def wait_for_leader(self, candidates: Sequence[Node] = ()) -> Node:
         """Return the leader, as soon as one of the candidates leads. By default, all nodes are candidates."""
         with _fail_if_stuck("no leader was elected"):

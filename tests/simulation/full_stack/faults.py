@@ -108,7 +108,7 @@ async def restart_gracefully(cluster: Cluster, workload: Workload) -> None:
 async def interrupt_writes(write_fault: WriteFault, cluster: Cluster, workload: Workload) -> None:
     """Partition the leader during storage writes, change the same records again, and let the former leader lead again.
 
-    A late request or response arrives either before or after the later changes.
+    The late request or response of the first change arrives after the later changes. The others may arrive before.
     """
     changes = await _prepare_interrupted_changes(cluster, workload)
     records = [record for record, _ in changes]
@@ -129,8 +129,9 @@ async def interrupt_writes(write_fault: WriteFault, cluster: Cluster, workload: 
             assert any(interception.triggered.is_set() for interception in interceptions), "no write was intercepted"
             partition.enter_context(cluster.block(former_leader, ALL_PORTS))
         leader = await cluster.wait_for_leader(followers)
-        if cluster.rng.random() < 0.5:
-            late_messages.close()
+        for interception in interceptions[1:]:
+            if cluster.rng.random() < 0.5:
+                interception.released.set()
         await _run_concurrently(partial(record.use, leader.name) for record in records)
         await _run_concurrently(
             partial(cluster.rng.choice([record.restrict, record.update]), leader.name) for record in records
@@ -186,16 +187,12 @@ async def _prepare_restrictions(workload: Workload) -> Restrictions:
 async def _prepare_interrupted_changes(
     cluster: Cluster, workload: Workload
 ) -> list[tuple[RecordClient, Callable[[str], Awaitable[None]]]]:
-    """Return a rotation and two other changes, with their records. More writes would exhaust the connection pool."""
+    """Return a revocation, a rotation and any change, with their records. More would exhaust the connection pool."""
+    revoked = await workload.create(TokenClient)
     rotated = await workload.create(TokenClient)
-    token = await workload.create(TokenClient)
-    other = await workload.create(cluster.rng.choice([TeamClient, ApprovalClient]))
+    other = await workload.create(cluster.rng.choice([TokenClient, TeamClient, ApprovalClient]))
     await trio.sleep(_REPLICATION_SECONDS)
-    return [
-        (rotated, rotated.rotate),
-        (token, cluster.rng.choice([token.restrict, token.update, token.revoke])),
-        (other, other.change_randomly),
-    ]
+    return [(revoked, revoked.revoke), (rotated, rotated.rotate), (other, other.change_randomly)]
 
 
 async def _challenge(restrictions: Restrictions, nodes: Sequence[Node]) -> None:

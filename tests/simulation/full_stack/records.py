@@ -10,6 +10,7 @@ import json
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -21,11 +22,14 @@ from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 from tests.consistency.checker import MAX_READ_STALENESS_SECONDS
 from tests.simulation.full_stack.cluster import ACME_SERVER_URL, API_KEY, ISSUER, Cluster, Node
 from tests.simulation.full_stack.network import ALL_PORTS, API_PORT, GOSSIP_PORT
+from tests.simulation.full_stack.vault import WriteFault
 
 _AS_ADMINISTRATOR = {"X-API-Key": API_KEY}
 _REPLICATION_SECONDS = 2.0
+_WRITE_START_TIMEOUT_SECONDS = 2.0
 _DOMAIN = "host.example.com"
 _WEBHOOK = {"type": "webhook", "url": "https://receiver.test/", "signing_secret": "whsec_" + "A" * 32}
+_RECREATED_RECORDS = {"/api/v1/team/recreated": {"names": ["*.example.com"]}, "/api/v1/receivers/recreated": _WEBHOOK}
 
 
 class RecordCheck(ABC):
@@ -34,7 +38,7 @@ class RecordCheck(ABC):
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.violations: list[str] = []
-        self.may_be_unavailable = True  # until the disruption has ended
+        self.is_disrupted = True
 
     @abstractmethod
     async def prepare(self, node: Node) -> None:
@@ -56,7 +60,7 @@ class RecordCheck(ABC):
         """Record a violation if the status is wrong. Return True if the response has one of the expected statuses."""
         if response.status_code in statuses:
             return True
-        if not (response.status_code == 503 and self.may_be_unavailable):
+        if not (response.status_code == 503 and self.is_disrupted):
             self.report(response, f"{request} got status {response.status_code} instead of {sorted(statuses)}")
         return False
 
@@ -209,11 +213,33 @@ class Receivers(RecordCheck):
         self.expect_status("a partial update of a deleted receiver", response, {400})
 
     async def send_reads(self, node: Node) -> None:
+        if self.is_disrupted:
+            return  # the limit on staleness applies to credentials, and a receiver is not a credential
         self.expect_status("a read of a new receiver", await self._send(node, "GET", "new"), {200})
         self.expect_status("a read of a deleted receiver", await self._send(node, "GET", "deleted"), {404})
 
     async def _send(self, node: Node, method: str, name: str, body: Any = None) -> httpx.Response:
         return await node.client.request(method, f"/api/v1/receivers/{name}", json=body, headers=_AS_ADMINISTRATOR)
+
+
+class RecreatedRecords(RecordCheck):
+    """A team and a receiver are written after attempts to delete them, and must exist from then on."""
+
+    async def prepare(self, node: Node) -> None:
+        await self.change(node)
+
+    async def change(self, node: Node) -> None:
+        for path, body in _RECREATED_RECORDS.items():
+            (await node.client.put(path, json=body, headers=_AS_ADMINISTRATOR)).raise_for_status()
+
+    async def send_writes(self, node: Node) -> None:
+        for path in _RECREATED_RECORDS:
+            response = await node.client.put(path, json={}, headers=_AS_ADMINISTRATOR)
+            self.expect_status(f"a partial update of {path}", response, {200, 204})
+
+    async def send_reads(self, node: Node) -> None:
+        for path in _RECREATED_RECORDS:
+            self.expect_status(f"a read of {path}", await node.client.get(path, headers=_AS_ADMINISTRATOR), {200})
 
 
 async def find_record_violations(scenario_name: str, cluster: Cluster) -> list[str]:
@@ -226,7 +252,7 @@ async def find_record_violations(scenario_name: str, cluster: Cluster) -> list[s
     await cluster.wait_until_healthy()
     await trio.sleep(MAX_READ_STALENESS_SECONDS)
     for check in checks:
-        check.may_be_unavailable = False
+        check.is_disrupted = False
     await _run_concurrently([check.send_reads for check in checks], cluster.nodes)
     await _run_concurrently([check.send_writes for check in checks], cluster.nodes)
     return [violation for check in checks for violation in check.violations]
@@ -261,6 +287,26 @@ async def change_on_cut_off_follower(cluster: Cluster, checks: Sequence[RecordCh
     cluster.start(follower)
 
 
+async def delay_deletions(cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
+    """Let a crashed leader's deletions reach storage only after the next leader has written the same records."""
+    leader = await cluster.wait_for_leader()
+    follower = cluster.rng.choice(cluster.list_other_nodes(leader))
+    with ExitStack() as late_requests:
+        async with trio.open_nursery() as nursery:
+            for path in _RECREATED_RECORDS:
+                interception = late_requests.enter_context(
+                    cluster.vault.intercept_write(WriteFault.REQUEST_LATE, "/recreated")
+                )
+                nursery.start_soon(partial(follower.client.delete, path, headers=_AS_ADMINISTRATOR))
+                with trio.fail_after(_WRITE_START_TIMEOUT_SECONDS):
+                    await interception.triggered.wait()
+            cluster.crash(leader)
+        cluster.start(leader)
+        await _run_concurrently([check.change for check in checks], [await cluster.wait_until_healthy()])
+    await trio.sleep(_REPLICATION_SECONDS)
+    await cluster.restart_from_storage()
+
+
 _ALL_KINDS = (Logout, InstallCommands, AcmeAccounts, Receivers)
 RECORD_SCENARIOS = {
     "crash": (partial(crash_leader, ()), _ALL_KINDS),
@@ -269,6 +315,7 @@ RECORD_SCENARIOS = {
     "follower-with-storage-only": (partial(cut_off_follower, (GOSSIP_PORT, API_PORT)), _ALL_KINDS),
     "follower-partitioned": (partial(cut_off_follower, ALL_PORTS), _ALL_KINDS),
     "logout-on-cut-off-follower": (change_on_cut_off_follower, (Logout,)),
+    "late-deletions": (delay_deletions, (RecreatedRecords,)),
 }
 
 

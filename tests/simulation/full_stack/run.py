@@ -63,4 +63,8 @@ async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
             await FAULTS[name](cluster, workload)
             await cluster.wait_until_healthy()
         await trio.sleep(_CALM_SECONDS)
-    return Result(workload.history, await workload.check_when_converged(MAX_READ_STALENESS_SECONDS))
+    violations = await workload.check_when_converged(MAX_READ_STALENESS_SECONDS)
+    if not violations:
+        await cluster.restart_from_storage()
+        violations = await workload.check_when_converged(MAX_READ_STALENESS_SECONDS)
+    return Result(workload.history, violations)
