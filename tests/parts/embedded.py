@@ -32,6 +32,7 @@ from tests.parts.zygote import completed
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _POLL_INTERVAL_SECONDS = 0.4
+_TRAFFIC_PAUSE_SECONDS = 0.2
 GAP = 20.0  # seconds between two writes that only a broken cluster reaches; 4 are normal
 _SECRETS_BY_NAME = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
 
@@ -220,4 +221,4 @@ class Traffic:
                     self.made.add(answer.json()["id"])
                     now = trio.current_time()
                     self.longest_gap, last = max(self.longest_gap, now - last), now
-            await trio.sleep(0.05)
+            await trio.sleep(_TRAFFIC_PAUSE_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import ssl
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -173,7 +174,9 @@ async def curl_client(site, client, url):
 
 
 async def go_client(site, client, url):
-    env = {"PATH": PATH, "HOME": str(site.folder), "CGO_ENABLED": "0", "GOPROXY": "off", "GOTOOLCHAIN": "local"}
+    env = {"PATH": PATH, "HOME": str(site.folder), "GOPROXY": "off", "GOTOOLCHAIN": "local"}
+    if not shutil.which("gcc", path=PATH):
+        env["CGO_ENABLED"] = "0"  # only as a fallback: Go 1.19 then has to compile its standard library again
     return await run_client(
         "go", "run", CLIENT_SOURCES / "client.go", url, site.ca_file, client.chain, client.key, env=env
     )
