@@ -13,7 +13,7 @@ from tests.simulation.full_stack.records import RECORD_SCENARIOS, find_record_vi
 from tests.simulation.full_stack.run import choose_faults, format_replay_command, simulate
 
 _DEFAULT_RUNS = 4  # the faults share a few clusters, because starting a cluster costs as much as a fault
-_LONG_SEEDS = range(100, 100 + len(FAULTS))
+_RANDOM_FAULT_SEEDS = range(100, 100 + len(FAULTS))
 
 
 def assert_guarantees_hold(seed: int, faults: Sequence[str]) -> None:
@@ -26,8 +26,10 @@ def test_guarantees_hold_during_every_kind_of_fault(seed: int) -> None:
     assert_guarantees_hold(seed, list(FAULTS)[seed::_DEFAULT_RUNS])
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seed", _LONG_SEEDS)
+@pytest.mark.parametrize(
+    "seed",
+    [_RANDOM_FAULT_SEEDS[0], *(pytest.param(seed, marks=pytest.mark.long) for seed in _RANDOM_FAULT_SEEDS[1:])],
+)
 def test_guarantees_hold_during_random_faults(seed: int) -> None:
     assert_guarantees_hold(seed, choose_faults(seed))
 
