@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.condition import (
     FAILED_REQUEST_RETENTION,
+    REVOKE_AND_DELETE_REASON,
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
@@ -50,6 +51,9 @@ def evaluate_failed_request(attempt: IssuanceAttempt, now: datetime) -> Certific
     if attempt.outcome == "failed":
         sentence = attempt.error or LEADER_LOG_HINT
         advice = _get_failed_request_advice(runbook_key)
+    elif attempt.reason == REVOKE_AND_DELETE_REASON:
+        sentence = "the revocation was interrupted because a node stopped"
+        advice = "Revoke and delete the certificate again."
     else:
         sentence = "it was interrupted because a node stopped"
         advice = "Request the certificate again."

@@ -352,6 +352,7 @@ def make_services(
         private_cas=PrivateCaService(
             deps=deps,
             store=issuing.store,
+            take_over=issuing.take_over,
             revocations=revocations,
             check_managed_certificates=renewal.check_crls.notify,
         ),

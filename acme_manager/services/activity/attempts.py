@@ -81,6 +81,14 @@ FAILED = "failed"
 INTERRUPTED = "interrupted"
 REMOVED = "removed"  # not an attempt: records that the certificate was manually removed from storage
 
+PREVIOUS_SERIAL = "previous_serial"
+"""The field with the certificate's serial number at the start of an attempt; empty if there was no certificate.
+
+Only the leader needs the field (certificates/abandoned_attempts.py), so the API does not show it.
+"""
+_UNSUCCESSFUL_OUTCOMES = (RUNNING, FAILED, INTERRUPTED, REMOVED)
+_UNSUCCESSFUL_MARKERS = tuple(f'"{outcome}"'.encode() for outcome in _UNSUCCESSFUL_OUTCOMES)
+
 
 class _ActiveAttempt(msgspec.Struct):
     """An attempt in progress."""
@@ -107,8 +115,10 @@ class IssuanceAttemptLog:
         """Return the latest attempts, newest first. The node that runs one knows it before the shared map does."""
         attempt = self._active.get(id.key)
         if attempt is None:
-            return self._entries.get(id.key) or []
-        return [_strip_pasted_private_keys(record) for record in (attempt.record, *attempt.earlier)]
+            records = self._entries.get(id.key) or []
+        else:
+            records = [_strip_pasted_private_keys(record) for record in (attempt.record, *attempt.earlier)]
+        return [{name: value for name, value in record.items() if name != PREVIOUS_SERIAL} for record in records]
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Record the steps of attempts while the block runs."""
@@ -126,19 +136,26 @@ class IssuanceAttemptLog:
                 if attempt is not None and attempt.written_step_count < len(attempt.record["steps"]) == steps:
                     self._publish_attempt(key, attempt)
 
-    def announce_attempt(self, id: CertificateId, reason: str) -> None:
+    def announce_attempt(self, id: CertificateId, reason: str, *, previous: Certificate | None = None) -> None:
         """Publish an attempt before `record_attempt` starts, for callers that do not wait for the result."""
-        self._publish_attempt(id.key, self._start_attempt(id, reason))
+        self._publish_attempt(id.key, self._start_attempt(id, reason, previous))
 
     @contextmanager
     def record_attempt(
-        self, id: CertificateId, reason: str, success_outcome: str = ISSUED, *, request: Certificate | None = None
+        self,
+        id: CertificateId,
+        reason: str,
+        success_outcome: str = ISSUED,
+        *,
+        previous: Certificate | None = None,
+        request: Certificate | None = None,
     ) -> Iterator[None]:
         """Record the attempt in the block and its outcome. A certificate has only one attempt at a time.
 
-        `request` describes the requested certificate if none exists yet, and is kept until one is issued.
+        `previous` is the certificate that the attempt replaces. `request` describes the requested certificate if none
+        exists yet, and is kept until one is issued.
         """
-        attempt = self._active[id.key] = self._start_attempt(id, reason)
+        attempt = self._active[id.key] = self._start_attempt(id, reason, previous)
         record = attempt.record
         outcome = INTERRUPTED
         if request is not None:
@@ -164,11 +181,15 @@ class IssuanceAttemptLog:
             record |= {"ended": self.now_rfc3339(), "outcome": outcome}
             self._publish_attempt(id.key, attempt)
 
+    def record_already_stored(self, id: CertificateId) -> None:
+        """Record that the current attempt only finishes an order whose certificate an earlier attempt has stored."""
+        self._record_step(id, IssuanceStep.STORED)
+
     def record_manual_removal(self, certificate: Certificate) -> None:
         """Record that a certificate was manually removed from storage, unless it had expired anyway."""
         validity = get_validity_period(certificate)
         if validity is None or self._clock.now() < validity.end:
-            removal = self._start_attempt(certificate.id, "no longer in storage")
+            removal = self._start_attempt(certificate.id, "no longer in storage", certificate)
             removal.record |= {"ended": self.now_rfc3339(), "outcome": REMOVED, **_request_fields_if_small(certificate)}
             self._publish_attempt(certificate.id.key, removal)
 
@@ -183,19 +204,59 @@ class IssuanceAttemptLog:
         if isinstance(solver, Dns01Solver):
             solver.observer = _AttemptDnsRecorder(self, id.key, attempt)
 
-    async def mark_abandoned_as_interrupted(self, is_running: Callable[[str], bool]) -> None:
-        """As a new leader, mark earlier leaders' running attempts as interrupted, unless a job for the key is running.
-
-        Also removes private keys that the first release left in requests.
-        """
+    async def remove_pasted_private_keys(self) -> None:
+        """As a new leader, remove the private keys that the first release left in requests."""
         async for entry, value in CooperativeIterator(self._shared.items(PREFIX)):
-            if b'"running"' in value or b'"request"' in value:
+            if b'"request"' in value:
                 key = entry.removeprefix(PREFIX)
                 attempts = self._entries.get(key) or []
-                interrupted = not is_running(key) and _mark_running_as_interrupted(attempts)
-                if interrupted or msgspec.json.encode(attempts) != value:
+                if msgspec.json.encode(attempts) != value:
                     with suppress(Unavailable):  # no longer the leader
                         self._entries.put(key, attempts)
+
+    def watch_entries(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the certificate's key for every existing or changed entry while the block runs."""
+        return self._shared.watch(PREFIX, lambda entry, _value: listener(entry.removeprefix(PREFIX)))
+
+    def get_unsuccessful_attempt(self, key: str) -> Mapping[str, Any] | None:
+        """Return a certificate's latest attempt, unless that has succeeded or this node is running it."""
+        value = self._shared.get(PREFIX + key)
+        if value is None or key in self._active or not any(marker in value for marker in _UNSUCCESSFUL_MARKERS):
+            return None  # there may be an entry for each certificate, and decoding them all would take long
+        latest = next(iter(self._entries.get(key) or ()), {})
+        try:
+            return latest if attempt_from_json(latest).outcome in _UNSUCCESSFUL_OUTCOMES else None
+        except ValueError:  # written by a node of another version
+            return None
+
+    def mark_as_interrupted(self, id: CertificateId) -> None:
+        """As the leader, record that no node runs the latest attempt any more. Raises NotLeader, NoQuorum."""
+        attempts = self._entries.get(id.key) or []
+        if _mark_running_as_interrupted(attempts):
+            self._entries.put(id.key, attempts)
+
+    def mark_as_issued(self, certificate: Certificate) -> None:
+        """As the leader, record the issuance of a certificate whose attempt did not report its success."""
+        self._record_lost_success(certificate.id, ISSUED, IssuanceStep.STORED)
+
+    def mark_as_deleted(self, id: CertificateId) -> None:
+        """As the leader, record a revocation and deletion whose attempt did not report its success."""
+        self._record_lost_success(id, DELETED, IssuanceStep.REVOKED)
+
+    def _record_lost_success(self, id: CertificateId, outcome: str, last_step: IssuanceStep) -> None:
+        """Complete the latest attempt if it has no result. Otherwise add the later attempt that was lost entirely."""
+        latest, *earlier = self._entries.get(id.key) or [{}]
+        if latest.get("outcome") in {RUNNING, INTERRUPTED}:
+            attempt = _ActiveAttempt(latest, earlier, trio.current_time())
+        else:
+            attempt = self._start_attempt(id, "completed by an earlier leader", None)
+        record = attempt.record
+        now = self.now_rfc3339()
+        if all(step.get("step") != last_step for step in record.setdefault("steps", [])):
+            record["steps"].append({"step": last_step.value, "at": now})
+        record.pop("request", None)
+        record |= {"ended": record.get("ended") or now, "outcome": outcome}
+        self._publish_attempt(id.key, attempt)
 
     async def find_interrupted_after_step(self, reason: str, step: IssuanceStep) -> Sequence[CertificateId]:
         """Return the certificates whose latest attempt has this reason, and was interrupted after this step."""
@@ -229,7 +290,7 @@ class IssuanceAttemptLog:
         if trio.current_time() - attempt.written_at >= _DNS_PUBLISH_INTERVAL_SECONDS:
             self._publish_attempt(key, attempt)
 
-    def _start_attempt(self, id: CertificateId, reason: str) -> _ActiveAttempt:
+    def _start_attempt(self, id: CertificateId, reason: str, previous: Certificate | None) -> _ActiveAttempt:
         earlier = self._entries.get(id.key) or []
         latest = earlier[0] if earlier else {}
         if latest.get("outcome") == RUNNING and not (latest.get("steps") or latest.get("records")):
@@ -243,6 +304,7 @@ class IssuanceAttemptLog:
             "reason": reason,
             "steps": [],
             "records": [],
+            PREVIOUS_SERIAL: previous.serial if previous else "",
         }
         return _ActiveAttempt(record, earlier[: _MAX_ATTEMPTS_PER_CERTIFICATE - 1], trio.current_time())
 

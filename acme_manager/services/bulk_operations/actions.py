@@ -75,13 +75,14 @@ from acme_manager.services.bulk_operations.progress import (
     BulkProgressTrackerCache,
     UndeployedPredicate,
 )
+from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
-from acme_manager.util.concurrency import map_concurrently, run_in_thread_if
+from acme_manager.util.concurrency import map_concurrently, raise_on_timeout, run_in_thread_if
 
 _log = structlog.get_logger(__name__)
 
@@ -98,6 +99,7 @@ class BulkOperations:
     """Manages bulk operations. Every node answers reads; only the leader writes."""
 
     deps: NodeDeps
+    take_over: CertificateTakeOver
     previewer: BulkOperationPreviewer
     drills: ReplacementDrills
     is_undeployed: UndeployedPredicate = attrs.field(default=lambda _: False)
@@ -117,13 +119,27 @@ class BulkOperations:
     async def store_unconfirmed_aborts(self) -> None:
         """Record in storage that operations with an unconfirmed start were aborted, once storage responds again."""
         if self._unconfirmed_ids:
-            with suppress(StorageUnavailable):
+            with suppress(StorageUnavailable, StaleVersion):
                 async with self._write_lock:
                     await self.sync_with_storage()
-                    self._unconfirmed_ids.clear()
+
+    async def load_late_writes(self) -> None:
+        """As a new leader, read storage again once the previous leader's last write can no longer be in progress.
+
+        Otherwise an operation whose record arrived late would start at some later change of leader.
+        """
+        while True:
+            await trio.sleep(2 * _STORAGE_TIMEOUT_SECONDS)
+            with suppress(AcmeManagerError):  # the health checks report storage failures
+                async with self._write_lock:
+                    await self.sync_with_storage()
+                return
 
     async def sync_with_storage(self) -> None:
-        """As a new leader, reconcile the shared map with storage. Raises StorageUnavailable, StorageDenied."""
+        """As a new leader, reconcile the shared map with storage.
+
+        Raises StorageUnavailable, StorageDenied, StaleVersion.
+        """
         stored = {operation.id: operation for operation in (await self._records.read_all()).values()}
         for operation_id in {*stored, *self.deps.state.operations.keys()}:
             published = self.deps.state.operations.get(operation_id)
@@ -131,9 +147,16 @@ class BulkOperations:
             if latest is None:
                 self.deps.state.operations.unpublish(operation_id)
             elif latest is published:
-                await self._records.put(latest, operation_id)
+                await self._store_published_version(latest)
             elif latest != published:
                 self.deps.state.publish_bulk_operation(latest)
+        self._unconfirmed_ids.clear()
+
+    async def _store_published_version(self, published: BulkOperation) -> None:
+        """Store the version from the shared map, unless storage has received a later change meanwhile."""
+        stored, version = await self._records.get(published.id)
+        if self._pick_newer_version(stored, published) is published:
+            await self._records.put(published, published.id, expected=version)
 
     @staticmethod
     def _pick_newer_version(stored: BulkOperation | None, published: BulkOperation | None) -> BulkOperation | None:
@@ -202,6 +225,11 @@ class BulkOperations:
         check_tokens_to_revoke(params.end_tokens, tokens)
         return tokens
 
+    async def wait_until_current(self) -> None:
+        """As the leader, wait until a selection sees every acknowledged change. Raises Unavailable."""
+        self.deps.state.require_loaded()
+        await self.take_over.wait_until_loaded()
+
     async def start_operation(
         self,
         kind: BulkOperationKind,
@@ -214,6 +242,7 @@ class BulkOperations:
 
         Raises InvalidRequest (also if nothing is selected), Conflict (too many open operations), NotLeader.
         """
+        await self.wait_until_current()
         async with self._write_lock:
             if sum(not running.is_emergency for running in self.deps.state.open_operations) >= _MAX_OPEN_OPERATIONS:
                 raise Conflict(
@@ -248,6 +277,7 @@ class BulkOperations:
 
         Raises NotLeader, StorageUnavailable.
         """
+        await self.deps.jobs.wait_until_admitted()
         async with self._write_lock:
             await self.deps.ring.confirm_leadership()
             await before_start()
@@ -258,6 +288,8 @@ class BulkOperations:
 
     async def change_state(self, operation_id: str, new_state: BulkOperationState) -> BulkOperation:
         """Pause, resume or abort an operation. Raises OperationNotFound, Conflict, StaleVersion."""
+        self.deps.state.require_loaded()
+        await self.deps.jobs.wait_until_admitted()  # a new leader has read the operations by then
         operation = self.get_operation(operation_id)
         progress = await self.get_progress(operation) if new_state is BulkOperationState.ABORTED else None
         changed = await self._store_state_change(operation_id, new_state, progress)
@@ -303,12 +335,14 @@ class BulkOperations:
             )
             + 1
         )
-        # Once it is in storage, the other nodes must learn of it, even if the caller has disconnected.
-        with trio.fail_after(_STORAGE_TIMEOUT_SECONDS, shield=True):
-            while True:
-                operation = attrs.evolve(draft, id=str(number))
+        while True:
+            operation = attrs.evolve(draft, id=str(number))
+            if not self.deps.ring.is_leader():
+                raise self.deps.ring.explain_why_not_writable()
+            # Once it is in storage, the other nodes must learn of it, even if the caller has disconnected.
+            with trio.CancelScope(shield=True):
                 try:
-                    await self._records.put(operation, operation.id, expected=0)
+                    await self._put_with_timeout(operation, expected=0)
                 except StaleVersion:  # taken by an operation that the map does not have, or that was removed
                     number += 1
                 except StorageUnavailable:  # the write may have succeeded, and the next leader would start it
@@ -340,16 +374,23 @@ class BulkOperations:
                 changed = current.transition_to(new_state, to_unix_milliseconds(self.deps.clock.now()))
             except ValueError as error:
                 raise Conflict(f"the bulk operation can't be {_VERB_BY_STATE[new_state]}: {error}") from error
+            # `_pick_newer_version` relies on `since`, and this node's clock may be behind the previous leader's.
+            changed = attrs.evolve(changed, since=max(changed.since, current.since))
             if progress is not None:
                 changed = attrs.evolve(
                     changed, total=progress.total, left=progress.left + progress.removed, failures=progress.failures
                 )
             if changed.share and new_state.is_final:
                 changed = self.drills.with_final_outcome(changed)
-            with trio.fail_after(_STORAGE_TIMEOUT_SECONDS, shield=True):
-                await self._records.put(changed, operation_id, expected=version)
+            with trio.CancelScope(shield=True):
+                await self._put_with_timeout(changed, expected=version)
                 self.deps.state.publish_bulk_operation(changed)
             return changed
+
+    async def _put_with_timeout(self, operation: BulkOperation, *, expected: int) -> None:
+        message = f"storage did not answer within {_STORAGE_TIMEOUT_SECONDS:g} s: check the bulk operation, then retry"
+        with raise_on_timeout(_STORAGE_TIMEOUT_SECONDS, StorageUnavailable(message)):
+            await self._records.put(operation, operation.id, expected=expected)
 
     async def _prune_finished_operations(self) -> None:
         finished = [operation for operation in self.list_operations() if operation.state.is_final]
@@ -564,6 +605,7 @@ class BulkMetadataChanges:
         if not params.add and not params.remove:
             raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
         validate_labels(",".join(params.add))
+        await self.operations.wait_until_current()
         selected = await self.operations.list_selected_certificates(params)
         to_change = [
             certificate
@@ -585,6 +627,7 @@ class BulkMetadataChanges:
         `on_transferred` receives each certificate's old and new key. Raises InvalidRequest, NotLeader,
         StorageUnavailable.
         """
+        await self.operations.wait_until_current()
         owners = self.owners.list_owners()
         if params.to == SERVER_OWNER:
             raise InvalidRequest(f"invalid 'to' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "to")

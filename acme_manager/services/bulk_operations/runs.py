@@ -117,7 +117,7 @@ class BulkOperationRunner:
             self._deps.state.renewals.watch_changes(self._mark_dirty),
             self._reports.watch_changes(self._mark_dirty),
         ):
-            async with run_in_background() as nursery:
+            async with run_in_background(self._operations.load_late_writes) as nursery:
                 self._nursery = nursery
                 try:
                     yield

@@ -42,7 +42,11 @@ def build_bulk_operations(
     )
     drills = ReplacementDrills(state=deps.state, reports=reports, clock=context.clock)
     operations = BulkOperations(
-        deps=deps, previewer=previewer, drills=drills, is_undeployed=reports.has_unconfirmed_deployment
+        deps=deps,
+        take_over=lifecycle.certificates.take_over,
+        previewer=previewer,
+        drills=drills,
+        is_undeployed=reports.has_unconfirmed_deployment,
     )
     runner = BulkOperationRunner(
         deps=deps,

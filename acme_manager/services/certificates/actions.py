@@ -87,6 +87,7 @@ class CertificateService(CertificateReader):
         self._issuing = issuing
         self._limits = limits
         self.authorization = authorization
+        self.take_over = issuing.take_over
 
     async def validate_and_run(self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]) -> T:
         """Validate a request and run its work as a job, or join an identical running job."""
@@ -105,15 +106,43 @@ class CertificateService(CertificateReader):
             work.check_limits()  # the counts for this certificate can't change before its job checks them again
         self._start_job(work)
         if is_new_job:
-            self._attempts.announce_attempt(work.id, work.reason)
+            self._attempts.announce_attempt(work.id, work.reason, previous=self._state.certificates.get(work.id.key))
         return work.id
 
     async def _build_work_when_admitted(
         self, id: CertificateId, build_work: Callable[[], CertificateJobSpec[T]]
     ) -> CertificateJobSpec[T]:
+        await self.wait_until_current(id)
+        return build_work()
+
+    async def wait_until_current(self, id: CertificateId) -> None:
+        """As the leader, wait until the shared map has every acknowledged change of a certificate.
+
+        Call this before a write is validated against the certificate. Raises StillStarting, StorageUnavailable.
+        """
         self._state.require_loaded(id.owner)
         await self._deps.jobs.wait_until_admitted(self.resolve_id(id).key)
-        return build_work()
+
+    async def wait_until_request_can_be_validated(self, id: CertificateId) -> None:
+        """Like `wait_until_current`, but also wait for all other certificates if a rule for new names depends on them.
+
+        These rules are the quota, the names that an owner already holds, and the check for similar certificate names.
+        """
+        await self.wait_until_current(id)
+        if not self.take_over.is_loading:
+            return
+        team = self._state.get_team(id.owner)
+        has_new_name = bool(id.name) and not self._store.exists(id)
+        has_protected_names = any(other.guards for _, other in self._state.teams.items())
+        if team.most_certificates or team.names or has_protected_names or has_new_name:
+            await self.take_over.wait_until_loaded()
+
+    async def _prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:
+        """Do the slow steps that precede the validation of a request or an update. Return the certificate's ID."""
+        await preparse_large_san_and_csr(params)
+        id = _certificate_id_from_params(caller, params)
+        await self.wait_until_request_can_be_validated(id)
+        return id
 
     def _start_job(self, work: CertificateJobSpec[T]) -> Job[T]:
         return self._deps.jobs.start_or_join(
@@ -141,17 +170,13 @@ class CertificateService(CertificateReader):
         Raises InvalidRequest, NameNotAllowed, CertificateExists, OperationInProgress, RateLimited and the errors of
         IssuanceService.issue.
         """
-        await preparse_large_san_and_csr(params)
-        return await self.validate_and_run(
-            _certificate_id_from_params(caller, params), partial(self._build_request_work, caller, params)
-        )
+        id = await self._prepare_request(caller, params)
+        return await self.validate_and_run(id, partial(self._build_request_work, caller, params))
 
     async def begin_request(self, caller: Token, params: CertificateParams) -> CertificateId:
         """Start issuing a new certificate, and return its identity. Raises the immediate errors of `request`."""
-        await preparse_large_san_and_csr(params)
-        return await self.validate_and_start(
-            _certificate_id_from_params(caller, params), partial(self._build_request_work, caller, params)
-        )
+        id = await self._prepare_request(caller, params)
+        return await self.validate_and_start(id, partial(self._build_request_work, caller, params))
 
     def _build_request_work(self, caller: Token, params: CertificateParams) -> CertificateJobSpec[StoredCertificate]:
         requested = self.validate_request_params(caller, params)
@@ -212,11 +237,8 @@ class CertificateService(CertificateReader):
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
-        await preparse_large_san_and_csr(params)
-        return await self.validate_and_run(
-            _certificate_id_from_params(caller, params),
-            partial(self._build_update_work, caller, params, versions, on_changes),
-        )
+        id = await self._prepare_request(caller, params)
+        return await self.validate_and_run(id, partial(self._build_update_work, caller, params, versions, on_changes))
 
     async def begin_update(
         self,
@@ -227,11 +249,8 @@ class CertificateService(CertificateReader):
         on_changes: Callable[[str], None] = _ignore_change_summary,
     ) -> CertificateId:
         """Start an update; changes of metadata alone are done on return. Raises the immediate errors of `update`."""
-        await preparse_large_san_and_csr(params)
-        return await self.validate_and_start(
-            _certificate_id_from_params(caller, params),
-            partial(self._build_update_work, caller, params, versions, on_changes),
-        )
+        id = await self._prepare_request(caller, params)
+        return await self.validate_and_start(id, partial(self._build_update_work, caller, params, versions, on_changes))
 
     def _build_update_work(
         self,
@@ -244,8 +263,7 @@ class CertificateService(CertificateReader):
         current = self.get_for_change(requested.id, caller)
         reason = parse_revocation_reason(params.reason)
         on_changes(changes.describe_update(current, requested))
-        if versions is not None and current.version not in versions:
-            raise EditConflict(current.version, tuple(changes.iter_changed_fields(current, requested)))
+        _check_version(current, requested, versions)
         if reason is not None and not params.revoke:
             raise InvalidRequest(
                 "'reason' applies only when the certificate is revoked: set 'revoke' to true, or remove 'reason'",
@@ -255,7 +273,7 @@ class CertificateService(CertificateReader):
             # Agents with `revoke_on_update` also set `revoke` when only labels change, but mean only a reissue.
             unchanged = not any(changes.iter_changed_fields(current, requested))
             revoke_reason = _choose_revocation_reason(None, revoke=params.revoke and unchanged, reason=reason)
-            work = partial(self._update_metadata, requested, revoke_reason)
+            work = partial(self._update_metadata, requested, revoke_reason, versions)
             return CertificateJobSpec(
                 id=requested.id,
                 signature=(requested, revoke_reason),
@@ -479,10 +497,21 @@ class CertificateService(CertificateReader):
         self._deps.jobs.start_or_join(requested.id.key, (changes.normalize_for_comparison(requested), revoke), work)
 
     async def _update_metadata(
-        self, requested: Certificate, revoke: RevocationReason | None, _job: Job[StoredCertificate]
+        self,
+        requested: Certificate,
+        revoke: RevocationReason | None,
+        versions: Container[str] | None,
+        _job: Job[StoredCertificate],
     ) -> StoredCertificate:
         """Store new metadata. If `revoke` gives a reason, also revoke the versions that the certificate replaced."""
-        stored = await self._write_metadata(requested.id, partial(changes.copy_editable_metadata, requested))
+
+        def apply_metadata(current: Certificate) -> Certificate:
+            updated = changes.copy_editable_metadata(requested, current)
+            if updated != current:
+                _check_version(current, requested, versions)  # storage may be ahead of the shared map
+            return updated
+
+        stored = await self._write_metadata(requested.id, apply_metadata)
         if revoke is not None:
             await self._revocations.revoke_replaced(requested.id, revoke)
         return stored
@@ -529,16 +558,30 @@ class CertificateService(CertificateReader):
                 stored, version = await self._store.read_version(id)
                 if stored is None:
                     raise CertificateNotFound(id.key)
+                self._publish_unconfirmed_change(stored)
                 changed = change(stored)
                 if changed is None:
                     return stored
                 with suppress(StaleVersion):  # an order has stored its certificate meanwhile
                     return await self._store.write(changed, expected=version)
+                await self._deps.ring.confirm_leadership()  # or a later leader has written
+
+    def _publish_unconfirmed_change(self, stored: StoredCertificate) -> None:
+        """Publish a record that is newer than the shared map, because storage did not confirm its write."""
+        published = self._state.certificates.get(stored.certificate.key)
+        if published is not None and published.updated_at < stored.certificate.updated_at:
+            self._store.publish(stored)
 
 
 def _certificate_id_from_params(caller: Token, params: CertificateParams) -> CertificateId:
     """Return the ID of the caller's certificate that a request refers to."""
     return CertificateId(caller.username, params.issuer, params.domain, params.name)
+
+
+def _check_version(current: Certificate, requested: Certificate, versions: Container[str] | None) -> None:
+    """Raise EditConflict unless the certificate has one of the versions that the caller of an update expects."""
+    if versions is not None and current.version not in versions:
+        raise EditConflict(current.version, tuple(changes.iter_changed_fields(current, requested)))
 
 
 def _reject_acme_client_certificate(certificate: Certificate) -> None:

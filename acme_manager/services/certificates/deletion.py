@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import AsyncIterator, Container
 from collections.abc import Set as AbstractSet
 from contextlib import asynccontextmanager, suppress
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.condition import REVOKE_AND_DELETE_REASON
 from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
@@ -26,8 +28,10 @@ from acme_manager.errors import (
     CertificateNotFound,
     EditConflict,
     InputRejected,
+    InvalidRequest,
     IssuerUnavailable,
     OperationInProgress,
+    StorageDenied,
     StorageUnavailable,
     Unavailable,
 )
@@ -50,11 +54,18 @@ from acme_manager.storage.records import RecordStore
 
 _log = structlog.get_logger(__name__)
 
-_REVOKE_AND_DELETE_REASON = "revocation and deletion"
 _RENEWAL_PERIOD_FRACTION = 0.4  # the last part of a certificate's lifetime
 _CA_RETRY_SECONDS = 60.0
 _RUNNING_JOB_TIMEOUT_SECONDS = 5.0  # wait for another job on a revoked certificate
 _MAX_PENDING_AGE_MS = 86_400_000  # one day
+
+
+class RemovalKind(enum.Enum):
+    """How a certificate has left storage."""
+
+    DELETED = enum.auto()  # or transferred
+    REVOKED = enum.auto()  # and deleted
+    MANUAL = enum.auto()  # not through this server
 
 
 class PendingDeletion(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +120,7 @@ class DeletionService:
 
         Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable.
         """
+        await self.certificates.wait_until_current(id)
         id = self.certificates.get_for_change(id, caller).id
         revoke = self.revocations.revoke_replaced
         await self.deps.jobs.run_or_join(id.key, "revoke earlier", lambda _: revoke(id, RevocationReason.superseded))
@@ -220,6 +232,7 @@ class DeletionService:
         Raises CertificateExists if it was requested again since, CertificateNotFound if nothing is left of it, Rejected
         if it was revoked, NameNotAllowed, OperationInProgress, StorageUnavailable, StorageDenied.
         """
+        await self.certificates.wait_until_request_can_be_validated(id)
         id = self.certificates.resolve_id(id)
         return await self.deps.jobs.run_or_join(
             id.key, ("restore", caller.id), partial(self._authorize_and_restore, id, caller)
@@ -244,9 +257,7 @@ class DeletionService:
             if not may_revoke_deleted or self.issuing.store.exists(id) or self.deps.jobs.is_running(id.key):
                 raise
             work = partial(self._revoke_deleted_certificate, id, caller, reason=reason)
-            return CertificateJobSpec(
-                id=id, signature=signature, run=work, reason=_REVOKE_AND_DELETE_REASON, quiet=True
-            )
+            return CertificateJobSpec(id=id, signature=signature, run=work, reason=REVOKE_AND_DELETE_REASON, quiet=True)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         id = current.id
@@ -256,7 +267,7 @@ class DeletionService:
             run=partial(self._record_and_run_deletion, current, reason=reason)
             if revoke
             else partial(self._delete_without_revoking, id),
-            reason=_REVOKE_AND_DELETE_REASON,
+            reason=REVOKE_AND_DELETE_REASON,
             quick=not revoke,
             supersedes=True,
         )
@@ -275,13 +286,27 @@ class DeletionService:
         """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
         await self.finish_pending_deletions()
         for id in await self.issuing.attempts.find_interrupted_after_step(
-            _REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
+            REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED
         ):  # recorded before format 11
             newest = await self.revocations.versions.read_newest(id)  # perhaps a later certificate
             if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
                 self.deps.jobs.start_or_join(
                     id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None)
                 )
+
+    async def find_removal_kind(self, id: CertificateId) -> RemovalKind:
+        """Return how a certificate that is missing from storage was most likely removed.
+
+        A deletion without revocation saves a copy, a revocation destroys the versions, and a transfer purges the
+        secret. Raises StorageUnavailable.
+        """
+        try:
+            versions = await self.revocations.read_all_versions(id)
+        except StorageDenied:
+            return RemovalKind.MANUAL
+        if not versions or any(version.has_copy and not version.info.unrevoked for version in versions):
+            return RemovalKind.DELETED
+        return RemovalKind.REVOKED if versions[0].info.destroyed else RemovalKind.MANUAL
 
     async def dismiss_failed_request(
         self, id: CertificateId, access: CertificateAccessFilter = ALL_CERTIFICATES
@@ -324,6 +349,8 @@ class DeletionService:
     async def _finish_deletion(self, pending: PendingDeletion, job: Job[None]) -> None:
         """Finish a deletion that an earlier leader started, or remove its record if that is obsolete."""
         current, _ = await self.issuing.store.read_version(pending.id)
+        if current is None and self.issuing.store.exists(pending.id):  # only the publication is missing
+            self.deps.state.unpublish_certificate(pending.id.key, revoked=True)
         if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
             return await self.pending_deletions.delete_record(pending.id)
         while True:
@@ -356,12 +383,14 @@ class DeletionService:
             raise failure
 
     async def _revoke_and_delete(self, id: CertificateId, _job: Job[None], *, reason: RevocationReason | None) -> None:
-        with self.issuing.attempts.record_attempt(id, _REVOKE_AND_DELETE_REASON, DELETED):
+        with self.issuing.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
             versions = await self.revocations.revoke_all_versions(id, reason)
             await self.issuing.open_orders.withdraw(id)
             async with self.deps.jobs.record_locks.hold(id.key):
                 await self.revocations.versions.destroy_versions(id, versions)
-                await self.issuing.store.delete(id, revoked=any(version.stored is not None for version in versions[:1]))
+                # If the newest version was already destroyed, an earlier leader has revoked it.
+                is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
+                await self.issuing.store.delete(id, revoked=is_revoked)
 
     async def _run_serial_revocation(
         self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False
@@ -489,6 +518,12 @@ class DeletionService:
 
     async def _withdraw_order_and_attempts(self, id: CertificateId, _job: Job[None]) -> None:
         await self.deps.jobs.wait_until_admitted()  # the order's record is known then
+        stored = None
+        with suppress(InvalidRequest):  # the request may have failed because its ID can't be stored
+            stored, _ = await self.issuing.store.read_version(id)
+        if stored is not None:  # the previous leader completed the request
+            self.issuing.store.publish(stored)
+            raise CertificateExists(id.key)
         await self.issuing.open_orders.withdraw(id)
         self.issuing.attempts.delete_attempts(id)
 

@@ -59,6 +59,10 @@ class PastedKeyRemover:
         self._pending_removals[key] = id
         self.wakeup.notify()
 
+    async def reload_disclosures_at_next_run(self) -> None:
+        """As a new leader, read the disclosures again: another leader may have stored more than it has published."""
+        self._loaded = False
+
     async def run_once(self) -> Mapping[str, int]:
         """Remove the keys found so far, and scan for more if that was never done. Raises StorageUnavailable."""
         if not self._loaded:

@@ -210,11 +210,17 @@ class ApprovalRequestQueue:
             return
         current = self._certificates.get_for_change(queued.certificate_id, caller)
         if any(changes.iter_changed_fields(certificate_from_json(queued.edited), current)):
+            if self._is_edit_applied(caller, queued, current):
+                return  # the previous leader stopped before it removed the request from the queue
             raise Conflict(
                 "the certificate was edited while the approval was pending, so your change was not applied: review "
                 "the certificate, and make your change again"
             )
         await self._certificates.begin_update(caller, queued.params, versions={current.version})
+
+    def _is_edit_applied(self, caller: Token, queued: QueuedRequest, current: Certificate) -> bool:
+        requested = self._certificates.validate_update_params(caller, queued.params)
+        return not any(changes.iter_changed_fields(current, requested))
 
     def _reauthorize_requester(self, queued: QueuedRequest) -> Token:
         """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""

@@ -9,6 +9,7 @@ from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.services.certificates.abandoned_attempts import AbandonedAttemptResolver
 from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
 from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
@@ -48,6 +49,7 @@ def build_certificate_services(
     authorization = CertificateAuthorizer(deps=deps, approvals=access.approvals, open_order_keys=orders.records.keys)
     certificates = CertificateService(issuing, limits.rate_limits, authorization)
     pasted_keys = PastedKeyRemover(deps=deps, audit=audit, revocations=orders.revocations)
+    deps.tasks.loaders.append(pasted_keys.reload_disclosures_at_next_run)
     shared_names = SharedNameMonitor(deps=deps, audit=audit, with_new_names=issuing.store.with_new_names)
     leader_tasks.add_periodic_worker(_SHARED_NAMES_INTERVAL_SECONDS, "shared names", shared_names.run_once)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "pasted keys", pasted_keys.run_once, pasted_keys.wakeup)
@@ -61,6 +63,8 @@ def build_certificate_services(
     removal = DeletionService(deps=deps, certificates=certificates, issuing=issuing)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "deletions", removal.finish_pending_deletions)
     leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "cut-off revocations", removal.finish_pending_revocations)
+    abandoned_attempts = AbandonedAttemptResolver(deps=deps, attempts=issuing.attempts, revocations=orders.revocations)
+    leader_tasks.add_loops(abandoned_attempts.resolve_forever)
     queued_requests = ApprovalRequestQueue(deps, access.approvals, certificates, access.sessions, audit)
     deps.tasks.loaders.append(queued_requests.load)
     leader_tasks.add_periodic_worker(

@@ -26,11 +26,13 @@ from acme_manager.errors import (
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.certificates.deletion import RemovalKind
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageResyncResult, StorageRollbackTracker
 from acme_manager.services.leader.retry import retry_forever
 from acme_manager.services.leader.token_reconciler import TokenReconciler
 from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.index_snapshot import IndexSnapshot, StorageContent
 from acme_manager.storage import keys
@@ -83,7 +85,29 @@ class StorageReconciler:
             *self.deps.tasks.loaders,
         ):
             await retry_forever(load)
+        with self.issuing.take_over.loading():
+            open_orders = await self._resume_unfinished_work()
+            self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
+            compared = await retry_forever(self._load_state)
+        self.deps.jobs.start_admitting()
+        _log.info(
+            "state read from storage",
+            certificates=len(self.deps.state.certificates),
+            tokens=len(self.deps.state.tokens),
+            orders=len(open_orders),
+            every_secret=compared,
+        )
+        return compared
+
+    async def _resume_unfinished_work(self) -> Collection[OrderRecord]:
+        """Resume the orders and deletions of earlier leaders, and return the orders."""
         open_orders = await retry_forever(self.issuing.open_orders.load)
+        # Comparisons skip a certificate while its order runs, which can take days.
+        await map_concurrently(
+            lambda record: retry_forever(partial(self._reconcile_requested_certificate, record.certificate.id.key)),
+            open_orders,
+            max_concurrency=_MAX_CONCURRENT_READS,
+        )
         await retry_forever(self.lifecycle.removal.resume_deletions)
         for record in open_orders:
             if self.deps.jobs.is_running(record.certificate.id.key):
@@ -94,18 +118,8 @@ class StorageReconciler:
                 url=record.order.url,
             )
             self.lifecycle.certificates.resume_order(record)
-        await self.issuing.attempts.mark_abandoned_as_interrupted(self.deps.jobs.is_running)
-        self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
-        compared = await retry_forever(self._load_state)
-        self.deps.jobs.start_admitting()
-        _log.info(
-            "state read from storage",
-            certificates=len(self.deps.state.certificates),
-            tokens=len(self.deps.state.tokens),
-            orders=len(open_orders),
-            every_secret=compared,
-        )
-        return compared
+        await self.issuing.attempts.remove_pasted_private_keys()
+        return open_orders
 
     async def _reconcile_requested_certificate(self, key: str) -> None:
         """Reconcile a requested certificate early: the previous leader may have stored it without publishing it."""
@@ -246,7 +260,7 @@ class StorageReconciler:
         current = self.deps.state.certificates.get(self._path_to_certificate_key(path))
         value = (await self.deps.storage.get(path)).value
         if not value or not value.get("cert"):  # deleted, or an agent's key backup
-            self._unpublish_certificate(result, self._path_to_certificate_key(path), current)
+            await self._unpublish_certificate(result, self._path_to_certificate_key(path), current)
             return
         result.certificates += 1
         try:
@@ -306,13 +320,22 @@ class StorageReconciler:
             await self.deps.storage.get(keys.build_certificate_path(self.deps.certificate_prefix, current.id))
         ).value
         if not stored:
-            self._unpublish_certificate(result, key, current)
+            await self._unpublish_certificate(result, key, current)
 
-    def _unpublish_certificate(self, result: StorageResyncResult, key: str, certificate: Certificate | None) -> None:
-        if certificate is not None and self._is_idle_and_unchanged(key, certificate):
-            self.deps.state.unpublish_certificate(key)
+    async def _unpublish_certificate(
+        self, result: StorageResyncResult, key: str, certificate: Certificate | None
+    ) -> None:
+        if certificate is None:
+            return
+        kind = RemovalKind.MANUAL
+        if self.issuing.take_over.is_loading:  # the previous leader may have deleted it without telling this node
+            kind = await self.lifecycle.removal.find_removal_kind(certificate.id)
+        if not self._is_idle_and_unchanged(key, certificate):
+            return
+        self.deps.state.unpublish_certificate(key, revoked=kind is RemovalKind.REVOKED)
+        result.certificates_gone.append(key)
+        if kind is RemovalKind.MANUAL:
             self.issuing.attempts.record_manual_removal(certificate)
-            result.certificates_gone.append(key)
             _log.info(
                 "certificate is no longer in storage, so it is no longer renewed. If the removal was not intended, "
                 "restore the certificate or request it again",

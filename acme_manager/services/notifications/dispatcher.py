@@ -88,6 +88,7 @@ class NotificationDispatcher:
     _states: StatesByReceiver = attrs.field(factory=dict)
     _stored_json: str = ""  # the states as they are in storage
     _version: int | None = None  # of that record; None: this node does not lead, or has to read it
+    _has_new_term: bool = False  # another leader may have changed that record since this node read it
     _leaderless_states: StatesByReceiver = attrs.field(factory=dict)  # only about the no-leader alert
     _addresses_refreshed_at: float = -_ADDRESS_REFRESH_INTERVAL_SECONDS
     _refreshed_names: set[str] = attrs.field(factory=set)
@@ -124,7 +125,14 @@ class NotificationDispatcher:
 
     # --- as the leader -------------------------------------------------------------------------------------------
 
+    async def reload_states_at_next_run(self) -> None:
+        """As a new leader, read the states again. No run may have noticed that another node was the leader."""
+        self._has_new_term = True
+
     async def _dispatch_as_leader(self, *, has_all_receivers: bool) -> None:
+        if self._has_new_term:
+            self._has_new_term = False
+            self._version = None
         if self._version is None:
             secret = await self.deps.storage.get_consistent(keys.NOTIFICATIONS.build_path(self.deps.certificate_prefix))
             self._version = secret.version

@@ -42,6 +42,7 @@ def make_notifier_and_dispatcher(
     dispatcher = NotificationDispatcher(
         alerts=alerts, plans=plans, notifier=notifier, deps=deps, record_in_audit_log=record_alert_in_audit_log
     )
+    deps.tasks.loaders.append(dispatcher.reload_states_at_next_run)
     interval = min([_DISPATCH_INTERVAL_SECONDS, *(receiver.after for receiver in settings.common.notifications)])
     receivers_changed = WakeupEvent()
     deps.tasks.add_subscriptions(lambda: receivers.watch_changes(receivers_changed.notify))

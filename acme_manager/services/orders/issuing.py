@@ -52,6 +52,7 @@ from acme_manager.plugin_runner import PluginFailed
 from acme_manager.ports.issuance import IssuanceStep, IssuedChain, Issuer, PlacedOrder
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.orders import changes
 from acme_manager.services.orders.driver import ActiveOrder, OrderDriver
@@ -78,6 +79,7 @@ class IssuanceService:
 
     deps: NodeDeps
     store: CertificateStore
+    take_over: CertificateTakeOver
     spool: CertificateSpool
     budgets: CaRateLimitBudgets
     progress: IssuanceStepPublisher
@@ -171,9 +173,10 @@ class IssuanceService:
     @contextmanager
     def _recording_attempt(self, requested: Certificate, reason: str) -> Iterator[None]:
         """Record the block as an issuance attempt, with its result."""
-        request = None if self.store.exists(requested.id) else requested
+        previous = self.deps.state.certificates.get(requested.id.key)
+        request = requested if previous is None else None
         try:
-            with self.attempts.record_attempt(requested.id, reason, request=request):
+            with self.attempts.record_attempt(requested.id, reason, previous=previous, request=request):
                 yield
         except CertificateNotFound:
             self.attempts.record_manual_removal(requested)
@@ -208,6 +211,8 @@ class IssuanceService:
             record = edited
         match choose_recovery_action(record, requested, version, is_deleted=current is None):
             case RecoveryAction.FINISH:
+                if is_same_request:
+                    self.attempts.record_already_stored(requested.id)
                 await self.open_orders.finish_stored_order(record)
                 if is_same_request and current is not None:
                     self.store.publish(current)
@@ -412,7 +417,9 @@ class IssuanceService:
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:
-            # The new certificate wins over anything written meanwhile, such as a deletion or a change of labels.
+            # The new certificate wins over anything written meanwhile, such as a deletion or a change of labels,
+            # but not over the writes of a later leader.
+            await self.deps.ring.confirm_leadership()
             current, version = await self.store.read_version(id)
             edited = await self._merge_metadata_edits(record, current, version) if current is not None else None
             return self._build_stored_certificate(edited or record, issued), version

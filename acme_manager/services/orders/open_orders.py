@@ -16,7 +16,14 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import RevocationReason
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.errors import AcmeManagerError, ChallengeFailed, DnsFailed, InputRejected, StaleVersion
+from acme_manager.errors import (
+    AcmeManagerError,
+    ChallengeFailed,
+    DnsFailed,
+    InputRejected,
+    InvalidRequest,
+    StaleVersion,
+)
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
@@ -57,6 +64,7 @@ class OpenOrders:
         """Load the orders that an earlier leader left unfinished, and return them."""
         self.records.clear()
         self.to_revoke.clear()
+        self.latest_client_requests.clear()  # the clients may have sent other CSRs to other leaders since
         for record in await self.order_records.read_all():
             self.records[record.certificate.id.key] = record
         await self.revocations.unrevoked.load()
@@ -89,6 +97,9 @@ class OpenOrders:
         An earlier certificate that is still to be revoked is revoked first. Raises StorageUnavailable, StorageDenied.
         """
         record = self.get_record(id)
+        if record is None:  # a former leader's write may have arrived after `load`
+            with suppress(InvalidRequest):  # an ID that can't be stored has no record
+                record = await self.order_records.read(id)
         if record is None:
             return
         if id.key in self.to_revoke:

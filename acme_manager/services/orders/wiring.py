@@ -6,6 +6,7 @@ from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.certificate_store.store import BeforeCreateHook, CertificateStore
+from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.limits.wiring import LimitServices
 from acme_manager.services.orders.fallback import IssuerFailover
 from acme_manager.services.orders.issuing import IssuanceService
@@ -35,6 +36,7 @@ def build_issuance_service(
     return IssuanceService(
         deps=deps,
         store=store,
+        take_over=CertificateTakeOver(deps.jobs),
         open_orders=OpenOrders(
             deps=deps,
             store=store,

@@ -23,6 +23,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.certificate_store.store import CertificateStore
+from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.private_ca.builtin_ca import (
     BuiltinCaMaintainer,
     add_builtin_root,
@@ -78,6 +79,7 @@ class PrivateCaService:
 
     _deps: NodeDeps
     _store: CertificateStore
+    _take_over: CertificateTakeOver
     _revocations: RevocationService
     _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
     _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
@@ -208,6 +210,7 @@ class PrivateCaService:
         if stored is not None:
             return stored.certificate
         digits = f"{serial:x}"
+        await self._take_over.wait_until_loaded()
         managed = self._deps.state.certificates.iter_records_cooperatively()
         ids = [record.id async for record in managed if digits in f"{record.serial} {record.others}".lower()]
         for version in await self._revocations.find_by_serial(digits, ids):
@@ -237,6 +240,7 @@ class PrivateCaService:
         """Return the record whose current version is this certificate, if its issuer is still configured."""
         serial = f"{certificate.serial_number:x}"
         issuers = self._cas_by_issuer()
+        await self._take_over.wait_until_loaded()
         async for record in self._deps.state.certificates.iter_records_cooperatively():
             if record.actual_issuer in issuers and normalize_serial(record.serial) == serial:
                 stored, _ = await self._store.read_version(record.id)

@@ -140,19 +140,6 @@ async def test_a_cancelled_attempt_is_interrupted_and_so_is_one_whose_leader_van
     assert [attempt["outcome"] for attempt in attempts(cluster).latest_attempts(ID)] == ["issued", "interrupted"]
 
 
-async def test_new_leader_marks_abandoned_attempts_as_interrupted() -> None:
-    cluster, other = SingleNode(), CertificateId("bob", name="web")
-    tracker = attempts(cluster)
-    for id in (ID, other):
-        tracker.announce_attempt(id, "begun by a leader that died")
-    cluster.put("attempt/odd", b'["running"]')
-    await tracker.mark_abandoned_as_interrupted(lambda key: key == other.key)
-    assert [tracker.latest_attempts(id)[0]["outcome"] for id in (ID, other)] == ["interrupted", "running"]
-    before = cluster.get_statistics()["writes"]
-    await tracker.mark_abandoned_as_interrupted(lambda key: key == other.key)
-    assert cluster.get_statistics()["writes"] == before
-
-
 async def test_an_announcement_is_shown_until_the_attempt_itself_takes_its_place() -> None:
     tracker = attempts()
     for reason in ("first", "second"):

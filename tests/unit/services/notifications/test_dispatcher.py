@@ -122,6 +122,19 @@ async def test_alert_and_resolution_are_each_notified_once_across_a_leader_crash
         assert await now.after(third, days=3) == []
 
 
+async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_sent() -> None:
+    async with scene() as now:
+        first, second = make_dispatcher(now.world), make_dispatcher(now.world)
+        assert await now.after(first) == []
+        now.world.findings.record_check("test", NoQuorum("connection refused"))
+        assert await now.after(second, minutes=1) == []
+        assert await now.after(second, minutes=15) == ["Issuer test is unavailable"]
+        now.world.findings.record_check("test", None)
+        await first.reload_states_at_next_run()
+        assert await now.after(first, minutes=1) == []
+        assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
+
+
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_world(clock=clock) as world:

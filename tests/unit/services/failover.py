@@ -1,0 +1,74 @@
+"""Nodes that take turns as the leader, with a shared map that can lag behind storage."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any
+
+import attrs
+import trio
+
+from acme_manager.services.activity.host_reports import HOSTS_WORKER
+from acme_manager.util.concurrency import run_in_background
+from tests.fakes.ca import MemoryCa
+from tests.fakes.single_node import SingleNode
+from tests.fakes.storage import MemoryStorage
+from tests.unit.services.renewing import MovingClock
+from tests.unit.services.world import World, open_world
+
+MapContent = Mapping[str, bytes]
+
+
+@attrs.define
+class Deployment:
+    """What outlives a leader: storage, the CA and the time."""
+
+    clock: MovingClock
+    storage: MemoryStorage
+    ca: MemoryCa
+
+    @classmethod
+    def create(cls, storage_type: type[MemoryStorage] = MemoryStorage, ca_type: type[MemoryCa] = MemoryCa) -> Any:
+        clock = MovingClock()
+        ca = ca_type()
+        ca.now = clock.now
+        return cls(clock, storage_type(clock), ca)
+
+    @asynccontextmanager
+    async def open_follower(self, content: MapContent) -> AsyncIterator[World]:
+        """Run a node that has received `content` from an earlier leader, and is about to lead."""
+        cluster = SingleNode()
+        cluster.put_all(content)
+        async with open_world(
+            self.storage, ca=self.ca, clock=self.clock, cluster=cluster, load=False, lead=False
+        ) as world:
+            if content:
+                world.state.loaded.set()
+            with world.services.catalogue.watch_state():
+                yield world
+
+    @asynccontextmanager
+    async def open_leader(self, content: MapContent | None = None, *, workers: bool = True) -> AsyncIterator[World]:
+        """Run a node that has taken over. With `workers`, it also runs the leader's background tasks."""
+        async with self.open_follower(content or {}) as world, lead(world, workers=workers):
+            yield world
+
+
+@asynccontextmanager
+async def lead(world: World, *, workers: bool = True) -> AsyncIterator[None]:
+    """Run one term of a node."""
+    loops = world.base.tasks.on_leader.loops if workers else ()
+    async with world.jobs.open():
+        await world.reconciler.take_over_as_leader()
+        world.state.announce_load_complete(world.cluster.get_latest_stamp())
+        with world.base.tasks.runs.record_run(HOSTS_WORKER, 60, leader_only=True):
+            pass
+        async with run_in_background(world.services.attempts.publish_slow_steps_forever, *loops):
+            await trio.lowlevel.checkpoint()
+            yield
+
+
+def copy_map(world: World) -> MapContent:
+    """Return what a follower has that is up to date now."""
+    return dict(world.cluster.items(""))
