@@ -315,6 +315,13 @@ class NodeBusy(Unavailable):
         super().__init__(message, 10.0)
 
 
+class StateNotCurrent(Unavailable):
+    """This node can't confirm that its copy of a credential is current, so it neither accepts nor refuses it."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, 1.0)
+
+
 class StorageUnavailable(Unavailable):
     """Vault is unreachable or sealed, or does not respond in time."""
 

@@ -24,13 +24,13 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
-from acme_manager.ports.storage import Storage
-from acme_manager.services.state.state import ClusterState
+from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import LazyCertificateIndex, SharedMapRecords
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import PeriodicYielder, map_concurrently
 
 PENDING_ACCOUNT_PREFIX = "acme-pending/"  # followed by the account's ID
+_ACCOUNT_PREFIX = "acme-account/"
 _MAX_PENDING_ACCOUNTS = 100  # a limit is needed because anybody can register
 _PENDING_RETENTION = timedelta(days=7)
 _DENIED_RETENTION = timedelta(days=30)
@@ -172,20 +172,22 @@ class AcmeClientAccountStore:
     An account is stored under the thumbprint of its first key. The thumbprints of later keys have alias records.
     """
 
-    def __init__(self, storage: Storage, shared_map: SharedMap, state: ClusterState, clock: Clock, prefix: str) -> None:
-        self._storage = storage
-        self._state = state
-        self._clock = clock
-        self._prefix = prefix
-        self._shared_accounts = SharedMapRecords(shared_map, "acme-account/", AcmeAccount)  # by ID
-        self.pending = PendingAccounts(shared_map, clock)
+    def __init__(self, deps: NodeDeps) -> None:
+        self._storage = deps.storage
+        self._state = deps.state
+        self._clock = deps.clock
+        self._prefix = deps.certificate_prefix
+        self._access_changes = deps.access_changes
+        self._shared_accounts = SharedMapRecords(deps.ring, _ACCOUNT_PREFIX, AcmeAccount)  # by ID
+        self.pending = PendingAccounts(deps.ring, deps.clock)
         self._token_by_account: dict[str, str] = {}
         self._accounts_by_token: defaultdict[str, dict[str, int]] = defaultdict(
             dict
         )  # values: creation time by account ID
         self._certificates_by_account = LazyCertificateIndex(
-            state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
+            deps.state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
         )
+        deps.access_changes.record_loaders[_ACCOUNT_PREFIX] = self._load_account
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Keep the indexes of accounts and tokens up to date while the block runs."""
@@ -357,8 +359,19 @@ class AcmeClientAccountStore:
 
     async def _store_and_publish(self, account: AcmeAccount, expected_version: int) -> None:
         storage_key = keys.ACME_ACCOUNT.build_path(self._prefix, account.id)
-        await self._storage.put(storage_key, msgspec.to_builtins(account), expected=expected_version)
-        self.publish_account(account)
+        async with self._access_changes.record_change(_ACCOUNT_PREFIX + account.id, storage_key):
+            await self._storage.put(storage_key, msgspec.to_builtins(account), expected=expected_version)
+            self.publish_account(account)
+
+    async def _load_account(self, account_id: str) -> None:
+        """As a new leader, publish an account as it is in storage."""
+        record = (await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))).value
+        try:
+            account = msgspec.convert(dict(record or {}), AcmeAccount)
+        except ValueError:  # deleted, or damaged, which the account's next request reports
+            self._shared_accounts.remove(account_id)
+        else:
+            self.publish_account(account)
 
     async def _read_record_and_version(self, key_thumbprint: str) -> tuple[AcmeAccount | _AccountKeyAlias | None, int]:
         secret = await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, key_thumbprint))

@@ -17,7 +17,7 @@ class AcmeClientRegistry(AcmeClientQueries):
 
     def __init__(self, deps: NodeDeps) -> None:
         self._settings = deps.context.settings
-        self.accounts = AcmeClientAccountStore(deps.storage, deps.ring, deps.state, deps.clock, deps.certificate_prefix)
+        self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
 
     @override

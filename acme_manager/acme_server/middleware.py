@@ -88,23 +88,48 @@ async def verify_acme_request(
             "client's directory URL, or acme_server.url on the server"
         )
         raise AcmeProblem("unauthorized", message, status=401)
-    account = await _find_signing_account(server, jws, from_storage=from_storage)
-    key = canonicalize_jwk(jws.header.get("jwk")) if account is None else account.key
     try:
-        payload_bytes = verify_jws_signature(jws, key)
-        if account is not None:
-            server.order_service.get_account_token(account)  # raises if the account or its token has ended
+        account, key, payload_bytes = await _authenticate_signer(server, jws, from_storage=from_storage, strict=False)
     except AcmeProblem:
-        if account is None or from_storage:
+        if "kid" not in jws.header:
             raise
-        return await verify_acme_request(
-            server, path, body, from_storage=True
-        )  # this node may not have the new key or token yet
+        # This node may not have the new account, key or token yet.
+        account, key, payload_bytes = await _authenticate_signer(server, jws, from_storage=True, strict=True)
     nonces = await server.master_secret.get_nonce_manager()
     if not nonces.consume_nonce(jws.get_header_string("nonce"), server.clock.now().timestamp()):
         # Some clients retry only if the detail contains these words.
         raise AcmeProblem("badNonce", "JWS has an invalid anti-replay nonce: retry with the nonce in this response")
     return VerifiedAcmeRequest(url=url, key=key, account=account, payload=parse_jws_payload(payload_bytes))
+
+
+async def _authenticate_signer(
+    server: AcmeServer, jws: UnverifiedJws, *, from_storage: bool, strict: bool
+) -> tuple[AcmeAccount | None, str, bytes]:
+    """Return a request's account, key and verified payload. `strict` is as for `AccessFreshness`.
+
+    Raises AcmeProblem, StateNotCurrent, and the errors of storage.
+    """
+    account_id = _parse_account_id(jws)
+    if account_id is None:
+        key = canonicalize_jwk(jws.header.get("jwk"))
+        return None, key, verify_jws_signature(jws, key)
+
+    async def matches_storage() -> bool:
+        stored = await server.accounts.find_by_id(account_id, from_storage=True)
+        if stored is None or stored != await server.accounts.find_by_id(account_id):
+            return False  # an unknown account may be waiting for approval, which storage does not show
+        return not stored.token or await server.tokens.matches_storage(stored.token)
+
+    await server.freshness.confirm(matches_storage, strict=strict)
+    account = await server.accounts.find_by_id(account_id, from_storage=from_storage)
+    if account is None:
+        url = jws.get_header_string("kid")
+        raise AcmeProblem(
+            "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN_HINT}"
+        )
+    payload_bytes = verify_jws_signature(jws, account.key)
+    server.order_service.get_account_token(account)  # raises if the account or its token has ended
+    return account, account.key, payload_bytes
 
 
 def parse_jws_payload(payload_bytes: bytes) -> Mapping[str, Any] | None:
@@ -117,20 +142,14 @@ def parse_jws_payload(payload_bytes: bytes) -> Mapping[str, Any] | None:
     return payload
 
 
-async def _find_signing_account(server: AcmeServer, jws: UnverifiedJws, *, from_storage: bool) -> AcmeAccount | None:
-    """Return the account that a request's `kid` names, or None if the request has a `jwk`. Raises AcmeProblem."""
+def _parse_account_id(jws: UnverifiedJws) -> str | None:
+    """Return the account ID in a request's `kid`, or None if the request has a `jwk`. Raises AcmeProblem."""
     if ("kid" in jws.header) == ("jwk" in jws.header):
         raise AcmeProblem("malformed", "the protected header must have either 'kid' or 'jwk'")
     if "jwk" in jws.header:
         return None
     # Only the ID counts: the URL starts differently in dehydrated 0.6, and after acme_server.url has changed.
-    url = jws.get_header_string("kid")
-    account = await server.accounts.find_by_id(url.rpartition("/")[2], from_storage=from_storage)
-    if account is None:
-        raise AcmeProblem(
-            "accountDoesNotExist", f"the ACME account '{url}' does not exist on this server: {REGISTER_AGAIN_HINT}"
-        )
-    return account
+    return jws.get_header_string("kid").rpartition("/")[2]
 
 
 LEADER_WAIT_SECONDS = 20.0  # some clients don't retry a request
@@ -198,7 +217,8 @@ def require_signature(handler: RouteHandler) -> RouteHandler:
         acme = current_acme_server()
         if request.mimetype != "application/jose+json":
             raise AcmeProblem("malformed", "the Content-Type must be application/jose+json", status=415)
-        verified = await verify_acme_request(acme, request.path, await request.read_body_bytes())
+        body = await request.read_body_bytes()
+        verified = await verify_acme_request(acme, request.path, body, from_storage=request.is_served_as_leader)
         if verified.account is not None:
             request.owner = verified.account.owner
             request.actor = format_audit_actor(verified.account.id)

@@ -196,6 +196,8 @@ class AcmeServer:
         prefix = services.settings.vault.certificate_prefix
         self.clock = services.clock
         self.settings = services.settings
+        self.tokens = services.tokens
+        self.freshness = services.freshness
         self.master_secret = AcmeMasterSecret(storage, keys.ACME_SERVER_KEY.build_path(prefix), self.clock)
         self.accounts = clients.accounts
         self.orders = clients.orders
@@ -465,7 +467,7 @@ def create_acme_server(
     tasks = deps.tasks
     tasks.add_subscriptions(acme.subscribed)
     # The order matters: the last kind of entries may be too many for one record.
-    tasks.persisted_prefixes += (PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
+    deps.persist_decisions(PENDING_ACCOUNT_PREFIX, *RevokedSerials.PERSISTED_PREFIXES)
     if not acme.config.url:
         return acme, None
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(acme.master_secret.preload_with_retries))

@@ -48,10 +48,10 @@ from acme_manager.api import (
     teams,
     tokens,
 )
-from acme_manager.api.auth import decode_utf8_header, has_bearer_authorization, parse_bearer_token
+from acme_manager.api.auth import confirm_bearer_token, decode_utf8_header, has_bearer_authorization, parse_bearer_token
 from acme_manager.api.capacity import REQUEST_LIMITER_EXTENSION as SHARES
 from acme_manager.api.capacity import ConcurrentRequestLimiter, ConnectionLimits
-from acme_manager.api.forward import FORWARDER_EXTENSION, HOP_REFUSED, LeaderForwarder
+from acme_manager.api.forward import FORWARDER_EXTENSION, HOP_REFUSED, LeaderForwarder, always_runs_on_leader
 from acme_manager.api.middleware import (
     RequestLogAndMetrics,
     choose_request_id,
@@ -289,6 +289,8 @@ class ApiApplication(QuartTrio):
             leader_response: Response | None = await self._services.start.wait_for_state(token_id, read_from_leader)
             if leader_response is not None:
                 return leader_response
+        if has_bearer_authorization() and not always_runs_on_leader(self.view_functions.get(request.endpoint or "")):
+            await confirm_bearer_token()
         return await super().dispatch_request(*context)
 
     async def handle_user_exception(self, error: Exception | BaseExceptionGroup) -> Response | HTTPException:

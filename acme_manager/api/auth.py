@@ -22,7 +22,7 @@ from acme_manager.api.request import (
 )
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole
+from acme_manager.errors import Conflict, MissingScope, NotAuthenticated, RateLimited, ReadOnlyRole, Unavailable
 
 _log = structlog.get_logger(__name__)
 RouteHandler = Callable[..., Awaitable[Response]]
@@ -61,7 +61,8 @@ def require_any_token() -> Token:
             "API key"
         )
     bearer = parse_bearer_token(header)
-    token = current_services().tokens.authenticate(bearer)
+    token = authenticate_bearer(bearer)
+    request.token = token
     current_services().fetches.record_token_use(token.id)
     request.is_token_renewal_due = current_services().tokens.is_renewal_due(token, bearer)
     request.owner = token.username
@@ -69,6 +70,41 @@ def require_any_token() -> Token:
     request.purpose = token.actor_label
     acquire_request_slot(token.username)
     return token
+
+
+async def confirm_bearer_token() -> None:
+    """Make sure that this node's copy of the request's token is current. Call this before `authenticate_bearer`.
+
+    Raises nothing, because the route may need no token.
+    """
+    request = current_request()
+    try:
+        await current_services().freshness.confirm_bearer(parse_bearer_token(request.headers["Authorization"]))
+    except NotAuthenticated:
+        return  # the route refuses the token in the same way
+    except Unavailable as error:
+        request.token_check_error = error
+
+
+def authenticate_bearer(bearer: str) -> Token:
+    """Return the token of the request's bearer value. Raises NotAuthenticated, and Unavailable if that is uncertain."""
+    error = current_request().token_check_error
+    if error is not None:
+        raise error
+    return current_services().tokens.authenticate(bearer)
+
+
+def require_unchanged_token() -> None:
+    """Raise NotAuthenticated or Conflict if the caller's token has changed since the caller was authenticated.
+
+    Otherwise, a client could keep its rights beyond a revocation by sending its request body slowly.
+    """
+    token = current_request().token
+    if token is None:
+        return
+    current_token = current_services().tokens.require_same_secret(token)
+    if (current_token.scope, current_token.write_access) != (token.scope, token.write_access):
+        raise Conflict("the token's rights were changed while the request was being received: repeat the request")
 
 
 def require_token_or_api_key() -> Token | None:

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import attrs
 
+from acme_manager.api.auth import require_unchanged_token
 from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.request import MISTAKEN_NAMES_KEY
 from acme_manager.domain.sanitize import refuse_private_keys
@@ -47,6 +48,13 @@ _JSON_TYPE_NAMES = {
 }
 
 
+async def read_request_body() -> bytes:
+    """Return the body of the current request. Raises as `require_unchanged_token` does, and Quart's errors."""
+    body = await current_request().read_body_bytes()
+    require_unchanged_token()
+    return body
+
+
 async def read_json_body(params_class: type[P], *, strict: bool = False) -> P:
     """Read and decode the JSON body of the current request.
 
@@ -55,7 +63,7 @@ async def read_json_body(params_class: type[P], *, strict: bool = False) -> P:
     """
     request = current_request()
     ignored_keys = list[str]()
-    body = await request.read_body_bytes()
+    body = await read_request_body()
     params = await run_in_thread_if(
         len(body) > _THREAD_THRESHOLD_BYTES, decode_json_body, body, params_class, strict=strict, ignored=ignored_keys
     )
@@ -73,14 +81,14 @@ async def read_optional_json_body(params_class: type[P]) -> P:
 
     For routes that took no body in earlier releases, and ignored whatever a client sent.
     """
-    if b"{" not in await current_request().read_body_bytes():
+    if b"{" not in await read_request_body():
         return params_class()
     return await read_json_body(params_class)
 
 
 async def read_sent_field_names() -> frozenset[str]:
     """Return the lower-case keys of the request body whose value is not `null`. Call `read_json_body` first."""
-    body = await current_request().read_body_bytes()
+    body = await read_request_body()
     record = await run_in_thread_if(
         len(body) > _THREAD_THRESHOLD_BYTES, _parse_first_json_value, _decode_body_text(body)
     )

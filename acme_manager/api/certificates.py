@@ -42,7 +42,11 @@ from acme_manager.api.queued_requests import QueuedRequestResponse, QueueQuery, 
 from acme_manager.api.request import current_request, current_services, record_certificate_fetch
 from acme_manager.api.responses import build_struct_from_attributes, json_response, stream_encoded_json_list
 from acme_manager.api.viewer import Viewer, authenticate_api_caller
-from acme_manager.api.views.certificates import can_download_private_key, check_owner_of_new_certificate
+from acme_manager.api.views.certificates import (
+    can_download_private_key,
+    check_owner_of_new_certificate,
+    confirm_private_key_access,
+)
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
@@ -56,7 +60,14 @@ from acme_manager.domain.go_json import append_json_members
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.request import PreflightResult, RenewParams, parse_revocation_reason
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import ApprovalPending, InvalidRequest
+from acme_manager.errors import (
+    AccessDenied,
+    ApprovalPending,
+    InvalidRequest,
+    NotAuthenticated,
+    OutcomeUnknown,
+    Unavailable,
+)
 from acme_manager.services.certificate_store.versions import CertificateVersion
 
 routes = Blueprint("certificates", __name__, url_prefix="/api/v1/certificate")
@@ -90,7 +101,7 @@ async def create_certificate() -> Response:
         stored = await current_services().certificates.request(caller, params)
     except ApprovalPending as pending:
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose)
-    return _build_certificate_response(stored, viewer, 201)
+    return await _build_write_response(stored, viewer, 201)
 
 
 @routes.put("")
@@ -122,7 +133,7 @@ async def update_certificate() -> Response:
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
     valid_versions = await current_services().certificates.list_valid_versions(updated.certificate.id)
     earlier_versions = [version for version in valid_versions if version.fingerprint != updated.certificate.fingerprint]
-    return _build_certificate_response(
+    return await _build_write_response(
         updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
     )
 
@@ -153,7 +164,7 @@ async def renew_certificate() -> Response:
         )
     else:
         renewed = await certificates.renew_for_caller(caller, params, versions=versions)
-    return _build_certificate_response(renewed, viewer, 200)
+    return await _build_write_response(renewed, viewer, 200)
 
 
 @routes.post("/restore")
@@ -173,7 +184,7 @@ async def restore_certificate() -> Response:
     after the deletion. Requires the scope `delete`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
-    return _build_certificate_response(
+    return await _build_write_response(
         await current_services().removal.restore(params.to_certificate_id(caller.username), caller), viewer, 200
     )
 
@@ -365,13 +376,13 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
     viewer = authenticate_api_caller()
     owner = authorize_owner(viewer, Scope.READ)
     stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
-    stored = _hide_private_key_from_others(stored, viewer)
+    stored = await _authorize_private_key(stored, viewer)
     request = current_request()
     record_certificate_fetch(stored.certificate.id, by=request.actor)
     if stored.private_key and request.method != "HEAD" and current_services().settings.common.audit_key_reads:
         request.audit_action = KEY_READ_ACTION
         request.audit_object = stored.certificate.id.key
-    return _build_certificate_response(stored, viewer, 200)
+    return _build_json_response(stored, 200)
 
 
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:
@@ -433,16 +444,31 @@ def _set_request_certificate_names(issuer: str, domain: str, name: str, *, inclu
     )
 
 
-def _hide_private_key_from_others(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
-    if can_download_private_key(viewer, stored.certificate.owner):
-        return stored
-    return attrs.evolve(stored, private_key="")
+async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
+    """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
+    if not (stored.private_key and can_download_private_key(viewer, stored.certificate.owner)):
+        return attrs.evolve(stored, private_key="")
+    await confirm_private_key_access(viewer, stored.certificate)
+    return stored
 
 
-def _build_certificate_response(
+async def _build_write_response(
     stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = ""
 ) -> Response:
-    stored = _hide_private_key_from_others(stored, viewer)
+    """Return the result of a write. A token that has lost its rights during the write gets no private key."""
+    try:
+        stored = await _authorize_private_key(stored, viewer)
+    except (NotAuthenticated, AccessDenied):
+        stored = attrs.evolve(stored, private_key="")
+    except Unavailable as error:
+        raise OutcomeUnknown(
+            f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
+            "instead of repeating the request"
+        ) from error
+    return _build_json_response(stored, status, still_valid)
+
+
+def _build_json_response(stored: StoredCertificate, status: int, still_valid: str = "") -> Response:
     notices = {"still_valid": still_valid, "lifetime_notice": describe_shortened_lifetime(stored.certificate)}
     response = json_response(
         stored_certificate_to_json(stored) | {name: text for name, text in notices.items() if text}, status

@@ -50,6 +50,7 @@ from acme_manager.api.request import (
 )
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.errors import (
+    ApprovalPending,
     ClusterNotReady,
     ConfigInvalid,
     InvalidRequest,
@@ -83,6 +84,7 @@ HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing 
 DEADLINE_HEADER = INTERNAL_HEADER_PREFIX + "Deadline"  # how many seconds the caller will wait
 STAMP_HEADER = INTERNAL_HEADER_PREFIX + "Stamp"  # the version of the shared map that contains the write
 _ERRORS_WITHOUT_EFFECT = (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable)
+_RUNS_ON_LEADER_ATTRIBUTE = "acme_manager_runs_on_leader"
 _UNKNOWN_ROUTE_TITLE = PROBLEM_KINDS[NotFound].title.encode()  # in problem documents as well as on pages
 
 
@@ -96,6 +98,7 @@ class ForwardingTimeouts(msgspec.Struct, frozen=True, kw_only=True):
     drain: float = 20.0  # for writes in progress, before a leader that is stopping hands over
     max_hold: float = 35.0  # for all retries of one request; longer than a handover
     retry_delay: float = 0.1  # between attempts to reach the same leader
+    takeover_poll: float = 0.02  # between checks whether this node, as a new leader, has loaded its state
     replication: float = 2.0  # for this node's copy of the shared map to receive the leader's write
     takeover: float = 3.0  # for a former leader's late response
 
@@ -113,10 +116,13 @@ class LeaderForwarder:
         self._write_gate = WriteGate()
         self._held_requests = HeldRequestLimit()
 
-    async def run_on_leader(self, request: ApiRequest, handler: Callable[[], Awaitable[Response]]) -> Response:
+    async def run_on_leader(
+        self, request: ApiRequest, handler: Callable[[], Awaitable[Response]], is_ready_leader: Callable[[], bool]
+    ) -> Response:
         """Run the handler on the leader, locally or by forwarding the request, and return the response.
 
-        The request is held through a handover or a short election, and is only repeated if it has had no effect.
+        The request is held through a handover or a short election, and is only repeated if it has had no effect. A
+        new leader holds the request until `is_ready_leader` says that it has loaded the changes of earlier terms.
 
         Raises the handler's errors; NoQuorum, NotLeader, ClusterNotReady or StorageUnavailable if there is no leader;
         WrongStorage if this node can't show the result; NodeBusy if too many requests are held; OutcomeUnknown if the
@@ -130,11 +136,8 @@ class LeaderForwarder:
         hold_until = started_at + min(caller_timeout, self._get_timeouts().max_hold)
         retry_until = math.inf  # set when an attempt fails
         while True:
-            if self._is_about_to_stop_leading():  # a write that starts now could be cancelled halfway
-                with trio.fail_at(started_at + caller_timeout):
-                    await self._hold_until_next_attempt()
-                continue
-            if self._cluster.is_leader():
+            if await self._wait_while_leading_without_writes(is_ready_leader, hold_until, started_at + caller_timeout):
+                request.is_served_as_leader = True
                 return await self._run_locally(handler, started_at + caller_timeout)
             if HOP_HEADER in request.headers:
                 return self._refuse_second_hop(request)
@@ -159,9 +162,34 @@ class LeaderForwarder:
                 await self._wait_for_replication(request, response.headers.get(STAMP_HEADER))
                 return response
 
+    async def _wait_while_leading_without_writes(
+        self, is_ready_leader: Callable[[], bool], hold_until: float, deadline: float
+    ) -> bool:
+        """Hold a write at the start and the end of this node's term. Return True if this node can run the write now."""
+        while self._cluster.is_leader():
+            if self._is_about_to_stop_leading():  # a write that starts now could be cancelled halfway
+                with trio.fail_at(deadline):
+                    await self._hold_until_next_attempt()
+            elif is_ready_leader():
+                return True
+            else:
+                await self._hold_while_taking_over(hold_until)
+        return False
+
     def _is_about_to_stop_leading(self) -> bool:
         """Return True during a handover, and while the leader's heartbeat in storage is overdue. Both end soon."""
         return self._cluster.is_leader() and (not self._write_gate.is_open or self._cluster.is_leadership_expiring())
+
+    async def _hold_while_taking_over(self, hold_until: float) -> None:
+        """Wait briefly for this new leader to load its state. Raises NodeBusy, and StorageUnavailable in the end."""
+        if trio.current_time() >= hold_until:
+            raise StorageUnavailable(
+                "this node has just become the leader, and has not loaded the tokens and teams from storage yet. "
+                "Nothing was changed: retry in a few seconds",
+                2.0,
+            )
+        with self._held_requests.count_request():
+            await trio.sleep(self._get_timeouts().takeover_poll)
 
     async def _hold_until_next_attempt(self) -> None:
         """Wait briefly, or until the leader changes. Raises NodeBusy if too many requests are waiting."""
@@ -184,7 +212,12 @@ class LeaderForwarder:
         return now
 
     async def _run_locally(self, handler: Callable[[], Awaitable[Response]], deadline: float) -> Response:
-        with self._write_gate.track_write(), trio.fail_at(deadline):
+        interrupted = OutcomeUnknown(
+            f"'{self._cluster.name}' stopped being the leader during the request. The new leader resumes any order "
+            f"that was already placed. {OUTCOME_UNKNOWN_ADVICE}",
+            1.0,
+        )
+        with self._write_gate.track_write(), trio.fail_at(deadline), self._cluster.leader_scope(interrupted):
             response = await handler()
         response.headers[STAMP_HEADER] = self._cluster.get_latest_stamp()
         return response
@@ -430,16 +463,32 @@ def runs_on_leader(action: str = "") -> Callable[[RouteHandler], RouteHandler]:
         async def handle_on_leader(**arguments: Any) -> Response:
             return await serve_on_leader(partial(handler, **arguments))
 
+        setattr(handle_on_leader, _RUNS_ON_LEADER_ATTRIBUTE, True)
         return handle_on_leader
 
     return decorate
 
 
+def always_runs_on_leader(view: object) -> bool:
+    """Return True for a route with `runs_on_leader`. Only the leader authenticates its requests."""
+    return hasattr(view, _RUNS_ON_LEADER_ATTRIBUTE)
+
+
 async def serve_on_leader(handler: Callable[[], Awaitable[Response]]) -> Response:
     """Run the handler for the current request on the leader. Raises as `LeaderForwarder.run_on_leader` does."""
-    return await cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION]).run_on_leader(
-        current_request(), handler
-    )
+    services = current_services()
+
+    async def run_and_store_changes() -> Response:
+        try:
+            response = await handler()
+        except ApprovalPending:  # tells the caller that an approval request was sent
+            await services.store_shared_changes()  # noqa: ASYNC120 a cancelled request has acknowledged nothing
+            raise
+        await services.store_shared_changes()
+        return response
+
+    forwarder = cast("LeaderForwarder", current_app.extensions[FORWARDER_EXTENSION])
+    return await forwarder.run_on_leader(current_request(), run_and_store_changes, services.freshness.is_ready_leader)
 
 
 async def serve_on_leader_or_locally(

@@ -9,7 +9,7 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import describe_admin_route, require_token_or_api_key
-from acme_manager.api.bodies import read_json_body
+from acme_manager.api.bodies import read_json_body, read_request_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.api.request import current_request, current_services
@@ -177,7 +177,7 @@ async def retire_root(name: str) -> Response:
 async def _read_restore_revocations_params() -> RestoreRevocationsParams:
     """Read the body without searching the CRL for secrets: in megabytes of base64, some line looks like a token."""
     try:
-        params = msgspec.json.decode(await current_request().read_body_bytes(), type=RestoreRevocationsParams)
+        params = msgspec.json.decode(await read_request_body(), type=RestoreRevocationsParams)
     except ValueError as error:
         raise InvalidRequest(f"the body must be a JSON object with 'serials' or 'crl': {error}") from error
     if len(params.serials) > MAX_SELECTED_SERIALS or sum(map(len, params.serials)) > MAX_BODY_BYTES:

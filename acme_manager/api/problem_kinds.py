@@ -216,6 +216,12 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     ),
     errors.NoQuorum: _build_problem_kind_from_runbook(503, "no-quorum", "quorum"),
     errors.ClusterNotReady: _build_problem_kind_from_runbook(503, "ring-not-ready", "joining"),
+    errors.StateNotCurrent: HttpProblemKind(
+        503,
+        "state-not-current",
+        "This node can't check the credential",
+        "Try again in a few seconds, or use another node. If the error persists, check /ready on this node.",
+    ),
     errors.OutcomeUnknown: HttpProblemKind(
         503,
         "outcome-unknown",

@@ -16,8 +16,8 @@ from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.domain.throttle import normalize_client_address
-from acme_manager.domain.token import decode_bearer_token
-from acme_manager.errors import ApprovalPending, NotAuthenticated
+from acme_manager.domain.token import Token, decode_bearer_token
+from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.wiring import Services
@@ -54,7 +54,10 @@ class ApiRequest(TrioRequest):
     owner: str = ""  # the token's username, once it is authenticated
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key
+    token: Token | None = None  # the caller's token, as it was when the caller was authenticated
+    token_check_error: Unavailable | None = None  # why this node can't tell whether the bearer token is valid
     is_token_renewal_due: bool = False
+    is_served_as_leader: bool = False  # True once this node runs the request as a write
     audit_action: str | None = ""  # overrides the route's action; None: the request is not audited
     audit_object: str = ""  # overrides `certificate_names`: the ID of a token or operation, or a node's name
     audit_detail: str = ""  # a description of the changes

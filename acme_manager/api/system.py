@@ -24,8 +24,9 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.checks import PluginStatus
+from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
 from acme_manager.services.limits.budgets import report_issuer_budgets
-from acme_manager.services.runtime.readiness import HealthResults
+from acme_manager.services.runtime.readiness import HealthResults, explain_isolation
 from acme_manager.util.gzip_parts import compress_with_gzip
 
 routes = Blueprint("system", __name__)
@@ -191,9 +192,10 @@ async def health() -> Response:
 async def ready() -> Response:
     """Check that the node is ready to serve requests (readiness probe).
 
-    Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed.
+    Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed, or
+    if this node is cut off from the rest of the cluster (component `isolation`).
     """
-    return await _build_readiness_response({})
+    return await _build_readiness_response({}, fail_if_isolated=True)
 
 
 @routes.get("/ready/rollout")
@@ -205,15 +207,22 @@ async def ready_for_rollout() -> Response:
     leader elections, and its embedded storage is a healthy member that all other nodes reach. It never fails again
     afterwards. It also passes while the whole cluster has had no leader for a minute.
     """
-    return await _build_readiness_response({"rollout": current_services().health.rollout_error})
+    services = current_services()
+    return await _build_readiness_response(
+        {"rollout": services.health.rollout_error},
+        fail_if_isolated=not is_rollout_exempt_from_isolation(services.cluster),
+    )
 
 
-async def _build_readiness_response(additional_checks: HealthResults) -> Response:
+async def _build_readiness_response(additional_checks: HealthResults, *, fail_if_isolated: bool) -> Response:
     health_checker = current_services().health
     required_checks = {**await health_checker.check_required_components(), **additional_checks}
     if health_checker.is_stopping:
         required_checks["shutdown"] = "this node is stopping"
     optional_checks = await health_checker.check_optional_components(_READINESS_TIMEOUT_SECONDS)
+    isolation_error = explain_isolation(current_services().cluster, optional_checks.get("storage"))
+    if isolation_error and fail_if_isolated:
+        required_checks["isolation"] = isolation_error
     is_ready = not any(required_checks.values())
     parts = {part: error or "ok" for part, error in {**required_checks, **optional_checks}.items()}
     return json_response(ReadinessResponse(ready=is_ready, parts=parts), 200 if is_ready else 503)

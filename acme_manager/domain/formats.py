@@ -51,6 +51,8 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 17 | teams can have a maximum token lifetime (`max_token_days`); older leaders would ignore and drop it |
 | 18 | tokens can have a unique name (`token_name`); older leaders would drop the name when a token is renewed |
 | 18 | notification receivers can be in storage; older nodes would not notify them |
+| 19 | leaders log changes of tokens, teams, approvals and ACME accounts for the next leader; older leaders would not |
+| 19 | followers ask the leader for its newest stamp; older leaders would not answer |
 """
 
 from __future__ import annotations
@@ -84,7 +86,9 @@ APPROVALS = 17
 TOKEN_LIFETIMES = 17
 TOKEN_NAMES = 18
 STORED_RECEIVERS = 18
-NEWEST = 18
+ACCESS_CHANGE_LOG = 19
+STAMP_REQUESTS = 19
+NEWEST = 19
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -83,6 +83,15 @@ class Cluster(Protocol):
     def is_leader(self) -> bool:
         """Return whether this node is the leader right now, by its own clock."""
 
+    def leader_term(self) -> int | None:
+        """Return the term that this node leads right now, or None if this node is not the leader."""
+
+    def leader_scope(self, error_if_cancelled: Unavailable) -> AbstractContextManager[int]:
+        """Return a context that yields the term, cancels its block when the term ends, and then raises the error.
+
+        Raises Unavailable if this node is not the leader at the start.
+        """
+
     async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         """Check in storage that no other node has taken over. Raises NotLeader, NoQuorum, StorageUnavailable.
 
@@ -121,6 +130,15 @@ class Cluster(Protocol):
 
         Also returns if there is no other node. The caller must set a timeout.
         """
+
+    async def confirm_with_leader(self) -> int | None:
+        """As a follower, wait until this node's copy has every write that the leader made before the call.
+
+        Return the leader's term, or None if no leader answers. The caller must set a timeout.
+        """
+
+    async def sync_with_majority(self) -> bool:
+        """Exchange the shared map with a majority of the voters. Return True on success. The caller sets a timeout."""
 
     def describe_members(self) -> Sequence[Mapping[str, Any]]:
         """Return the fields that `/ring` shows for each member.

@@ -154,10 +154,11 @@ class ElectionDriver:
         )
 
     @contextmanager
-    def leader_scope(self) -> Iterator[int]:
+    def leader_scope(self, error_if_cancelled: Unavailable | None = None) -> Iterator[int]:
         """Guard a block that only the leader may run, and yield the term. Losing leadership cancels the block.
 
-        Raises Unavailable if this node is not the leader at the start, and NotLeader if the block was cancelled.
+        Raises Unavailable if this node is not the leader at the start. If the block was cancelled, raises
+        `error_if_cancelled`, by default NotLeader.
         """
         term = self.leader_term()
         if term is None:
@@ -169,7 +170,7 @@ class ElectionDriver:
             finally:
                 self._leader_scopes.discard(scope)
         if scope.cancelled_caught:
-            raise NotLeader(
+            raise error_if_cancelled or NotLeader(
                 "leadership was lost during the operation: this node is no longer the cluster's leader. Try again in "
                 "a few seconds",
                 self.get_leader_name(),

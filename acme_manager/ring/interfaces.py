@@ -118,6 +118,9 @@ class GossipListener(Protocol):
     def handle_sync_request(self, body: bytes) -> bytes:
         """Return the reply to an untrusted sync request. Raises BadPacket."""
 
+    def handle_stamp_request(self) -> bytes:
+        """Return the reply to a follower that asks for the leader's newest stamp."""
+
 
 class ElectionListener(Protocol):
     """Receives the results of elections from the election driver."""

@@ -381,6 +381,8 @@ class SwimMembershipDriver:
         if content[:1] == bytes([PayloadKind.LEADERSHIP]):
             self._listener.on_election_message(content[1:])
             return b""
+        if content[:1] == bytes([PayloadKind.STAMP_REQUEST]):
+            return bytes([PayloadKind.STAMP_REPLY]) + self._listener.handle_stamp_request()
         if content[:1] != bytes([PayloadKind.SYNC_REQUEST]):
             self.unknown_payload_count += 1
             return None

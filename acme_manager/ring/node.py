@@ -9,7 +9,7 @@ import json
 import math
 import random
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -38,6 +38,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster
 from acme_manager.ring import member_registry
 from acme_manager.ring.cluster_identity import ClusterIdentity
+from acme_manager.ring.confirmation import ReplicaConfirmation
 from acme_manager.ring.election.fence import FenceRecord, fence_from_json, fence_to_json
 from acme_manager.ring.election.leadership import ElectionStateMachine
 from acme_manager.ring.election.leases import majority_size
@@ -163,6 +164,7 @@ class Ring(Cluster):
             clock=clock,
             nursery=nursery,
         )
+        self._confirmation = ReplicaConfirmation(replica, self.swim, self, self.get_data_format)
         self.peer_discovery = PeerDiscovery(
             settings,
             self.address,
@@ -264,6 +266,16 @@ class Ring(Cluster):
     async def wait_until_replicated(self) -> None:
         await self.replica.wait_until_replicated()
 
+    @override
+    async def confirm_with_leader(self) -> int | None:
+        return await self._confirmation.confirm_with_leader()
+
+    @override
+    async def sync_with_majority(self) -> bool:
+        voters = self.voters
+        live_voters = [peer for peer in self.member_registry.list_live_peers() if peer.name in voters]
+        return self.name in voters and await self._confirmation.sync_with_majority(len(voters), live_voters)
+
     # --- leadership
 
     @property
@@ -274,6 +286,14 @@ class Ring(Cluster):
     @override
     def is_leader(self) -> bool:
         return self.election.leader_term() is not None
+
+    @override
+    def leader_term(self) -> int | None:
+        return self.election.leader_term()
+
+    @override
+    def leader_scope(self, error_if_cancelled: Unavailable) -> AbstractContextManager[int]:
+        return self.election.leader_scope(error_if_cancelled)
 
     @override
     async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
@@ -530,6 +550,10 @@ class Ring(Cluster):
         """Return the replica's reply to a sync request. Raises BadPacket."""
         return self.replica.answer_sync_request_untrusted(body)
 
+    def handle_stamp_request(self) -> bytes:
+        """Return the reply to a follower that confirms its copy of the shared map."""
+        return self._confirmation.answer_stamp_request()
+
     def _propagate_member_changes(self) -> None:
         self.cluster_identity.update_origin_header_support(self.member_registry.list_acme_manager_nodes())
         election_peers = list(
@@ -547,10 +571,6 @@ class Ring(Cluster):
         self.storage.schedule_identity_write_if_due()
 
     # --- events from leadership
-
-    def leader_term(self) -> int | None:
-        """Return the term that this node leads, or None if this node is not the leader."""
-        return self.election.leader_term()
 
     def get_remote_leader(self) -> Member | None:
         """Return the leader, if it is another node."""

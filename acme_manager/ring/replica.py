@@ -265,7 +265,7 @@ class SharedMapReplica:
                 leader = self._leadership.get_remote_leader()
                 if self._has_all_writes_until(stamp):
                     return
-                if leader is not None and await self._sync_with_peer(leader) and self.local_map.highest_stamp >= stamp:
+                if leader is not None and await self.sync_with_peer(leader) and self.local_map.highest_stamp >= stamp:
                     self._gap_detector.mark_complete_until(stamp)
                 else:
                     await trio.sleep(_SYNC_RETRY_DELAY_SECONDS)
@@ -286,7 +286,7 @@ class SharedMapReplica:
                 peer = self._transport.pick_random_peer()
                 if peer is None:
                     return
-                if await self._sync_with_peer(peer):
+                if await self.sync_with_peer(peer):
                     self._replicated_until = synced_stamp
                 else:
                     await trio.sleep(_SYNC_RETRY_DELAY_SECONDS)
@@ -413,9 +413,9 @@ class SharedMapReplica:
             while self._pending_syncs:
                 _, (peer, root) = self._pending_syncs.popitem()
                 if root != self.local_map.compute_root_hash():  # else another sync has already made them equal
-                    await self._sync_with_peer(peer)
+                    await self.sync_with_peer(peer)
 
-    async def _sync_with_peer(self, peer: Member) -> bool:
+    async def sync_with_peer(self, peer: Member) -> bool:
         """Sync with a peer. Return True on success: then this copy has every entry that the peer had at the start."""
         sync = DeltaSyncInitiator()
         stamp_at_start = self.local_map.highest_stamp

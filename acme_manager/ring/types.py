@@ -45,6 +45,8 @@ class PayloadKind(enum.IntEnum):
     SYNC_REPLY = 4
     DIGEST = 5  # a summary of the shared map, in push/pulls and in packets
     FROM = 6  # a header with the sender's cluster, followed by a payload of another kind
+    STAMP_REQUEST = 7  # over a stream, to the leader (confirmation.py)
+    STAMP_REPLY = 8
 
 
 # --- effects of the membership core ------------------------------------------------------------------------------

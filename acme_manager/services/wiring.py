@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import attrs
 from prometheus_client import CollectorRegistry
@@ -10,6 +11,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.build import AgentPackageRepository
 from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.throttle import FailedAuthenticationThrottle
+from acme_manager.errors import OutcomeUnknown, StaleVersion, Unavailable
 from acme_manager.oidc.providers import OidcClientCache
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.ports.clock import Clock
@@ -18,6 +20,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.owners import OwnerDirectory
@@ -93,6 +96,7 @@ from acme_manager.services.runtime.readiness import (
     NodeHealthChecker,
 )
 from acme_manager.services.settings import Settings
+from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.dirty_log import DirtyLog
 from acme_manager.services.state.startup import StartupRequestGate
 from acme_manager.services.state.state import ClusterState
@@ -110,6 +114,7 @@ class Services:
     teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
+    freshness: AccessFreshness
     failed_api_key_attempts: FailedAuthenticationThrottle
     sessions: WebSessions
     oidc: OidcClientCache
@@ -187,6 +192,7 @@ class Services:
     issuer_findings: IssuerHealthRegistry
     start: StartupRequestGate
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
+    store_shared_changes: Callable[[], Awaitable[None]]  # on the leader, before it acknowledges a request
     cluster: Cluster
     settings: Settings
     clock: Clock
@@ -215,11 +221,14 @@ def make_node_deps(
     tasks = BackgroundTasks(runs, DependencyHealthTracker(context.registry), state.loaded)
     tasks.add_subscriptions(state.subscribed)
     # The index snapshot is only correct if every write of a certificate goes through the dirty log first.
-    dirty_log = DirtyLog(GuardedStorage(storage, ring.storage), context.settings.vault.certificate_prefix)
+    prefix = context.settings.vault.certificate_prefix
+    guarded_storage = GuardedStorage(storage, ring.storage)
+    dirty_log = DirtyLog(guarded_storage, prefix)
     return NodeDeps(
         context=context,
         storage=GuardedStorage(storage, ring.storage, dirty_log.log_before_write),
         dirty_log=dirty_log,
+        access_changes=AccessChangeLog(guarded_storage, ring, state, prefix),
         ring=ring,
         issuers=issuers,
         solvers=solvers,
@@ -227,6 +236,18 @@ def make_node_deps(
         jobs=JobRunner(ring.is_leader),
         tasks=tasks,
     )
+
+
+async def _store_shared_changes(deps: NodeDeps, approvals: Approvals) -> None:
+    """Store the changes that are only in the shared map, which a failover could lose. Raises OutcomeUnknown."""
+    try:
+        await approvals.flush_pending_requests()
+        await deps.access_changes.flush()
+    except (Unavailable, StaleVersion) as error:
+        raise OutcomeUnknown(
+            f"the request was carried out, but its result could not be stored, and may be lost: {error}. Check the "
+            "result before you send the request again"
+        ) from error
 
 
 def make_services(
@@ -283,6 +304,7 @@ def make_services(
         teams=access.teams,
         team_deletion=access.team_deletion,
         tokens=access.tokens,
+        freshness=access.freshness,
         failed_api_key_attempts=access.failed_api_key_attempts,
         sessions=access.sessions,
         oidc=access.oidc,
@@ -364,6 +386,7 @@ def make_services(
         issuer_findings=context.findings,
         start=StartupRequestGate(deps.state),
         resync=leader.reconciler.resync,
+        store_shared_changes=partial(_store_shared_changes, deps, access.approvals),
         cluster=deps.ring,
         settings=context.settings,
         clock=context.clock,

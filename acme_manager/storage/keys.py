@@ -87,6 +87,7 @@ class RecordKind(msgspec.Struct, frozen=True):
         return "/".join(elements)
 
 
+ACCESS_CHANGES = RecordKind("access-changes")  # recently changed tokens, teams, approvals and ACME accounts
 ACCOUNT = RecordKind("accounts/{issuer}")  # an ACME account at a CA
 ACME_ACCOUNT = RecordKind("acme-server/accounts/{account}")  # an account of a client of the ACME server
 ACME_SERVER_KEY = RecordKind("acme-server/key")  # nonces and EAB credentials are derived from this key

@@ -26,7 +26,7 @@ from acme_manager.api.views.certificates import (
     audit_and_require_scope,
     download_as_pkcs12,
     download_pem_part,
-    fetch_certificate_for_download,
+    fetch_certificate_with_private_key,
     find_visible_certificate,
     get_effective_challenge,
     read_chain_and_versions,
@@ -433,7 +433,7 @@ async def download_certificate_pem() -> Response:
 @form_handler(routes, "certificate-key", "key.download")
 async def download_private_key(viewer: Viewer, form: Form) -> Response:
     """Return the private key as PEM; with `combined`, followed by the certificate and its chain."""
-    stored = await fetch_certificate_for_download(viewer, _authorize_key_download(viewer, form))
+    stored = await fetch_certificate_with_private_key(viewer, parse_and_audit_certificate_id(viewer, form.sent))
     if not stored.private_key:
         raise InvalidRequest("the server does not have the private key: get it from the host that generated the CSR")
     if form.is_checked("combined"):

@@ -41,7 +41,7 @@ from acme_manager.errors import (
 )
 from acme_manager.util.concurrency import run_in_thread_if
 from acme_manager.web.templates import IN_PROGRESS_FLASH_KEYS
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.viewer import get_current_viewer, reauthenticate_viewer
 
 CSRF_TOKEN_FIELD = "form_token"  # noqa: S105 a field's name
 _MAX_FIELDS = 2000
@@ -223,14 +223,15 @@ def form_handler(
                 raise
             if restore_page:
                 g.form_url = _build_prefilled_form_url(restore_page, form)
-            run_handler = partial(_wrap_with_admin_check(handler) if admin else handler, viewer, form)
+            authorized_handler = _wrap_with_admin_check(handler) if admin else handler
             try:
                 if any_node:
+                    run_handler = partial(authorized_handler, viewer, form)
                     return await serve_on_leader_or_locally(run_handler, timeout_seconds=LEADER_TIMEOUT_SECONDS)
                 form.reject_private_keys()
                 for name, values in form.fields.items():
                     current_services().tokens.reject_embedded_credentials(values, name)
-                response = await serve_on_leader(run_handler)
+                response = await serve_on_leader(partial(_run_with_current_rights, authorized_handler, form))
                 flash_key = response.headers.get("Location", "").rpartition(f"{FLASH_PARAMETER}=")[2]
                 current_request().continues_after_response |= flash_key in IN_PROGRESS_FLASH_KEYS
                 return response
@@ -246,6 +247,11 @@ def form_handler(
         return routes.post(f"/{address}")(with_audit_action(action)(handle_form_submission))
 
     return register_post_route
+
+
+async def _run_with_current_rights(handler: FormHandler, form: Form) -> Response:
+    """Authenticate again and run the handler: the form may have waited for its body, or for this node to lead."""
+    return await handler(await reauthenticate_viewer(), form)
 
 
 def _build_prefilled_form_url(page: str, form: Form) -> str:

@@ -103,7 +103,7 @@ async def _log_in_with_secret() -> Response:
     target = sanitize_next_page(form["next"])
     try:
         check_login_throttle()
-        session = _authenticate_login_form(form)
+        session = await _authenticate_login_form(form)
         try:
             check_csrf_token(form, await _get_login_csrf_token(current_request().cookies.get(_LOGIN_FORM_COOKIE, "")))
         except CsrfTokenInvalid:
@@ -212,7 +212,7 @@ def record_failed_login(error: AcmeManagerError) -> None:
     _log.warning("login failed", error=str(error), peer=get_throttling_source()[0], alerted_as="login")
 
 
-def _authenticate_login_form(form: Form) -> LoginSession:
+async def _authenticate_login_form(form: Form) -> LoginSession:
     secret = form["secret"].strip()
     if not secret:
         raise NotAuthenticated("enter the API key or a token")
@@ -223,7 +223,7 @@ def _authenticate_login_form(form: Form) -> LoginSession:
             return current_services().sessions.log_in_with_api_key(secret)
         except NotAuthenticated:  # a mistyped token also ends up here
             raise NotAuthenticated("the API key or token is not valid") from None
-    return current_services().sessions.log_in_with_token(secret)
+    return await current_services().sessions.log_in_with_token(secret)
 
 
 async def render_login_page(

@@ -8,6 +8,7 @@ from quart import g
 
 from acme_manager.api.auth import (
     authenticate_api_key,
+    authenticate_bearer,
     has_bearer_authorization,
     parse_bearer_token,
     refuse_report_only_token,
@@ -26,14 +27,29 @@ async def get_current_viewer() -> Viewer:
         g.change_cursor = (
             current_services().signals.cursor
         )  # before the page's data is read, so that it misses no change
-        g.viewer = await _authenticate_viewer()
-        await current_services().certificates.prepare_name_index(g.viewer.read_access)
-        request = current_request()
-        request.owner = g.viewer.owner
-        if not g.viewer.public:
-            request.actor = g.viewer.actor
-            request.purpose = g.viewer.purpose
+        await _set_current_viewer(await _authenticate_viewer(strict=False))
     return cast("Viewer", g.viewer)
+
+
+async def reauthenticate_viewer() -> Viewer:
+    """Return the viewer with the rights that apply right now, before a form changes anything.
+
+    Raises the errors of `get_current_viewer`.
+    """
+    viewer = await _authenticate_viewer(strict=True)
+    viewer.require_login()
+    await _set_current_viewer(viewer)
+    return viewer
+
+
+async def _set_current_viewer(viewer: Viewer) -> None:
+    g.viewer = viewer
+    await current_services().certificates.prepare_name_index(viewer.read_access)
+    request = current_request()
+    request.owner = viewer.owner
+    if not viewer.public:
+        request.actor = viewer.actor
+        request.purpose = viewer.purpose
 
 
 async def require_admin_or_auditor() -> Viewer:
@@ -43,18 +59,17 @@ async def require_admin_or_auditor() -> Viewer:
     return viewer
 
 
-async def _authenticate_viewer() -> Viewer:
+async def _authenticate_viewer(*, strict: bool) -> Viewer:
     request = current_request()
-    tokens = current_services().tokens
     key = request.headers.get("X-API-Key", "")
     if key:
         return Viewer.from_api_key(authenticate_api_key(key))
     if has_bearer_authorization():
-        token = tokens.authenticate(parse_bearer_token(request.headers["Authorization"]))
+        token = authenticate_bearer(parse_bearer_token(request.headers["Authorization"]))
         refuse_report_only_token(token)
         return Viewer.from_token(token)
     if SESSION_COOKIE in request.cookies:
-        session = await current_services().sessions.load_session(request.cookies[SESSION_COOKIE])
+        session = await current_services().sessions.load_session(request.cookies[SESSION_COOKIE], strict=strict)
         if session is not None:
             return await _build_viewer_from_session(session)
     if current_services().settings.config.ui.public_read:

@@ -49,9 +49,9 @@ class LeaderTermRunner:
         _log.info("this node is the leader", term=term)
         with self.reconciler.snapshot.track_changes(term):
             async with self.jobs.open():
-                is_reconciled = await self.reconciler.take_over_as_leader()
                 if self.restore_shared_map and self.state.is_cold_start:
-                    await self.restore_shared_map()
+                    await self.restore_shared_map()  # first, because these entries validate writes
+                is_reconciled = await self.reconciler.take_over_as_leader()
                 self.state.announce_load_complete(self.cluster.get_latest_stamp())
                 if is_reconciled:
                     self.on_reconciled(term)

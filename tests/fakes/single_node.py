@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import trio
@@ -45,6 +45,8 @@ class SingleNode:
     def __init__(self, name: str = "alone") -> None:
         self.name = name
         self.leading = True
+        self.term = 1
+        self.is_replica_current = True  # whether a leader confirms the shared map of a node that does not lead
         self.leadership_expiring = False
         self.leaderless_seconds = 3600.0  # reported while there is no leader
         self.unreachable_leader: str | None = None
@@ -90,6 +92,18 @@ class SingleNode:
     def is_leader(self) -> bool:
         return self.leading
 
+    def leader_term(self) -> int | None:
+        return self.term if self.is_leader() else None
+
+    def leader_scope(self, error_if_cancelled: Unavailable) -> AbstractContextManager[int]:
+        return nullcontext(self.term)
+
+    async def confirm_with_leader(self) -> int | None:
+        return self.term if self.is_replica_current else None
+
+    async def sync_with_majority(self) -> bool:
+        return True
+
     async def confirm_leadership(self, *, max_age: float = 0.0) -> None:
         if not self.leading:
             raise self.explain_why_not_writable()
@@ -118,7 +132,7 @@ class SingleNode:
         return self.storage.error or NotLeader("there is no leader")
 
     def get_latest_stamp(self) -> str:
-        return f"1.{self._writes}"
+        return f"{self.term}.{self._writes}"
 
     async def wait_for_stamp(self, stamp: str) -> None:
         pass

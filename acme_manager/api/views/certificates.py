@@ -30,6 +30,7 @@ from acme_manager.errors import (
     AcmeManagerError,
     CertificateNotFound,
     InvalidRequest,
+    NotAuthenticated,
     StorageUnavailable,
 )
 from acme_manager.services.certificate_store.versions import CertificateVersion
@@ -122,6 +123,36 @@ async def fetch_certificate_for_download(viewer: Viewer, certificate_id: Certifi
     return stored
 
 
+async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -> None:
+    """Check the viewer's credential again. Call this after reading a private key, and before returning the key.
+
+    The key is current, while this node's copy of the credential may not be. Raises NotAuthenticated, AccessDenied,
+    StateNotCurrent, and the errors of storage.
+    """
+    services = current_services()
+    if viewer.session is not None:
+        if not await services.sessions.confirm_session(viewer.session, strict=True):
+            raise NotAuthenticated("the session has ended: log in again")
+    elif viewer.token is not None:
+        await services.freshness.confirm_token(viewer.token.id, strict=True)
+    if viewer.token is not None:
+        current_viewer = Viewer.from_token(services.tokens.require_same_secret(viewer.token))
+        require_private_key_access(current_viewer, certificate.owner)
+        if not current_viewer.read_access.covers(certificate):
+            raise AccessDenied(
+                f"the token may no longer read the certificate '{certificate.key}': ask an administrator for a token "
+                "that covers the certificate's names and issuer"
+            )
+
+
+async def fetch_certificate_with_private_key(viewer: Viewer, certificate_id: CertificateId) -> StoredCertificate:
+    """Read a certificate for the download of its key. Raises the errors of `confirm_private_key_access` too."""
+    require_private_key_access(viewer, certificate_id.owner)
+    stored = await fetch_certificate_for_download(viewer, certificate_id)
+    await confirm_private_key_access(viewer, stored.certificate)
+    return stored
+
+
 def require_private_key_access(viewer: Viewer, owner: str) -> None:
     """Raise AccessDenied unless the viewer may download an owner's private keys."""
     if not can_download_private_key(viewer, owner):
@@ -149,8 +180,7 @@ async def download_pem_part(viewer: Viewer, certificate_id: CertificateId, part:
 
 async def download_as_pkcs12(viewer: Viewer, certificate_id: CertificateId, password: str, *, legacy: bool) -> Response:
     """Return certificate, chain and private key in one password-protected file. Raises AccessDenied, InvalidRequest."""
-    require_private_key_access(viewer, certificate_id.owner)
-    stored = await fetch_certificate_for_download(viewer, certificate_id)
+    stored = await fetch_certificate_with_private_key(viewer, certificate_id)
     content = export_stored_certificate_as_pkcs12(stored, password, legacy=legacy)
     return make_certificate_download(stored, content, ".p12", "application/x-pkcs12")
 

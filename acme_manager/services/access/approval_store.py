@@ -99,10 +99,16 @@ class ApprovalStore:
         self._current.put_deferred(request)
         self._remove_legacy_request(request)  # the request with an issuer replaces it
 
-    async def put(self, request: ApprovalRequest) -> None:
-        """Store a request after a decision."""
+    async def refresh(self, request: ApprovalRequest) -> int | None:
+        """Share a request as it is in storage, and return its version. Requests in the old format have no version."""
+        if request.issuer == ALL_ISSUERS:
+            return None
+        return await self._current.refresh(_build_request_key(request))
+
+    async def put(self, request: ApprovalRequest, *, expected: int | None) -> None:
+        """Store a request after a decision, over the version that `refresh` has returned."""
         if request.issuer != ALL_ISSUERS:
-            await self._current.put(request)
+            await self._current.put(request, expected=expected)
             return
         await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
         if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
@@ -116,6 +122,15 @@ class ApprovalStore:
             self._remove_legacy_request(request)
         else:
             await self._current.remove(request)
+
+    async def purge_removed_requests(self) -> None:
+        """Remove what is left of removed requests in storage."""
+        await self._current.purge_tombstones()
+
+    @property
+    def has_unsaved_requests(self) -> bool:
+        """Whether `flush` has anything to do."""
+        return self._current.has_unsaved_records
 
     async def flush(self) -> None:
         """Store the pending requests that are only in the shared map."""

@@ -181,6 +181,7 @@ class Approvals:
         Raises NotFound, Denied, and Conflict for the participant's own request or one in another state.
         """
         async with self._lock:
+            version = await self._store.refresh(self.get_request(request_id, participant))
             request = self.get_request(request_id, participant)
             _check_status_allows_action(
                 request, "approved", {ApprovalStatus.PENDING, ApprovalStatus.DENIED, ApprovalStatus.APPROVED}
@@ -191,7 +192,7 @@ class Approvals:
                     f"you can't approve your own request for {request.name}: "
                     f"ask another member of {self._describe_teams(request.teams)}, or another administrator"
                 )
-            return await self._record_decision(request, teams, ApprovalStatus.APPROVED, participant)
+            return await self._record_decision(request, version, teams, ApprovalStatus.APPROVED, participant)
 
     def get_deniable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request that the participant can deny now. Raises NotFound, Denied, Conflict."""
@@ -203,9 +204,10 @@ class Approvals:
     async def deny(self, request_id: str, participant: ApprovalParticipant, reason: str = "") -> ApprovalRequest:
         """Deny a request, which blocks the same request for `RETENTION`. Raises NotFound, Denied, Conflict."""
         async with self._lock:
+            version = await self._store.refresh(self.get_request(request_id, participant))
             request = self.get_deniable_request(request_id, participant)
             teams = participant.list_represented_teams(request)
-            return await self._record_decision(request, teams, ApprovalStatus.DENIED, participant, reason)
+            return await self._record_decision(request, version, teams, ApprovalStatus.DENIED, participant, reason)
 
     def get_withdrawable_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request or approval that the participant can withdraw now. Raises NotFound, Denied, Conflict."""
@@ -226,10 +228,13 @@ class Approvals:
         Certificates that were issued stay. Raises NotFound, Denied, Conflict.
         """
         async with self._lock:
+            version = await self._store.refresh(self.get_request(request_id, participant))
             request = self.get_withdrawable_request(request_id, participant)
             if request.status is ApprovalStatus.APPROVED:
                 teams = participant.list_represented_teams(request)
-                return await self._record_decision(request, teams, ApprovalStatus.WITHDRAWN, participant, reason)
+                return await self._record_decision(
+                    request, version, teams, ApprovalStatus.WITHDRAWN, participant, reason
+                )
             await self._store.remove(request)
             self.changed.notify()
             return request.with_decision(
@@ -245,8 +250,9 @@ class Approvals:
 
     async def flush_pending_requests(self) -> None:
         """As the leader, store the requests that `require_approval` has sent."""
-        async with self._lock:
-            await self._store.flush()
+        if self._store.has_unsaved_requests:
+            async with self._lock:
+                await self._store.flush()
 
     async def load_requests(self) -> None:
         """As a new leader, read the requests from storage."""
@@ -257,6 +263,7 @@ class Approvals:
         """As the leader, remove requests that have not changed for `RETENTION`. Approvals last until withdrawn."""
         now = self._deps.clock.certainly_passed_time()
         async with self._lock:
+            await self._store.purge_removed_requests()
             for request in list(self._store.iter_requests()):
                 is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
                 if not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION:
@@ -341,6 +348,7 @@ class Approvals:
     async def _record_decision(
         self,
         request: ApprovalRequest,
+        version: int | None,
         teams: Sequence[str],
         status: ApprovalStatus,
         participant: ApprovalParticipant,
@@ -350,7 +358,7 @@ class Approvals:
         decided = request.with_decision(
             teams, status, by=self._get_display_name(participant.name), at=now, reason=reason
         )
-        await self._store.put(decided)
+        await self._store.put(decided, expected=version)
         self.changed.notify()
         return decided
 

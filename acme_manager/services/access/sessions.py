@@ -53,11 +53,13 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
+from acme_manager.services.access.freshness import MAX_STALENESS_SECONDS, AccessFreshness
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
 from acme_manager.storage import keys
 from acme_manager.storage.records import limit_storage_wait, read_or_create_shared_key
+from acme_manager.util.cache import ExpiringCache
 from acme_manager.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.util.files import write_text_atomically
 
@@ -74,11 +76,12 @@ _LOGIN_RATE_LIMIT = {"burst": 500, "refill": 30}  # per user or key: each logout
 class WebSessions:
     """Creates web UI sessions at login, and validates them on every request."""
 
-    def __init__(self, deps: NodeDeps, tokens: Tokens) -> None:
+    def __init__(self, deps: NodeDeps, tokens: Tokens, freshness: AccessFreshness) -> None:
         self._storage = deps.storage
         self._state = deps.state
         self._clock = deps.clock
         self._tokens = tokens
+        self._freshness = freshness
         self._settings = deps.context.settings
         self.revocations = RevokedSessions(deps)
         self._login_buckets = PerSourceTokenBuckets(**_LOGIN_RATE_LIMIT)
@@ -114,9 +117,9 @@ class WebSessions:
         rights = LoginPermissions(admin=not api_key.read_only, auditor=api_key.read_only)
         return self._create_session(LoginMethod.API_KEY, api_key.hash, name, rights)
 
-    def log_in_with_token(self, bearer: str) -> LoginSession:
-        """Log in an owner. Raises NotAuthenticated, StorageUnavailable."""
-        token = self._tokens.authenticate(bearer)
+    async def log_in_with_token(self, bearer: str) -> LoginSession:
+        """Log in an owner. Raises NotAuthenticated, StillStarting, StateNotCurrent."""
+        token = await self._freshness.confirm_bearer(bearer)
         if token.is_report_only:
             raise NotAuthenticated(
                 "a token with only the scope 'report' can't log in: use a token with the scope 'read'"
@@ -188,19 +191,36 @@ class WebSessions:
             return None
         return record if isinstance(record, dict) else None
 
-    async def load_session(self, cookie: str) -> LoginSession | None:
+    async def load_session(self, cookie: str, *, strict: bool = False) -> LoginSession | None:
         """Return the session in a cookie, or None if it has ended or is invalid.
 
-        Raises StorageUnavailable, StorageDenied.
+        `strict` is as for `AccessFreshness`. Raises StorageUnavailable, StorageDenied, StateNotCurrent.
         """
         record = await self.decrypt_cookie(cookie)
         try:
             session = session_from_json(record or {})
         except ValueError:
             return None
-        if has_session_ended(session, self._get_current_credential(session), self._clock.now()):
-            return None
-        return None if session in self.revocations else session
+        return session if await self.confirm_session(session, strict=strict) else None
+
+    async def confirm_session(self, session: LoginSession, *, strict: bool) -> bool:
+        """Return True if a session is still valid. Raises the errors of `load_session`."""
+        if session.ends <= self._clock.now() or session in self.revocations:
+            return False
+        if strict:
+            with limit_storage_wait():
+                await self._freshness.catch_up_with_storage()
+                await self.revocations.read_revocation(session)
+        else:
+            await self.revocations.read_revocation_if_due(session)
+        # This node may not have the session's new token or team yet, so only a strict check can end the session.
+        strict = strict or not self.is_credential_still_valid(session)
+        if session.proof is LoginMethod.TOKEN:
+            await self._freshness.confirm_token(session.token_id, strict=strict)
+        elif session.groups and session.owner:
+            await self._freshness.confirm_team(session.owner, strict=strict)
+        has_ended = has_session_ended(session, self._get_current_credential(session), self._clock.now())
+        return not has_ended and session not in self.revocations
 
     def is_credential_still_valid(self, session: LoginSession) -> bool:
         """Return True if the session's API key, token or team membership is still valid, whatever the session's age."""
@@ -313,6 +333,8 @@ def _parse_fernet_key(key: str) -> bytes:
 
 _MAX_GOSSIPED_LOGOUTS = 1000  # per node: a gossiped value holds at most 64 KiB
 _LOGOUT_SAVE_TIMEOUT_SECONDS = 2.0
+_LOGOUT_READ_TIMEOUT_SECONDS = 1.0
+_MAX_CHECKED_SESSIONS = 10_000
 _MAX_CONCURRENT_WRITES = 8
 _SESSION_DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
 
@@ -352,6 +374,7 @@ class RevokedSessions:
             "storage is reachable and unsealed",
         )
         self._gossiped: list[str] = []  # digests that this node has announced without a leader
+        self._checked = ExpiringCache[bool](MAX_STALENESS_SECONDS, _MAX_CHECKED_SESSIONS)  # by session digest
         self.save_needed = WakeupEvent()  # rings when there are logouts to store
 
     @contextmanager
@@ -382,6 +405,21 @@ class RevokedSessions:
             await self._save_pending_revocations()
         if self._unsaved:
             self.save_needed.notify()
+
+    async def read_revocation(self, session: LoginSession) -> None:
+        """Look for a session's logout in storage, because gossip can be lost. Raises the errors of storage."""
+        digest = compute_truncated_sha256(session.id)
+        expires_at = to_unix_milliseconds(session.ends)
+        if (await self._storage.get(self._build_storage_path(digest, expires_at))).value is not None:
+            self._revoked[digest] = expires_at
+
+    async def read_revocation_if_due(self, session: LoginSession) -> None:
+        """Call `read_revocation` unless its last result still counts. Sessions keep working while storage fails."""
+        digest = compute_truncated_sha256(session.id)
+        if not self._checked.get(digest):
+            with trio.move_on_after(_LOGOUT_READ_TIMEOUT_SECONDS), suppress(Unavailable):
+                await self.read_revocation(session)
+            self._checked.put(digest, True)
 
     async def load_from_storage(self) -> None:
         """Read the revoked sessions from storage. Raises StorageUnavailable, StorageDenied."""

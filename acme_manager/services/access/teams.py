@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 
 import attrs
 import trio
@@ -24,6 +25,7 @@ from acme_manager.domain.validation_errors import ValidationErrorCollector
 from acme_manager.errors import Conflict, InvalidRequest, LoginDenied, NotFound
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.state import TEAM_PREFIX
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
 
@@ -82,12 +84,37 @@ class TeamStore:
         await self.update_team(owner, lambda _: team)
 
     async def update_team(self, owner: str, transform: Callable[[Team], Team]) -> None:
-        """Apply a function to a team under the write lock, and store the result. Raises the errors of `save_team`."""
+        """Apply a function to the stored team, and store the result. Raises the errors of `save_team`."""
         async with self._write_lock:
-            team = transform(self.deps.state.get_team(owner)).normalized()
+            stored, version = await self._read_for_update(owner)
+            team = transform(stored or Team()).normalized()
             self.validate_team(owner, team)
-            await self._records.put(team, owner)
-            self.deps.state.teams.publish(owner, team)
+            async with self._record_change(owner):
+                await self._records.put(team, owner, expected=version)
+                self.deps.state.teams.publish(owner, team)
+
+    async def matches_storage(self, owner: str) -> bool:
+        """Return True if this node's copy of a team equals storage. Raises StorageUnavailable, StorageDenied."""
+        stored, _ = await self._records.get(owner)
+        return stored == self.deps.state.teams.get(owner)
+
+    async def _read_for_update(self, owner: str) -> tuple[Team | None, int]:
+        """Return the stored team and its version, and publish the team if an unconfirmed write has changed it."""
+        stored, version = await self._records.get(owner)
+        published = self.deps.state.teams.get(owner)
+        if stored == published:
+            return stored, version
+        if await self.deps.ring.storage.is_rolled_back():  # the shared map has the later state
+            return published, version
+        if stored is None:
+            self.deps.state.teams.unpublish(owner)
+        else:
+            self.deps.state.teams.publish(owner, stored)
+        return stored, version
+
+    def _record_change(self, owner: str) -> AbstractAsyncContextManager[None]:
+        path = keys.TEAM.build_path(self.deps.certificate_prefix, owner)
+        return self.deps.access_changes.record_change(TEAM_PREFIX + owner, path)
 
     def validate_team(self, owner: str, team: Team) -> None:
         """Check that a normalized team can be stored for an owner. Raises InvalidRequest, Conflict."""
@@ -117,8 +144,10 @@ class TeamStore:
         """Remove a team's record; `TeamDeletion` does the rest. Raises NotFound and the errors of `save_team`."""
         self.get_team(owner)
         async with self._write_lock:
-            await self._records.delete_record(owner)
-            self.deps.state.teams.unpublish(owner)
+            _, version = await self._records.get(owner)
+            async with self._record_change(owner):
+                await self._records.put_tombstone(owner, expected=version)
+                self.deps.state.teams.unpublish(owner)
 
 
 def _validate_team_settings(owner: str, team: Team) -> None:

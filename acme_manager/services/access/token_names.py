@@ -41,25 +41,24 @@ class TokenNameGuard:
 
     async def _roll_back_failed_creations(self, token: Token) -> None:
         """Free the name if a token that never reached its caller has it, so that the caller can repeat the request."""
-        for token_id, (old, new) in tuple(self.writer.unconfirmed_writes.items()):
-            if old is None and _has_same_name(new, token):
-                await self.writer.roll_back_write(token_id)
-                self.writer.unconfirmed_writes.pop(token_id, None)
+        for token_id, write in tuple(self.writer.unconfirmed_writes.items()):
+            if write.old is None and _has_same_name(write.new, token):
+                await self.writer.roll_back_unconfirmed_write(token_id)
 
     async def _find_name_holder(self, token: Token) -> str:
         """Return the ID of another token with the name, or an empty string.
 
         Storage is searched too, because a previous leader may have stored a token without publishing it.
         """
-        published = self.writer.state.tokens
+        published = self.writer.deps.state.tokens
         for token_id, other in published.items():
             if token_id != token.id and _has_same_name(other, token):
                 return token_id
         owner_folder = self.writer.build_storage_path(token).rpartition("/")[0]
-        for path in await self.writer.storage.list(owner_folder):
+        for path in await self.writer.deps.storage.list(owner_folder):
             token_id = path.rpartition("/")[2]
             if token_id != token.id and published.get(token_id) is None:
-                record = (await self.writer.storage.get(path)).value or {}
+                record = (await self.writer.deps.storage.get(path)).value or {}
                 if record.get("token_name") == token.token_name:
                     return token_id
         return ""

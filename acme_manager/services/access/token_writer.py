@@ -2,50 +2,63 @@
 
 A secret is shown only once. So a write is rolled back if storage does not confirm it, or if the caller has stopped
 waiting: a new token is removed, and a replaced token keeps its old secret.
+
+Only the term that made the write can roll it back. The next leader publishes what is in storage, and from then on
+clients rely on that state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from typing import Any
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 
 import attrs
+import msgspec
 import structlog
 import trio
 
+from acme_manager.domain import formats
 from acme_manager.domain.token import Token, token_from_json, token_to_storage_record
 from acme_manager.errors import InvalidRequest, OutcomeUnknown, StaleVersion, StorageUnavailable, Unavailable
 from acme_manager.ports.storage import Storage
-from acme_manager.services.state.state import ClusterState
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.state import TOKEN_PREFIX
 from acme_manager.storage import keys
 
 _log = structlog.get_logger(__name__)
+
+
+class UnconfirmedTokenWrite(msgspec.Struct, frozen=True, kw_only=True):
+    """The write of a new secret that may need a rollback. `version` is the version that the write creates."""
+
+    old: Token | None
+    new: Token
+    version: int
+    term: int | None
 
 
 @attrs.frozen(eq=False, repr=False)
 class TokenWriter:
     """Writes tokens on the leader. Callers must serialize operations on the same token."""
 
-    storage: Storage
-    state: ClusterState
-    prefix: str
-    can_store_timestamps: Callable[[], bool]  # whether records include the creation time (domain/formats.py)
-    unconfirmed_writes: dict[str, tuple[Token | None, Token]] = attrs.field(factory=dict, init=False)
-    """Writes that may need a rollback, by token ID: the old token, if any, and the new token."""
+    deps: NodeDeps
+    unconfirmed_writes: dict[str, UnconfirmedTokenWrite] = attrs.field(factory=dict, init=False)  # by token ID
 
     def build_storage_path(self, token: Token) -> str:
         """Return the storage path of a token."""
-        return keys.build_token_path(self.prefix, token.username, token.id)
+        return keys.build_token_path(self.deps.token_prefix, token.username, token.id)
 
     async def read_stored_token(self, token: Token) -> tuple[Token | None, int]:
         """Return the stored token (None if missing or damaged) and its version.
 
         Raises StorageUnavailable, StorageDenied.
         """
-        stored = await self.storage.get(self.build_storage_path(token))
+        stored = await self.deps.storage.get(self.build_storage_path(token))
         with suppress(ValueError):
-            return token_from_json(token.id, stored.value) if stored.value else None, stored.version
+            if stored.value:
+                return self.deps.state.preserve_token_read_limit(
+                    token_from_json(token.id, stored.value)
+                ), stored.version
         return None, stored.version
 
     async def update_keeping_secret(self, token: Token, version: int) -> None:
@@ -53,68 +66,88 @@ class TokenWriter:
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
-        await self.storage.put(self.build_storage_path(token), self._serialize_token(token), expected=version)
-        self.state.tokens.publish(token.id, token)
+        async with self._record_change(token):
+            await self._store(token, version)
+            self.deps.state.tokens.publish(token.id, token)
 
-    def _serialize_token(self, token: Token) -> dict[str, Any]:
-        return token_to_storage_record(token, include_updated_at=self.can_store_timestamps())
+    async def write_with_new_secret(self, new: Token, old: Token | None = None, old_version: int = 0) -> None:
+        """Store and publish a token with a new secret, replacing `old` at `old_version` if given.
 
-    async def write_with_new_secret(self, new: Token, old: Token | None = None) -> None:
-        """Store and publish a token with a new secret, replacing `old` if given.
-
-        Raises StorageUnavailable, StorageDenied or InvalidRequest if nothing has changed, and OutcomeUnknown otherwise.
+        Raises StorageUnavailable, StorageDenied, StaleVersion or InvalidRequest if nothing has changed, and
+        OutcomeUnknown otherwise.
         """
-        stored = await self.storage.get(self.build_storage_path(new))
-        self.unconfirmed_writes[new.id] = old, new
-        try:
-            await self.storage.put(self.build_storage_path(new), self._serialize_token(new), expected=stored.version)
-            await trio.lowlevel.checkpoint()  # cancellation point, in case the caller has stopped waiting
-            self.state.tokens.publish(new.id, new)
-        except OutcomeUnknown as error:  # this node no longer leads
-            raise _build_outcome_unknown_error(error, new, old) from error
-        except (StorageUnavailable, InvalidRequest) as error:
+        is_moved = old is not None and old.username != new.username
+        expected = (await self.read_stored_token(new))[1] if is_moved else old_version
+        write = UnconfirmedTokenWrite(old=old, new=new, version=expected + 1, term=self.deps.ring.leader_term())
+        async with self._record_change(new, old):
+            self.unconfirmed_writes[new.id] = write
             try:
-                await self.roll_back_write(new.id)  # noqa: ASYNC120 if cancelled, the write stays unconfirmed
-            except (Unavailable, StaleVersion) as rollback_error:
-                raise _build_outcome_unknown_error(rollback_error, new, old) from error
-            raise
-        del self.unconfirmed_writes[new.id]
-        if old is not None and self.build_storage_path(old) != self.build_storage_path(new):
-            await self._purge_old_path(self.build_storage_path(old))
+                await self._store(new, expected)
+                await trio.lowlevel.checkpoint()  # cancellation point, in case the caller has stopped waiting
+                self.deps.state.tokens.publish(new.id, new)
+            except OutcomeUnknown as error:  # this node no longer leads
+                raise _build_outcome_unknown_error(error, new, old) from error
+            except (StorageUnavailable, InvalidRequest) as error:
+                try:
+                    await self._undo_in_storage(write)  # noqa: ASYNC120 if cancelled, the write stays unconfirmed
+                except (Unavailable, StaleVersion) as rollback_error:
+                    raise _build_outcome_unknown_error(rollback_error, new, old) from error
+                raise  # the write stays unconfirmed, because it may still arrive in storage
+            del self.unconfirmed_writes[new.id]
+            if old is not None and is_moved:
+                await self._purge_old_path(self.build_storage_path(old))
 
-    async def roll_back_write(self, token_id: str) -> None:
-        """Roll back an unconfirmed write if it reached storage.
+    async def purge(self, token_id: str, paths: Sequence[str]) -> None:
+        """Destroy and unpublish a token. `paths` has its copies, the newest first.
 
-        Raises StorageUnavailable, StorageDenied, StaleVersion.
+        The newest copy goes last, or an older copy could become valid again.
         """
-        old, new = self.unconfirmed_writes[token_id]
-        if not _has_same_secret((await self.storage.get(self.build_storage_path(new))).value, new):
+        async with self.deps.access_changes.record_change(TOKEN_PREFIX + token_id, *reversed(paths)):
+            for path in reversed(paths):
+                await self.deps.storage.purge(path)
+            self.deps.state.tokens.unpublish(token_id)
+
+    async def roll_back_unconfirmed_write(self, token_id: str) -> None:
+        """Roll back a token's unconfirmed write, if this term has made one. Raises the errors of storage."""
+        write = self.unconfirmed_writes.get(token_id)
+        if write is None:
             return
-        if old is not None:
-            stored_old = await self.storage.get(self.build_storage_path(old))
-            if not _has_same_secret(stored_old.value, old):
-                await self.storage.put(
-                    self.build_storage_path(old), self._serialize_token(old), expected=stored_old.version
-                )
-        if old is None or self.build_storage_path(old) != self.build_storage_path(new):
-            await self.storage.purge(self.build_storage_path(new))
-        published = self.state.tokens.get(token_id)
-        if published is not None and published.token_hash == new.token_hash:  # a resync has published the new token
-            if old is None:
-                self.state.tokens.unpublish(token_id)
+        if write.term == self.deps.ring.leader_term():
+            with suppress(StaleVersion):  # the token has been changed since, and that change stays
+                await self._undo_in_storage(write)
+        self.unconfirmed_writes.pop(token_id, None)
+
+    async def _undo_in_storage(self, write: UnconfirmedTokenWrite) -> None:
+        """Undo a write if it is the newest version in storage. Raises the errors of storage, and NotLeader."""
+        stored, version = await self.read_stored_token(write.new)
+        if stored is None or (stored.token_hash, version) != (write.new.token_hash, write.version):
+            return
+        await self.deps.ring.confirm_leadership()
+        async with self._record_change(write.new, write.old):
+            if write.old is not None and write.old.username == write.new.username:
+                await self._store(write.old, write.version)
             else:
-                self.state.tokens.publish(old.id, old)
+                await self.deps.storage.purge(self.build_storage_path(write.new))
         _log.warning(
             "creating or replacing a token was rolled back because its new secret never reached the caller; repeat "
             "the request to create or replace the token",
-            id=token_id,
-            replaced=old is not None,
+            id=write.new.id,
+            replaced=write.old is not None,
         )
+
+    async def _store(self, token: Token, expected: int) -> None:
+        can_store_timestamps = self.deps.ring.get_data_format() >= formats.RENEWED_TOKENS
+        record = token_to_storage_record(token, include_updated_at=can_store_timestamps)
+        await self.deps.storage.put(self.build_storage_path(token), record, expected=expected)
+
+    def _record_change(self, token: Token, old: Token | None = None) -> AbstractAsyncContextManager[None]:
+        paths = [self.build_storage_path(version) for version in (old, token) if version is not None]
+        return self.deps.access_changes.record_change(TOKEN_PREFIX + token.id, *paths)
 
     async def _purge_old_path(self, key: str) -> None:
         """Remove a token from its old owner's path. If that fails, the next resync removes it."""
         try:
-            await self.storage.purge(key)
+            await self.deps.storage.purge(key)
         except Unavailable as error:
             _log.warning(
                 "a token was moved to another owner, but the old copy of the token could not be removed from "
@@ -124,8 +157,11 @@ class TokenWriter:
             )
 
 
-def _has_same_secret(record: Mapping[str, Any] | None, token: Token) -> bool:
-    return record is not None and record.get("tokenHash") == token.token_hash
+def is_same_token(published: Token | None, stored: Token | None) -> bool:
+    """Return True if a published token equals a stored token. Older records don't say when a token was made."""
+    if published is None or stored is None:
+        return published is stored
+    return attrs.evolve(published, updated_at=stored.updated_at and published.updated_at) == stored
 
 
 def _build_outcome_unknown_error(error: Exception, new: Token, old: Token | None) -> OutcomeUnknown:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import hashlib
 import re
 import uuid
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
-from functools import partial
 from typing import Any
 
 import attrs
@@ -52,7 +51,7 @@ from acme_manager.services.access.token_validation import (
     normalize_token_params,
     parse_renewal_period,
 )
-from acme_manager.services.access.token_writer import TokenWriter, find_token_paths
+from acme_manager.services.access.token_writer import TokenWriter, find_token_paths, is_same_token
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import KeyedLocks, run_in_thread_if
@@ -87,11 +86,21 @@ class Tokens:
         self._owners = owners
         self._settings = deps.context.settings
         self._prefix = deps.token_prefix
-        can_store_timestamps = partial(self.cluster_supports_format, formats.RENEWED_TOKENS)
-        self._writer = TokenWriter(deps.storage, deps.state, self._prefix, can_store_timestamps)
+        self._writer = TokenWriter(deps)
         self._names = TokenNameGuard(self._writer)
         # Storage has no conditional deletion, so operations on the same token are serialized.
         self._token_locks = KeyedLocks()
+
+    @asynccontextmanager
+    async def lock_token(self, token_id: str) -> AsyncIterator[None]:
+        """Keep other tasks from changing a token while the block runs, and first roll back its unconfirmed write.
+
+        An unconfirmed write is therefore never published, and never rolled back after a later change. Raises
+        StorageUnavailable, StorageDenied.
+        """
+        async with self._token_locks.hold(token_id):
+            await self._writer.roll_back_unconfirmed_write(token_id)
+            yield
 
     async def create_token(
         self, params: TokenParams, certificates: tuple[str, ...] = (), *, by: str = ""
@@ -105,8 +114,8 @@ class Tokens:
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
-        async with self._token_locks.hold(token_id):
-            return await self._validate_and_store_token(token_id, params, None, certificates, by=by)
+        async with self.lock_token(token_id):
+            return await self._validate_and_store_token(token_id, params, None, certificates=certificates, by=by)
 
     async def replace_token(
         self,
@@ -126,11 +135,11 @@ class Tokens:
         and the errors of `TokenWriter.write_with_new_secret`.
         """
         expected_version = expected_version or compute_secret_version(self.get_token(params.id))
-        async with self._token_locks.hold(params.id):
-            old = self._get_if_unchanged(params.id, expected_version)
-            return await self._validate_and_store_token(
-                old.id, fill_omitted_fields(params, sent_fields, old), old, sent_fields=sent_fields, by=by
-            )
+        async with self.lock_token(params.id):
+            old, version = await self._read_for_update(params.id)
+            self._require_unchanged(params.id, expected_version)
+            params = fill_omitted_fields(params, sent_fields, old)
+            return await self._validate_and_store_token(old.id, params, old, version, sent_fields=sent_fields, by=by)
 
     async def rotate_secret(
         self, token_id: str, *, expected_version: str = "", by: str = "", purpose: str = ""
@@ -143,9 +152,9 @@ class Tokens:
         `TokenWriter.write_with_new_secret`.
         """
         expected_version = expected_version or compute_secret_version(self.get_token(token_id))
-        async with self._token_locks.hold(token_id):
-            self._get_if_unchanged(token_id, expected_version)
-            old, _ = await self._read_for_update(token_id)
+        async with self.lock_token(token_id):
+            old, version = await self._read_for_update(token_id)
+            self._require_unchanged(token_id, expected_version)
             self._require_unexpired(old)
             secret = generate_token_secret()
             token = attrs.evolve(
@@ -155,7 +164,7 @@ class Tokens:
                 created_by=self._get_storable_creator(by),
                 purpose=purpose or old.purpose,
             )
-            await self._writer.write_with_new_secret(token, old)
+            await self._writer.write_with_new_secret(token, old, version)
             return token, encode_bearer_token(token_id, secret)
 
     def check_lifetime(self, token: Token) -> None:
@@ -196,7 +205,7 @@ class Tokens:
         Conflict if older nodes can't store renewals or the token has expired.
         """
         await self.wait_for_field_support(renewal=bool(period))
-        async with self._token_locks.hold(token_id):
+        async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             renewal_period = parse_renewal_period(period, token.duration)
             if renewal_period and parse_token_expiry(token.expires) <= self._clock.now():
@@ -217,7 +226,7 @@ class Tokens:
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
-        async with self._token_locks.hold(token_id):
+        async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             names, issuers = build_token_patterns(certificate)
             token = attrs.evolve(
@@ -235,7 +244,7 @@ class Tokens:
         await self._update_token_fields(token_id, certificates=tuple(certificates))
 
     async def _update_token_fields(self, token_id: str, **changes: Any) -> None:
-        async with self._token_locks.hold(token_id):
+        async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             await self._writer.update_keeping_secret(attrs.evolve(token, **changes), version)
 
@@ -246,16 +255,14 @@ class Tokens:
         StorageUnavailable, StorageDenied, StaleVersion.
         """
         token_id, secret = decode_bearer_token(bearer)
-        async with self._token_locks.hold(token_id):
-            published = self.authenticate(bearer)
+        async with self.lock_token(token_id):
+            self.authenticate(bearer)
             stored, version = await self._read_for_update(token_id)
             now = self._clock.now()
             verify_token_secret(stored, secret, now)
             token, next_secret = renew_token_if_due(stored, secret, now)
             if token is not stored:
                 await self._writer.update_keeping_secret(token, version)
-            elif token.renewal != published.renewal:  # a leader stopped after storing the renewal, before publishing it
-                self._state.tokens.publish(token.id, token)
         return token, encode_bearer_token(token_id, next_secret)
 
     def is_renewal_due(self, token: Token, bearer: str) -> bool:
@@ -273,25 +280,35 @@ class Tokens:
         return token
 
     async def _read_for_update(self, token_id: str) -> tuple[Token, int]:
-        """Return a token and its version from storage, because it may have been revoked there directly.
+        """Return a token and its version from storage, and publish the token if it differs from the shared map.
 
-        Raises TokenNotFound, StorageUnavailable, StorageDenied.
+        The two differ after a write whose outcome was unknown, and after a change directly in storage. Raises
+        TokenNotFound, StorageUnavailable, StorageDenied, OutcomeUnknown.
         """
         published = self.get_token(token_id)
         stored, version = await self._writer.read_stored_token(published)
-        if stored is None or stored.token_hash != published.token_hash:
+        if stored is None or stored.username != published.username:
             raise TokenNotFound(token_id)
-        return stored, version
+        if not is_same_token(published, stored):
+            self._state.tokens.publish(token_id, stored)
+        return self.get_token(token_id), version
 
-    def _get_if_unchanged(self, token_id: str, expected_version: str) -> Token:
-        """Return a token if it matches `expected_version`, or if that is empty. Raises TokenNotFound, Conflict."""
+    async def matches_storage(self, token_id: str) -> bool:
+        """Return True if this node has a token, and storage has the same. Raises StorageUnavailable, StorageDenied."""
+        published = self._state.tokens.get(token_id)
+        if published is None:  # the storage path depends on the owner
+            return False
+        stored, _ = await self._writer.read_stored_token(published)
+        return is_same_token(self._state.tokens.get(token_id), stored)
+
+    def _require_unchanged(self, token_id: str, expected_version: str) -> None:
+        """Raise TokenNotFound, or Conflict unless a token matches `expected_version` or that is empty."""
         token = self.get_token(token_id)
         if expected_version not in {"", compute_secret_version(token), compute_token_version(token)}:
             raise Conflict(
                 f"token '{token_id}' was changed by another request in the meantime: review the token, then repeat "
                 "your request"
             )
-        return token
 
     def cluster_supports_format(self, format: int) -> bool:
         """Return True if every node preserves the token fields of this record format (domain/formats.py)."""
@@ -328,9 +345,11 @@ class Tokens:
 
     async def revoke_token(self, token_id: str, *, expected_version: str = "") -> None:
         """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does."""
-        async with self._token_locks.hold(token_id):
-            self._get_if_unchanged(token_id, expected_version)
-            await self._purge_token(token_id, await find_token_paths(self._storage, self._prefix, token_id))
+        async with self.lock_token(token_id):
+            self._require_unchanged(token_id, expected_version)
+            published_path = self._writer.build_storage_path(self.get_token(token_id))
+            paths = await find_token_paths(self._storage, self._prefix, token_id)
+            await self._writer.purge(token_id, paths or [published_path])
 
     def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.
@@ -349,7 +368,7 @@ class Tokens:
 
         Storage is authoritative: returns False if it holds a newer token by now, or an unreadable record.
         """
-        async with self._token_locks.hold(token_id):
+        async with self.lock_token(token_id):
             if self._state.tokens.get(token_id) is None:
                 return False
             paths = await find_token_paths(self._storage, self._prefix, token_id)
@@ -369,16 +388,14 @@ class Tokens:
                 return False
             if not has_token_expired(stored, self._clock.certainly_passed_time()):
                 return False  # replaced directly in storage: the reconciler will publish it
-            await self._purge_token(token_id, paths)
+            await self._writer.purge(token_id, paths)
             return True
 
     async def roll_back_unconfirmed_writes(self) -> None:
         """As the leader, roll back writes with an unknown outcome. Raises StorageUnavailable, StorageDenied."""
         for token_id in tuple(self._writer.unconfirmed_writes):
-            async with self._token_locks.hold(token_id):
-                if token_id in self._writer.unconfirmed_writes:
-                    await self._writer.roll_back_write(token_id)
-                    self._writer.unconfirmed_writes.pop(token_id, None)
+            async with self.lock_token(token_id):
+                pass  # taking the lock rolls the write back
 
     def authenticate(self, bearer: str) -> Token:
         """Return the token that a bearer value belongs to. Raises NotAuthenticated."""
@@ -389,6 +406,13 @@ class Tokens:
             raise NotAuthenticated(f"token id '{token_id}' not found")
         verify_token_secret(token, secret, self._clock.now())
         return token
+
+    def require_same_secret(self, token: Token) -> Token:
+        """Return the current state of an authenticated token. Raises NotAuthenticated if it was revoked or rotated."""
+        current_token = self._state.tokens.get(token.id)
+        if current_token is None or current_token.token_hash != token.token_hash:
+            raise NotAuthenticated(f"token id '{token.id}' was revoked or got a new secret during the request")
+        return current_token
 
     def authenticate_api_key(self, text: str) -> ApiKey:
         """Return the administrator API key that matches `text`. Raises NotAuthenticated."""
@@ -450,8 +474,9 @@ class Tokens:
         token_id: str,
         params: TokenParams,
         old: Token | None,
-        certificates: tuple[str, ...] = (),
+        old_version: int = 0,
         *,
+        certificates: tuple[str, ...] = (),
         sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
         by: str,
     ) -> tuple[Token, str]:
@@ -482,16 +507,15 @@ class Tokens:
             limits_reading = old is None or old.limits_reading or not old.write_access.is_restricted
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
-            stored, version = await self._read_for_update(token_id)
-            token = attrs.evolve(token, **{name: getattr(stored, name) for name in _SECRET_BOUND_FIELDS})
-            token = attrs.evolve(token, purpose=keep_member_of_named_token(token.purpose, stored))
-            async with self._names.reserve_name(token, stored):
-                await self._writer.update_keeping_secret(token, version)
+            token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
+            token = attrs.evolve(token, purpose=keep_member_of_named_token(token.purpose, old))
+            async with self._names.reserve_name(token, old):
+                await self._writer.update_keeping_secret(token, old_version)
             return token, ""
         renewable_until = None if validity.renewable is None else now + validity.renewable
         token = self._apply_validity(token, old, sent_fields, renewable_until, params.renewable_for)
         async with self._names.reserve_name(token, old):
-            await self._writer.write_with_new_secret(token, old)
+            await self._writer.write_with_new_secret(token, old, old_version)
         return token, encode_bearer_token(token_id, secret)
 
     def _apply_validity(
@@ -516,12 +540,6 @@ class Tokens:
         if old is None or old.username != token.username or "duration" in sent_fields or "renewable_for" in sent_fields:
             self.check_lifetime(token)
         return token
-
-    async def _purge_token(self, token_id: str, paths: Sequence[str]) -> None:
-        """Purge all stored copies of a token. The newest goes last, or an older copy could become valid again."""
-        for key in reversed(paths):
-            await self._storage.purge(key)
-        self._state.tokens.unpublish(token_id)
 
 
 def compute_secret_version(token: Token) -> str:

@@ -10,6 +10,7 @@ from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
+from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
@@ -33,6 +34,7 @@ class AccessServices:
     teams: TeamStore
     team_deletion: TeamDeletion
     tokens: Tokens
+    freshness: AccessFreshness
     failed_api_key_attempts: FailedAuthenticationThrottle
     sessions: WebSessions
     oidc: OidcClientCache
@@ -54,7 +56,8 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     teams = TeamStore(deps, owners)
     tokens = Tokens(deps, owners)
     approvals = Approvals(deps, teams)
-    sessions = WebSessions(deps, tokens)
+    freshness = AccessFreshness(deps, tokens, teams)
+    sessions = WebSessions(deps, tokens, freshness)
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
     host_token_binder = HostTokenBinder(deps=deps, tokens=tokens)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
@@ -70,7 +73,7 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     )
     tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_requests)
     tasks.loaders.append(approvals.load_requests)
-    tasks.persisted_prefixes.append(LEGACY_APPROVAL_PREFIX)
+    deps.persist_decisions(LEGACY_APPROVAL_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     return AccessServices(
         owners=owners,
@@ -78,6 +81,7 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
         team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals),
         teams=teams,
         tokens=tokens,
+        freshness=freshness,
         failed_api_key_attempts=FailedAuthenticationThrottle(),
         sessions=sessions,
         oidc=OidcClientCache(clock),

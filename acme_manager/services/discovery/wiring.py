@@ -31,5 +31,5 @@ def build_discovery_inventory(deps: NodeDeps) -> DiscoveryInventory:
         )
     )
     tasks.map_cleanups.append(inventory.remove_expired_entries)
-    tasks.persisted_prefixes.append(IGNORED_PREFIX)
+    deps.persist_decisions(IGNORED_PREFIX)
     return inventory

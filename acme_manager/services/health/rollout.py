@@ -12,7 +12,7 @@ import msgspec
 import structlog
 import trio
 
-from acme_manager.ports.cluster import ClusterPort
+from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.services.runtime.readiness import (
     HealthCheck,
     NodeHealthChecker,
@@ -124,6 +124,11 @@ async def track_rollout_readiness(health: NodeHealthChecker, ring: ClusterPort, 
         await trio.sleep(_CHECK_INTERVAL_SECONDS)
     health.rollout_error = None
     _log.debug("this node has fully joined the cluster; a rollout can continue")
+
+
+def is_rollout_exempt_from_isolation(ring: Cluster) -> bool:
+    """Return True if the whole cluster seems to be down, so that the rollout that repairs it must not be blocked."""
+    return ring.get_unreachable_leader() is None and ring.get_leaderless_seconds() >= _CLUSTER_OUTAGE_SECONDS
 
 
 async def _find_rollout_error(ring: ClusterPort, storage_checks: tuple[HealthCheck, ...]) -> str | None:

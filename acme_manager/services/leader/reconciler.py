@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 
 import attrs
+import msgspec
 import structlog
 import trio
 
@@ -34,7 +35,9 @@ from acme_manager.services.leader.token_reconciler import TokenReconciler
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.orders.records import OrderRecord
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.state.access_changes import PreviousChanges
 from acme_manager.services.state.index_snapshot import IndexSnapshot, StorageContent
+from acme_manager.services.state.state import TOKEN_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, map_concurrently
 
@@ -43,6 +46,13 @@ _log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_READS = 8
 _PUBLISH_BATCH_SIZE = 50
 _THROTTLE_SLEEP_FACTOR = 2.0  # a throttled comparison sleeps this multiple of each read's duration
+
+
+class _TokenComparison(msgspec.Struct, frozen=True):
+    """A finished comparison of all tokens: the IDs that the shared map had before, and the differences."""
+
+    previous_ids: frozenset[str]
+    result: StorageResyncResult
 
 
 class _ThrottledResyncInterrupted(Exception):
@@ -78,6 +88,7 @@ class StorageReconciler:
         Return whether every secret was read. If not, most entries come from the index snapshot and still have to be
         compared.
         """
+        changes = await retry_forever(self.deps.access_changes.claim)
         for load in (
             self.snapshot.begin_term,
             self.operations.sync_with_storage,
@@ -85,10 +96,13 @@ class StorageReconciler:
             *self.deps.tasks.loaders,
         ):
             await retry_forever(load)
+        compared_tokens = await retry_forever(partial(self._load_changed_tokens, changes))
+        await retry_forever(partial(self.deps.access_changes.restore, changes))
+        self.deps.state.announce_access_loaded(self.deps.ring.get_latest_stamp())
         with self.issuing.take_over.loading():
             open_orders = await self._resume_unfinished_work()
             self.deps.jobs.start_admitting(self._reconcile_requested_certificate)
-            compared = await retry_forever(self._load_state)
+            compared = await retry_forever(partial(self._load_state, compared_tokens))
         self.deps.jobs.start_admitting()
         _log.info(
             "state read from storage",
@@ -127,23 +141,34 @@ class StorageReconciler:
             keys.validate_storage_path(key)
             await self._reconcile_certificate(StorageResyncResult(), self.snapshot.certificate_path(key))
 
-    async def _load_state(self) -> bool:
+    async def _load_changed_tokens(self, changes: PreviousChanges) -> _TokenComparison | None:
+        """Read the tokens that may differ from the shared map. Return the comparison if that has covered all tokens."""
+        state = self.deps.state
+        if state.is_cold_start or not changes.other_tokens_match or await self.deps.ring.storage.is_rolled_back():
+            return await self._compare_all_tokens()
+        reconciler = TokenReconciler(self.deps, self.tokens)
+        await reconciler.reconcile_tokens(StorageResyncResult(), changes.get_paths(TOKEN_PREFIX))
+        return None
+
+    async def _load_state(self, compared_tokens: _TokenComparison | None) -> bool:
         if self.snapshot.dirty_log.enabled and not await self.deps.ring.storage.is_rolled_back():
             async with self._lock:
-                result = StorageResyncResult()
-                await self._reconcile_tokens(result)
+                if compared_tokens is None:
+                    await self._compare_all_tokens()
                 content = await self.snapshot.read_and_resume()
                 if content is not None:
-                    await self._reconcile_certificates(result, content)
+                    await self._reconcile_certificates(StorageResyncResult(), content)
                     return False
         await self.snapshot.discard()
-        await self.resync()
+        await self.resync(compared_tokens=compared_tokens)
         return True
 
-    async def resync(self, *, throttled: bool = False) -> StorageResyncResult:
+    async def resync(
+        self, *, throttled: bool = False, compared_tokens: _TokenComparison | None = None
+    ) -> StorageResyncResult:
         """Compare all records with storage, starting no earlier than this call.
 
-        `throttled` takes several times as long.
+        `throttled` takes several times as long. A new leader passes `compared_tokens` if it has just read all tokens.
 
         Callers that arrive during a comparison share the next one. A throttled comparison restarts for them at full
         speed. Raises StorageUnavailable, StorageDenied, OutcomeUnknown.
@@ -153,9 +178,9 @@ class StorageReconciler:
             if self._last_finished[0] <= started_before_call:
                 result = StorageResyncResult()
                 try:
-                    await self._reconcile_all(result, throttled=throttled)
+                    await self._reconcile_all(result, compared_tokens, throttled=throttled)
                 except _ThrottledResyncInterrupted:
-                    await self._reconcile_all(result, throttled=False)
+                    await self._reconcile_all(result, None, throttled=False)
                 self.metrics.record_resync(result)
                 self._last_finished = self._started_count, result
             return self._last_finished[1]
@@ -167,37 +192,40 @@ class StorageReconciler:
             "certificates in total": len(self.deps.state.certificates),
         }
 
-    async def _reconcile_all(self, result: StorageResyncResult, *, throttled: bool) -> None:
+    async def _reconcile_all(
+        self, result: StorageResyncResult, compared_tokens: _TokenComparison | None, *, throttled: bool
+    ) -> None:
         self._started_count += 1
         self._current_result = result
         result.certificates = 0
-        result.tokens = 0
         started_at = trio.current_time()
         rolled_back = await self.deps.ring.storage.is_rolled_back()
-        previous_keys = dict[str, set[str]]()
+        await self.teams.sync_with_storage()
+        previous_certificate_keys = frozenset[str]()
         if rolled_back:
-            for load in (self.teams.sync_with_storage, *self.deps.tasks.loaders):
+            for load in self.deps.tasks.loaders:
                 await load()
             await self.snapshot.discard()
-            keys_by_kind = {"certificate": self.deps.state.certificates.keys(), "token": self.deps.state.tokens.keys()}
-            previous_keys = {kind: set(kind_keys) for kind, kind_keys in keys_by_kind.items()}
-        await self._reconcile_tokens(result)
+            previous_certificate_keys = frozenset(self.deps.state.certificates.keys())
+        compared_tokens = compared_tokens or await self._compare_all_tokens()
+        result.tokens = compared_tokens.result.tokens
+        result.tokens_changed += compared_tokens.result.tokens_changed
+        result.tokens_gone += compared_tokens.result.tokens_gone
         await self._reconcile_certificates(
             result, await self.snapshot.list_all_secrets(), throttled=throttled and not rolled_back
         )
         result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
             self.metrics.rollbacks.inc()
+            previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.rollbacks.report_rollback(previous_keys, result)
             self.deps.ring.storage.acknowledge_rollback()
 
-    async def _reconcile_tokens(self, result: StorageResyncResult) -> None:
-        with suppress(StaleVersion):  # the token has just been replaced
-            await (
-                self.tokens.roll_back_unconfirmed_writes()
-            )  # otherwise an undelivered secret would replace a working one
-        await TokenReconciler(self.deps).reconcile_tokens(result, max_concurrency=_MAX_CONCURRENT_READS)
+    async def _compare_all_tokens(self) -> _TokenComparison:
+        comparison = _TokenComparison(frozenset(self.deps.state.tokens.keys()), StorageResyncResult())
+        await TokenReconciler(self.deps, self.tokens).reconcile_all_tokens(comparison.result)
         self.deps.state.load_progress.tokens_loaded.set()
+        return comparison
 
     async def _reconcile_certificates(
         self, result: StorageResyncResult, content: StorageContent, *, throttled: bool = False

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 
 import attrs
 import structlog
@@ -17,13 +16,16 @@ from acme_manager.errors import (
     StorageDenied,
 )
 from acme_manager.ports.storage import VersionedValue
-from acme_manager.services.access.token_writer import sort_paths_newest_first
+from acme_manager.services.access.token_writer import is_same_token, sort_paths_newest_first
+from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
+
+_MAX_CONCURRENT_READS = 8
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -34,23 +36,31 @@ class TokenReconciler:
     """
 
     deps: NodeDeps
+    tokens: Tokens
 
-    async def reconcile_tokens(self, result: StorageResyncResult, *, max_concurrency: int) -> None:
+    async def reconcile_all_tokens(self, result: StorageResyncResult) -> None:
         """Compare every token once. Raises StorageUnavailable, StorageDenied, OutcomeUnknown."""
-        paths_by_id = await list_token_secret_paths(self.deps)
-        await map_concurrently(
-            partial(self._reconcile_token, result), list(paths_by_id.items()), max_concurrency=max_concurrency
-        )
-        orphans = [token for id, token in self.deps.state.tokens.items() if id not in paths_by_id]
-        await map_concurrently(
-            partial(self._unpublish_token_if_deleted, result), orphans, max_concurrency=max_concurrency
-        )
+        paths_by_id: dict[str, Sequence[str]] = dict.fromkeys(self.deps.state.tokens.keys(), ())
+        paths_by_id |= await list_token_secret_paths(self.deps)
+        await self.reconcile_tokens(result, paths_by_id)
 
-    async def _reconcile_token(self, result: StorageResyncResult, id_and_paths: tuple[str, Sequence[str]]) -> None:
-        current = self.deps.state.tokens.get(id_and_paths[0])
-        (key, *older_paths), secret, stored = await read_latest_token_secret(self.deps, *id_and_paths)
-        if self.deps.state.tokens.get(id_and_paths[0]) is not current:
-            return  # the token has just been replaced or revoked
+    async def reconcile_tokens(self, result: StorageResyncResult, paths_by_id: Mapping[str, Sequence[str]]) -> None:
+        """Compare the tokens that may be stored at these paths. Raises the errors of `reconcile_all_tokens`."""
+
+        async def reconcile_with_lock(token_id: str) -> None:
+            async with self.tokens.lock_token(token_id):
+                await self._reconcile_token(result, token_id, paths_by_id[token_id])
+
+        await map_concurrently(reconcile_with_lock, list(paths_by_id), max_concurrency=_MAX_CONCURRENT_READS)
+
+    async def _reconcile_token(self, result: StorageResyncResult, token_id: str, paths: Sequence[str]) -> None:
+        current = self.deps.state.tokens.get(token_id)
+        if current is not None:  # the token may have been created or moved since its paths were listed
+            current_path = keys.build_token_path(self.deps.token_prefix, current.username, token_id)
+            paths = list(dict.fromkeys((*paths, current_path)))
+        if not paths:
+            return
+        (key, *older_paths), secret, stored = await read_latest_token_secret(self.deps, token_id, paths)
         if not secret.value:
             self._unpublish_token(result, current, key)
         else:
@@ -79,11 +89,7 @@ class TokenReconciler:
     ) -> Token | None:
         """Publish a token if it has changed. Return the resulting token, or None if it can't be shared."""
         token = self.deps.state.preserve_token_read_limit(stored)
-        # Older records don't say when a token was made.
-        is_unchanged = (
-            current is not None and attrs.evolve(current, updated_at=token.updated_at and current.updated_at) == token
-        )
-        if not is_unchanged or not self.deps.state.tokens.is_shared(token.id):
+        if not is_same_token(current, token) or not self.deps.state.tokens.is_shared(token.id):
             try:
                 self.deps.state.tokens.publish(token.id, token)
             except InvalidRequest as error:
@@ -114,13 +120,8 @@ class TokenReconciler:
             else:
                 _log.info("deleted a token's previous secret from storage", key=key)
 
-    async def _unpublish_token_if_deleted(self, result: StorageResyncResult, token: Token) -> None:
-        key = keys.build_token_path(self.deps.token_prefix, token.username, token.id)
-        if not (await self.deps.storage.get(key)).value:  # else it was created after the list was read
-            self._unpublish_token(result, token, key)
-
     def _unpublish_token(self, result: StorageResyncResult, token: Token | None, key: str) -> None:
-        if token is not None and self.deps.state.tokens.get(token.id) is token:
+        if token is not None:
             self.deps.state.tokens.unpublish(token.id)
             result.tokens_gone.append(token.id)
             _log.info(

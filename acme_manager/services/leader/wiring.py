@@ -68,7 +68,7 @@ def make_leader_services(
     )
     persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=teams).run_until_loaded)
-    tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously)
+    tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously)
     tasks.on_leader.add_loops(
         partial(
             persisted_entries.run_with_final_save,

@@ -45,7 +45,7 @@ class ReceiverStore:
         self._published = SharedMapRecords(deps.ring, "receiver/", _decode_revisions)
         self._receivers: dict[str, StoredReceiver] = {}
         self._loaded_at = -math.inf  # monotonic time; minus infinity if the copy may differ from storage
-        self._loaded_as_leader = False
+        self._loaded_in_term: int | None = None  # the term in which this node has read storage as the leader
         self._lock = trio.Lock()
 
     @property
@@ -101,12 +101,13 @@ class ReceiverStore:
         self._reject_configured_name(name)
         async with self._lock:
             await self._load_if_outdated()
-            receiver = attrs.evolve(build_receiver(self._receivers.get(name)), revision=secrets.token_hex(8))
+            stored, version = await self._read_for_update(name)
+            receiver = attrs.evolve(build_receiver(stored), revision=secrets.token_hex(8))
             validate_receiver(receiver)
             if name not in self._receivers and len(self._receivers) >= MAX_RECEIVERS:
                 raise InvalidRequest(f"there are already {MAX_RECEIVERS} receivers: delete one first", "name")
             self._loaded_at = -math.inf  # the write may succeed although it raises
-            await self._records.put(receiver, name)
+            await self._records.put(receiver, name, expected=version)
             self._publish({**self._receivers, name: receiver})
         return receiver
 
@@ -114,14 +115,22 @@ class ReceiverStore:
         """As the leader, destroy and return a receiver. Raises NotFound and the errors of `save_receiver`."""
         async with self._lock:
             await self._load_if_outdated()
-            receiver = self._receivers.get(name)
+            receiver, version = await self._read_for_update(name)
             if receiver is None:
                 self._reject_configured_name(name)
                 raise NotFound(f"there is no receiver '{name}': check the name on the Notifications page")
             self._loaded_at = -math.inf
-            await self._records.delete_record(name)
-            self._publish({other.name: other for other in self._receivers.values() if other is not receiver})
+            await self._records.put_tombstone(name, expected=version)
+            self._publish({other.name: other for other in self._receivers.values() if other.name != name})
+            await self._records.destroy_history(name)  # the earlier versions contain the URL
         return receiver
+
+    async def _read_for_update(self, name: str) -> tuple[StoredReceiver | None, int]:
+        """Return a stored receiver and its version. A name that can't be a storage path has no receiver."""
+        try:
+            return await self._records.get(name)
+        except InvalidRequest:
+            return None, 0
 
     def _reject_configured_name(self, name: str) -> None:
         if any(receiver.name == name for receiver in self._deps.context.settings.common.notifications):
@@ -131,18 +140,17 @@ class ReceiverStore:
             )
 
     async def _load_if_outdated(self) -> None:
-        is_leader = self._deps.ring.is_leader()
+        term = self._deps.ring.leader_term()
         published = self._published.get(_REVISIONS_KEY)
         is_current = (
             trio.current_time() - self._loaded_at < _RELOAD_INTERVAL_SECONDS
-            and (self._loaded_as_leader or not is_leader)  # the previous leader may not have published its last change
+            and term in {None, self._loaded_in_term}  # the previous leader may not have published its last change
             and (published is None or published == _list_revisions(self._receivers))
         )
-        self._loaded_as_leader = self._loaded_as_leader and is_leader
         if is_current:
             return
         receivers = {receiver.name: receiver for receiver in (await self._records.read_all()).values()}
-        if is_leader:
+        if term is not None:
             self._publish(receivers)
         else:
             self._receivers = receivers
@@ -156,7 +164,7 @@ class ReceiverStore:
             with unavailable_as_outcome_unknown():
                 self._published.put(_REVISIONS_KEY, revisions)
         self._loaded_at = trio.current_time()
-        self._loaded_as_leader = True
+        self._loaded_in_term = self._deps.ring.leader_term()
 
 
 def _list_revisions(receivers: Mapping[str, StoredReceiver]) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import attrs
@@ -21,6 +22,7 @@ from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.runtime.background_tasks import BackgroundTasks
 from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
+from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.dirty_log import DirtyLog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.storage.guarded import GuardedStorage
@@ -77,6 +79,7 @@ class NodeDeps:
     context: NodeContext
     storage: GuardedStorage
     dirty_log: DirtyLog  # `storage` records each change of a certificate here first
+    access_changes: AccessChangeLog  # services record each change of a token, team, approval or ACME account here first
     ring: ClusterPort
     issuers: IssuerRegistry
     solvers: DnsSolverFactory  # everything about DNS, shared by orders and preflight checks
@@ -92,6 +95,15 @@ class NodeDeps:
     ) -> RecordStore[T]:
         """Return the records of a kind in storage."""
         return RecordStore(self.storage, self.certificate_prefix, kind, decode, encode)
+
+    def persist_decisions(self, *prefixes: str) -> None:
+        """Make shared map entries without records of their own survive a failover and a restart of all nodes.
+
+        A request that changes such an entry is answered only after the access change log has the entry.
+        """
+        self.tasks.persisted_prefixes.extend(prefixes)
+        for prefix in prefixes:
+            self.tasks.add_subscriptions(partial(self.access_changes.watch_entries, prefix))
 
     @property
     def clock(self) -> SystemClock:

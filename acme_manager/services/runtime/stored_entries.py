@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -19,7 +19,7 @@ class ReplicatedRecordStore(Generic[T]):
     """Stores and replicates records of one type, by the key `<owner>/<id>`.
 
     Only the leader writes, and callers must serialize their writes. Methods that write raise StorageUnavailable,
-    StorageDenied and OutcomeUnknown.
+    StorageDenied, StaleVersion and OutcomeUnknown.
     """
 
     def __init__(
@@ -32,6 +32,10 @@ class ReplicatedRecordStore(Generic[T]):
             return {"record": msgspec.json.encode(record).decode()}
 
         self._ring = deps.ring
+        self._storage = deps.storage
+        self._access_changes = deps.access_changes
+        self._map_prefix = prefix
+        self._folder = kind.build_path(deps.certificate_prefix)
         self._key_of = key_of
         self._records = deps.make_record_store(kind, decode, encode)
         self._shared = SharedMapRecords(deps.ring, prefix, record_type)
@@ -50,12 +54,23 @@ class ReplicatedRecordStore(Generic[T]):
         """Call `listener` with every existing or changed record, and with None for a removal, while the block runs."""
         return self._shared.watch_changes(listener)
 
-    async def put(self, record: T) -> None:
-        """Store a record, then share it."""
+    async def refresh(self, key: str) -> int:
+        """Share a record as it is in storage, before a change is based on the record. Return its version.
+
+        The two differ after a write whose outcome was unknown.
+        """
+        stored, version = await self._records.get(*key.split("/"))
+        if stored != self.get(key) and key not in self._unsaved and not await self._ring.storage.is_rolled_back():
+            self._share(key, stored)
+        return version
+
+    async def put(self, record: T, *, expected: int | None = None) -> None:
+        """Store a record over the `expected` version, by default the current version. Then share the record."""
         key = self._key_of(record)
-        await self._records.put(record, *key.split("/"))
-        with unavailable_as_outcome_unknown():
-            self._shared.put(key, record)
+        version = await self._read_version(key) if expected is None else expected
+        async with self._record_change(key):
+            await self._records.put(record, *key.split("/"), expected=version)
+            self._share(key, record)
 
     def put_deferred(self, record: T) -> None:
         """Share a record now, and leave it to `flush` to store it. Raises NotLeader, NoQuorum."""
@@ -63,42 +78,69 @@ class ReplicatedRecordStore(Generic[T]):
         self._shared.put(key, record)
         self._unsaved.add(key)
 
+    @property
+    def has_unsaved_records(self) -> bool:
+        """Whether `flush` has anything to do."""
+        return bool(self._unsaved)
+
     async def flush(self) -> None:
         """Store the records that `put_deferred` has only shared."""
         for key in sorted(self._unsaved):
             record = self.get(key)
             if record is not None:
-                await self._records.put(record, *key.split("/"))
+                version = await self._read_version(key)
+                async with self._record_change(key):
+                    await self._records.put(record, *key.split("/"), expected=version)
             if record == self.get(key):
                 self._unsaved.discard(key)
 
     async def remove(self, record: T) -> None:
-        """Remove a record from storage, then from the shared map."""
+        """Replace a record in storage with a tombstone, then remove the record from the shared map."""
         key = self._key_of(record)
-        await self._records.delete_record(*key.split("/"))
-        with unavailable_as_outcome_unknown():
-            self._shared.remove(key)
+        version = await self._read_version(key)
+        async with self._record_change(key):
+            await self._records.put_tombstone(*key.split("/"), expected=version)
+            self._share(key, None)
+
+    async def purge_tombstones(self) -> None:
+        """Remove the tombstones and their history from storage."""
+        for path in await self._storage.list(self._folder):
+            key = path.removeprefix(f"{self._folder}/")
+            if self._shared.get_raw(key) is None and not (await self._storage.get(path)).value:
+                await self._ring.confirm_leadership()
+                await self._records.delete_record(*key.split("/"))
 
     async def load_from_storage(self, is_unsaved: Callable[[T, T | None], bool] | None = None) -> None:
         """As a new leader, make the shared map equal to storage.
 
         A shared record is stored instead if storage was rolled back, or if `is_unsaved(shared, stored)` says that the
-        previous leader stopped before it could store the record.
+        previous leader stopped before it could store the record. A tombstone always wins over an unsaved record.
         """
         stored = {self._key_of(record): record for record in (await self._records.read_all()).values()}
         rolled_back = await self._ring.storage.is_rolled_back()
         self._unsaved.clear()
-        with unavailable_as_outcome_unknown():
-            for key, shared in list(self._shared.items()):
-                in_storage = stored.pop(key, None)
-                if shared == in_storage:
-                    continue
-                if rolled_back or (is_unsaved is not None and is_unsaved(shared, in_storage)):
-                    self._unsaved.add(key)
-                elif in_storage is None:
-                    self._shared.remove(key)
-                else:
-                    self._shared.put(key, in_storage)
-            for key, record in stored.items():
-                self._shared.put(key, record)
+        for key, shared in list(self._shared.items()):
+            in_storage = stored.pop(key, None)
+            if shared == in_storage:
+                continue
+            may_be_unsaved = is_unsaved is not None and is_unsaved(shared, in_storage)
+            if rolled_back or (may_be_unsaved and (in_storage is not None or not await self._read_version(key))):
+                self._unsaved.add(key)
+            else:
+                self._share(key, in_storage)
+        for key, record in stored.items():
+            self._share(key, record)
         await self.flush()
+
+    async def _read_version(self, key: str) -> int:
+        return (await self._storage.get(f"{self._folder}/{key}")).version
+
+    def _record_change(self, key: str) -> AbstractAsyncContextManager[None]:
+        return self._access_changes.record_change(self._map_prefix + key, f"{self._folder}/{key}")
+
+    def _share(self, key: str, record: T | None) -> None:
+        with unavailable_as_outcome_unknown():
+            if record is None:
+                self._shared.remove(key)
+            else:
+                self._shared.put(key, record)

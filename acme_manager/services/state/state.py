@@ -64,11 +64,13 @@ T = TypeVar("T")
 
 # the Go original's names for these keys
 _CERTIFICATE_PREFIX = "certificate/"
-_TOKEN_PREFIX = "token/"  # noqa: S105 a key prefix
+TOKEN_PREFIX = "token/"  # noqa: S105 a key prefix
+TEAM_PREFIX = "team/"
 _GONE_PREFIX = "gone/"  # + "<bulk operation ID>/<key>" of a certificate that was deleted before it was processed
 _SERVED_PREFIX = "served/"  # likewise, for a drill's deployed certificate; the value is the delay in ms
 _SPARED_PREFIX = "spared/"  # likewise, for a replaced certificate whose predecessors were not all revoked
 _COMPLETE_KEY = "complete"  # holds the map version at which a leader had read everything from storage
+_ACCESS_LOADED_KEY = "access-loaded"  # likewise, for the records that authorize and validate writes
 
 
 class ClusterState:
@@ -91,7 +93,7 @@ class ClusterState:
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
         self.tokens = _make_json_replicated_table(
-            shared, _TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
+            shared, TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
         )
         self.token_index = TokenIndex(self.tokens)
         self.operations = ReplicatedTable(SharedMapRecords(shared, "operation/", BulkOperation))
@@ -100,7 +102,7 @@ class ClusterState:
             shared, "renewal/", self._decode_renewal_state, renewal_state_to_json
         )
         self.disclosures = ReplicatedTable(SharedMapRecords(shared, "disclosed/", KeyDisclosure))
-        self.teams = ReplicatedTable(SharedMapRecords(shared, "team/", Team))  # by owner
+        self.teams = ReplicatedTable(SharedMapRecords(shared, TEAM_PREFIX, Team))  # by owner
         self.operations.add_listener(self._invalidate_open_operations)
         self.keys_with_pasted_private_key: set[str] = set()  # certificates whose map entry contains a private key
         self._known_clean_entries: Mapping[str, bytes] = {}  # checked for private keys, and being published
@@ -270,6 +272,18 @@ class ClusterState:
         """Return whether others may have seen the private key that this certificate has."""
         disclosure = self.disclosures.get(certificate.id.key)
         return disclosure is not None and disclosure.applies_to(certificate)
+
+    def announce_access_loaded(self, version: str) -> None:
+        """Announce that the map has everything that authorizes and validates writes. Raises NotLeader, NoQuorum."""
+        self._shared.put(_ACCESS_LOADED_KEY, version.encode())
+
+    def get_access_loaded_stamp(self, term: int) -> str | None:
+        """Return the version at which a term's leader had loaded what authorizes writes, or None if it has not."""
+        for key in (_ACCESS_LOADED_KEY, _COMPLETE_KEY):  # leaders of earlier releases announce only the latter
+            version = (self._shared.get(key) or b"").decode()
+            if version.startswith(f"{term}."):
+                return version
+        return None
 
     def announce_load_complete(self, version: str) -> None:
         """Announce that the map contains all of storage as of `version`. Raises NotLeader, NoQuorum."""

@@ -139,7 +139,7 @@ class Scene:
     async def log_in(self, principal: Principal) -> tuple[str, str]:
         """Return the principal's session cookie and form token; both are empty if it can't log in."""
         if principal not in self._sessions:
-            sessions, session = self.services.sessions, self._new_session(principal)
+            sessions, session = self.services.sessions, await self._new_session(principal)
             self._sessions[principal] = ("", "")
             if session is not None:
                 self._sessions[principal] = (
@@ -148,7 +148,7 @@ class Scene:
                 )
         return self._sessions[principal]
 
-    def _new_session(self, principal: Principal):
+    async def _new_session(self, principal: Principal):
         sessions = self.services.sessions
         if principal in OVERSEERS:
             return sessions.log_in_with_api_key(_API_KEYS[principal])
@@ -157,7 +157,7 @@ class Scene:
             person = OidcIdentity(subject=group, username=f"person-of-{group}", groups=(group,))
             return sessions.log_in_with_oidc(person.username, self.services.teams.get_login_rights(person, _OIDC))
         if principal in self.bearers and principal is not Principal.REPORT_TOKEN:
-            return sessions.log_in_with_token(self.bearers[principal])
+            return await sessions.log_in_with_token(self.bearers[principal])
         return None
 
     async def credentials(self, principal: Principal, path: str) -> dict[str, str]:

@@ -17,7 +17,7 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.test_refusals import problem_type
 from tests.unit.acme_server.world import Client, key_change, open_acme_test_server
-from tests.unit.services.world import FixedClock, MovableClock
+from tests.unit.services.world import FixedClock, MovableClock, make_partial_deps
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,9 @@ async def test_accounts_outlive_a_restart_of_all_nodes() -> None:
         assert account is not None
 
         def accounts(storage: MemoryStorage, cluster: SingleNode) -> AcmeClientAccountStore:
-            return AcmeClientAccountStore(storage, cluster, server.world.state, FixedClock(), "certificates")
+            return AcmeClientAccountStore(
+                make_partial_deps(storage, cluster, FixedClock(), server.world.services.settings, server.world.state)
+            )
 
         await server.world.storage.purge(
             keys.ACME_ACCOUNT.build_path("certificates", id)

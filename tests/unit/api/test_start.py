@@ -87,5 +87,6 @@ async def test_follower_without_certificates_forwards_owner_reads() -> None:
                 cluster.url = leader.url
             assert [certificate["domain"] for certificate in responses["agent"].json()] == ["a.example"]
             state.loaded.set()
-        assert responses["node"].status_code == 401  # a request that was already forwarded is not forwarded again
+        # A request that was already forwarded is not forwarded again, and this node does not know the token.
+        assert responses["node"].json()["code"] == "state-not-current"
         nursery.cancel_scope.cancel()

@@ -6,6 +6,7 @@ import pytest
 
 from acme_manager.domain.team import Team
 from acme_manager.errors import StorageUnavailable
+from acme_manager.storage import keys
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import token_params
@@ -60,7 +61,7 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
     async with open_api() as api:
         assert await put(api, {"issuers": ["tset"]}) == 400
         assert await put(api, {"issuers": ["te*"]}) == 204
-        api.world.state.teams.publish("shop", Team(issuers=("retired",)))
+        await api.world.base.make_record_store(keys.TEAM, Team).put(Team(issuers=("retired",)), "shop")
         assert await put(api, {"issuers": ["retired", "test"]}) == 204
 
 

@@ -103,9 +103,7 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
         for key, token in tokens.items():
             assert token_to_storage_record(token) == FORMAT_6[key]
         (client,) = [certificate for certificate in certificates.values() if certificate.acme_account]
-        account = await AcmeClientAccountStore(
-            storage, world.cluster, world.state, FixedClock(), "certificates"
-        ).find_by_id(client.acme_account)
+        account = await AcmeClientAccountStore(world.base).find_by_id(client.acme_account)
         assert account is not None
         assert f"tokens/web/{account.token}" in tokens
 

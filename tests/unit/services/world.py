@@ -46,6 +46,7 @@ from acme_manager.services.runtime.background_tasks import WorkerRunTracker
 from acme_manager.services.runtime.dependencies import NodeContext, NodeDeps
 from acme_manager.services.runtime.jobs import JobRunner
 from acme_manager.services.settings import Settings
+from acme_manager.services.state.access_changes import AccessChangeLog
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.wiring import Services, make_node_deps, make_services
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
@@ -122,6 +123,7 @@ def make_partial_deps(
     context = SimpleNamespace(settings=settings)
     fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
+    base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
 

@@ -17,8 +17,10 @@ from acme_manager.domain.session import LoginMethod, LoginPermissions, session_t
 from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import Scope, encode_bearer_token, hash_secret
 from acme_manager.errors import LoginDenied, NotAuthenticated, RateLimited, StorageDenied, StorageUnavailable
+from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
+from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
@@ -56,7 +58,11 @@ def node(storage: MemoryStorage | None = None, cluster: SingleNode | None = None
     storage, cluster, clock = storage or MemoryStorage(MovableClock()), cluster or SingleNode(), MovableClock()
     settings, state = settings_with(CommonConfig(api_key_hash=hash_secret("admin"))), ClusterState(cluster)
     base = make_partial_deps(storage, cluster, clock, settings, state)
-    sessions = WebSessions(base, Tokens(base, OwnerDirectory(state, settings)))
+    if cluster.is_leader():
+        state.announce_access_loaded(cluster.get_latest_stamp())
+    owners = OwnerDirectory(state, settings)
+    tokens = Tokens(base, owners)
+    sessions = WebSessions(base, tokens, AccessFreshness(base, tokens, TeamStore(base, owners)))
     return Node(storage, cluster, state, settings, clock, sessions)
 
 
@@ -249,7 +255,7 @@ async def test_session_is_not_treated_as_revoked_before_tokens_are_loaded() -> N
     instance.state.loaded.set()
     instance.state.tokens.put(ALICE.id, ALICE)
     cookie = await instance.sessions.encrypt_session(
-        instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
+        await instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
     )
     with pytest.raises(StorageUnavailable):
         await node(instance.storage).sessions.load_session(cookie)
@@ -261,7 +267,7 @@ async def test_a_session_lasts_as_configured_and_never_longer_than_its_token() -
     assert instance.sessions.log_in_with_api_key("admin").ends == NOW + timedelta(seconds=600)
     instance.state.loaded.set()
     instance.state.tokens.put(ALICE.id, attrs.evolve(ALICE, expires=format_go_time(NOW + timedelta(minutes=5))))
-    session = instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
+    session = await instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
     assert session.ends == NOW + timedelta(minutes=5)
     cookie = await instance.sessions.encrypt_session(session)
     instance.clock.at = NOW + timedelta(minutes=5)

@@ -13,8 +13,6 @@ import trio.testing
 
 from acme_manager.domain.token import Token, token_to_storage_record
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, OutcomeUnknown, StorageUnavailable
-from acme_manager.services.leader.differences import StorageResyncResult
-from acme_manager.services.leader.token_reconciler import TokenReconciler
 from tests.unit.services.world import World, open_world, token_params
 
 BUSY = StorageUnavailable("busy")
@@ -26,6 +24,8 @@ async def lost_replies(world: World, then_down: bool) -> AsyncIterator[None]:
     put = world.storage.put
 
     async def silent(key: str, value: Mapping[str, Any], *, expected: int) -> int:
+        if not key.startswith("tokens/"):
+            return await put(key, value, expected=expected)
         if world.storage.down is None:
             await put(key, value, expected=expected)
             world.storage.down = BUSY if then_down else None
@@ -73,35 +73,48 @@ async def test_retry_resolves_an_unconfirmed_write(username: str) -> None:
 
 
 @pytest.mark.parametrize("username", ["bob", "carol"])
-@pytest.mark.parametrize("reconciled", [False, True])
-async def test_old_secret_is_restored_without_a_retry(username: str, reconciled: bool) -> None:
+async def test_old_secret_is_restored_without_a_retry(username: str) -> None:
     async with open_world() as world:
         token, old = await world.tokens.create_token(token_params())
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown):
                 await world.tokens.replace_token(token_params(id=token.id, username=username))
-        if reconciled:  # by a running reconciliation
-            await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
-            assert not works(world, old)
-            await world.tokens.roll_back_unconfirmed_writes()
-        else:
+        for _ in range(2):
             await world.reconciler.resync()
-        assert works(world, old)
+            assert works(world, old)
+
+
+@pytest.mark.parametrize("username", ["bob", "carol"])
+async def test_update_after_an_unconfirmed_write_keeps_the_old_secret_and_is_not_rolled_back(username: str) -> None:
+    async with open_world() as world:
+        token, old = await world.tokens.create_token(token_params(scope=("read", "delete")))
+        async with lost_replies(world, then_down=True):
+            with pytest.raises(OutcomeUnknown):
+                await world.tokens.replace_token(token_params(id=token.id, username=username))
+        await world.tokens.replace_token(token_params(id=token.id, scope=("read",), keep_secret=True))
+        await world.tokens.roll_back_unconfirmed_writes()
         await world.reconciler.resync()
-        assert works(world, old)
+        assert world.tokens.authenticate(old).scope == ("read",)
 
 
-@pytest.mark.parametrize("reconciled", [False, True])
-async def test_token_whose_secret_was_never_returned_is_removed(reconciled: bool) -> None:
+async def test_unconfirmed_write_is_not_rolled_back_in_a_later_term() -> None:
+    async with open_world() as world:
+        token, leaked = await world.tokens.create_token(token_params())
+        async with lost_replies(world, then_down=True):
+            with pytest.raises(OutcomeUnknown):
+                await world.tokens.rotate_secret(token.id)
+        world.cluster.term += 2  # the leader in between has published the new secret
+        await world.reconciler.take_over_as_leader()
+        await world.tokens.roll_back_unconfirmed_writes()
+        await world.reconciler.resync()
+        assert not works(world, leaked)
+
+
+async def test_token_whose_secret_was_never_returned_is_removed() -> None:
     async with open_world() as world:
         async with lost_replies(world, then_down=True):
             with pytest.raises(OutcomeUnknown, match=r"was created\. Its secret was never shown.*revoke it"):
                 await world.tokens.create_token(token_params())
-        if reconciled:
-            await TokenReconciler(world.base).reconcile_tokens(StorageResyncResult(), max_concurrency=1)
-            assert len(world.tokens.list_tokens()) == 1
-        await world.tokens.roll_back_unconfirmed_writes()
-        assert world.tokens.list_tokens() == []
         await world.reconciler.resync()
         assert world.tokens.list_tokens() == []
         assert await world.storage.list("tokens") == []
@@ -113,6 +126,8 @@ async def test_client_disconnect_leaves_no_new_token_and_keeps_old_secret() -> N
         put, answers = world.storage.put, trio.Event()
 
         async def slow(key: str, value: Mapping[str, Any], *, expected: int) -> int:
+            if not key.startswith("tokens/"):
+                return await put(key, value, expected=expected)
             with trio.CancelScope(shield=True):  # as the transport does
                 written = await put(key, value, expected=expected)
                 await answers.wait()

@@ -24,6 +24,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.certificates.deletion import PendingSerialRevocation
+from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.util.concurrency import run_in_background
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
@@ -85,7 +86,11 @@ async def taken_over(
     cluster._entries = published
     async with open_world(before.storage, ca=before.ca, cluster=cluster, load=False) as following:
         following.state.loaded.set()
-        monkeypatch.setattr(following.reconciler.tokens, "roll_back_unconfirmed_writes", trio.sleep_forever)
+
+        async def never_finish(*_: object) -> None:
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(StorageReconciler, "_load_state", never_finish)
         async with run_in_background(following.reconciler.take_over_as_leader):
             yield following
 

@@ -110,7 +110,9 @@ async def test_follower_keeps_receivers_while_storage_is_down_unless_they_change
     nodes.storage.down = None
     assert await nodes.follower.refresh()
     assert list_urls(nodes.follower) == [CHAT.to, "ntfys://example.com/new"]
-    assert await nodes.storage.list_versions(PATH.replace("chat", "deleted")) == []
+    deleted_path = PATH.replace("chat", "deleted")
+    versions = await nodes.storage.list_versions(deleted_path)
+    assert not any([(await nodes.storage.get(deleted_path, info.version)).value for info in versions])
 
 
 async def test_new_leader_finds_unannounced_receivers_and_skips_forbidden_records() -> None:

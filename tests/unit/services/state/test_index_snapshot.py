@@ -244,7 +244,7 @@ async def test_tokens_work_before_the_snapshot_is_loaded() -> None:
     storage.read.clear()
     async with leading(storage):
         read = [key for key in storage.read if key.startswith(("tokens/", f"{FOLDER}/parts/"))]
-        assert (read[0], len(read)) == (f"tokens/bob/{token.id}", 2)
+        assert (set(read[:-1]), read[-1].startswith(FOLDER)) == ({f"tokens/bob/{token.id}"}, True)
 
 
 async def test_external_changes_are_found_and_reported_by_reconciliation() -> None:

@@ -1,0 +1,137 @@
+"""Makes sure that this node's copy of a token or team is current before the copy authorizes a request.
+
+A copy counts as current if one of these sources confirms it. They are tried in this order:
+
+1. This node is the leader, and has loaded the changes of earlier terms.
+2. Such a leader has confirmed this node's copy of the shared map (ring/confirmation.py).
+3. Storage has the same record as this node.
+4. Storage is unavailable, and a majority of the nodes has no leader, so that nothing can change. This source never
+   counts for private keys, or for refusing a credential.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from acme_manager.domain.token import Token, decode_bearer_token
+from acme_manager.errors import NotAuthenticated, StateNotCurrent, Unavailable
+from acme_manager.services.access.teams import TeamStore
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.storage import keys
+from acme_manager.util.coalesced_call import CoalescedCall
+
+MAX_STALENESS_SECONDS = 8.0
+"""For how long a confirmation is used. The manual promises 10 s, which leaves time to answer the request."""
+
+_REFRESH_AGE_SECONDS = 2.0  # a confirmation is renewed early, so that it lasts through an election
+_PEER_TIMEOUT_SECONDS = 1.5
+_STORAGE_TIMEOUT_SECONDS = 2.0
+_STRICT_STORAGE_TIMEOUT_SECONDS = 8.0  # storage may be electing its own leader, and no other source is left
+
+_MatchesStorage = Callable[[], Awaitable[bool]]
+
+
+class AccessFreshness:
+    """Confirms tokens and teams on any node. Methods raise StateNotCurrent if no source confirms the record.
+
+    With `strict`, the confirmation covers every change that was acknowledged before the call. Otherwise, it may be
+    `MAX_STALENESS_SECONDS` old.
+    """
+
+    def __init__(self, deps: NodeDeps, tokens: Tokens, teams: TeamStore) -> None:
+        self._cluster = deps.ring
+        self._state = deps.state
+        self._tokens = tokens
+        self._teams = teams
+        self._confirmed_at = -math.inf  # the start of the last confirmation by a leader
+        self._refresh_started_at = -math.inf
+        self._outage_confirmed_at = -math.inf  # the start of the last confirmation by a majority
+        self._sync_with_majority = CoalescedCall(deps.ring.sync_with_majority)
+        fence_path = keys.FENCE.build_path(deps.certificate_prefix)
+        self.catch_up_with_storage = CoalescedCall(partial(deps.storage.get_consistent, fence_path))
+        """Makes the writes of all nodes visible to this node's following reads, even through a standby of Vault."""
+
+    def is_ready_leader(self) -> bool:
+        """Return True if this node leads, and has loaded everything that authorizes and validates writes."""
+        term = self._cluster.leader_term()
+        return term is not None and self._state.get_access_loaded_stamp(term) is not None
+
+    async def confirm_bearer(self, bearer: str, *, strict: bool = False) -> Token:
+        """Return the current token of a bearer value. Raises NotAuthenticated only after a strict confirmation."""
+        token_id, _ = decode_bearer_token(bearer)
+        if not strict:
+            with suppress(NotAuthenticated):
+                self._tokens.authenticate(bearer)
+                await self.confirm_token(token_id)
+                return self._tokens.authenticate(bearer)
+        await self.confirm_token(token_id, strict=True)
+        return self._tokens.authenticate(bearer)
+
+    async def confirm_token(self, token_id: str, *, strict: bool = False) -> None:
+        """Return once this node's copy of a token, or the token's absence, is confirmed."""
+        await self.confirm(partial(self._tokens.matches_storage, token_id), strict=strict)
+
+    async def confirm_team(self, owner: str, *, strict: bool = False) -> None:
+        """Return once this node's copy of a team, or the team's absence, is confirmed."""
+        await self.confirm(partial(self._teams.matches_storage, owner), strict=strict)
+
+    async def confirm(self, matches_storage: _MatchesStorage, *, strict: bool) -> None:
+        """Return once the shared map is confirmed, or `matches_storage` has compared the needed records."""
+        started_at = trio.current_time()
+        if not strict and not self.is_ready_leader() and await self._has_recent_confirmation(started_at):
+            return
+        if await self._confirm_with_leader():
+            return
+        try:
+            with trio.fail_after(_STRICT_STORAGE_TIMEOUT_SECONDS if strict else _STORAGE_TIMEOUT_SECONDS):
+                await self.catch_up_with_storage()
+                is_current = await matches_storage()
+        except (Unavailable, trio.TooSlowError) as error:
+            if await self._confirm_with_leader() or (not strict and await self._confirm_outage()):  # noqa: ASYNC120
+                return
+            raise StateNotCurrent(
+                "this node can't check whether the credential is still valid, because it reaches neither a leader nor "
+                f"storage ({str(error) or 'no response in time'}): retry in a few seconds, or use another node"
+            ) from error
+        if not is_current and not await self._confirm_with_leader():
+            raise StateNotCurrent(
+                "this node can't check the credential, because it has no contact with a leader, and the credential "
+                "may have been created or changed meanwhile: retry in a few seconds, or use another node"
+            )
+
+    async def _has_recent_confirmation(self, now: float) -> bool:
+        """Return True if the last confirmation still counts. One request in a while renews the confirmation early."""
+        if now - max(self._confirmed_at, self._outage_confirmed_at) > MAX_STALENESS_SECONDS:
+            return False
+        if now - max(self._confirmed_at, self._refresh_started_at) > _REFRESH_AGE_SECONDS:
+            self._refresh_started_at = now
+            await self._confirm_with_leader()
+        return True
+
+    async def _confirm_with_leader(self) -> bool:
+        started_at = trio.current_time()
+        is_confirmed = self.is_ready_leader()
+        if not is_confirmed:
+            with trio.move_on_after(_PEER_TIMEOUT_SECONDS):
+                term = await self._cluster.confirm_with_leader()
+                loaded_stamp = None if term is None else self._state.get_access_loaded_stamp(term)
+                if loaded_stamp is not None:
+                    await self._cluster.wait_for_stamp(loaded_stamp)  # the leader may have answered just before
+                    is_confirmed = True
+        if is_confirmed:
+            self._confirmed_at = max(self._confirmed_at, started_at)
+        return is_confirmed
+
+    async def _confirm_outage(self) -> bool:
+        started_at = trio.current_time()
+        with trio.move_on_after(_PEER_TIMEOUT_SECONDS):
+            if await self._sync_with_majority() and self._cluster.get_leader_name() is None:
+                self._outage_confirmed_at = started_at
+                return True
+        return False
