@@ -60,6 +60,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("what", nargs="?", choices=[*_BENCHES, "all"], default="all", metavar="what")
     parser.add_argument("--rounds", type=_count, help="default 3; failover: kills, default 50")
     parser.add_argument("--stops", type=_count, default=10, help="failover: graceful stops")
+    parser.add_argument("--tokens", type=_count, help="failover: tokens to create first, default none")
     sizes = "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000)"
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")

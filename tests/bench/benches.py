@@ -54,7 +54,7 @@ def run(given: Namespace) -> None:
         "api": partial(bench_api, rounds, given.seconds),
         "ring": partial(bench_ring, rounds=rounds, seconds=given.seconds),
         "cold-start": partial(bench_cold_start, given.certificates or 100_000, rounds),
-        "failover": partial(bench_failover, rounds=given.rounds or 50, stops=given.stops),
+        "failover": partial(bench_failover, rounds=given.rounds or 50, stops=given.stops, tokens=given.tokens or 0),
         "sites": partial(bench_sites, rounds),
         "busy": partial(bench_busy, given.seconds),
         "plugins": partial(bench_plugins, rounds),

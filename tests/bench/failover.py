@@ -16,7 +16,7 @@ import httpx
 import trio
 
 from acme_manager.ring.config import RingConfig
-from acme_manager.util.concurrency import run_in_background
+from acme_manager.util.concurrency import map_concurrently, run_in_background
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table
@@ -48,7 +48,7 @@ class Stop:
     slowest: float  # seconds from a client's request to its answer, the second attempt included
 
 
-async def bench_failover(*, rounds: int, stops: int) -> None:
+async def bench_failover(*, rounds: int, stops: int, tokens: int) -> None:
     """Kill the leader `rounds` times, stop it `stops` times, and print the figures. Raises BenchFailed."""
     say(f"failover: three nodes, one OpenBao; the leader is killed {rounds} times and stopped {stops} times")
     for label, value in machine.description().items():
@@ -57,6 +57,7 @@ async def bench_failover(*, rounds: int, stops: int) -> None:
     rng = random.Random()
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         async with open_cluster(Path(name)) as cluster:
+            await _create_tokens(cluster, tokens)
             recorder = Recorder(cluster)
             kills = []
             for number in range(1, rounds + 1):
@@ -67,6 +68,13 @@ async def bench_failover(*, rounds: int, stops: int) -> None:
     _print_kills(kills)
     _print_stops(ends)
     say(f"  load average after: {machine.load()}")
+
+
+async def _create_tokens(cluster: Cluster, count: int) -> None:
+    """Create tokens through the API. A new leader must know all tokens before it accepts a write."""
+    async with _client(await _formed(cluster)) as client:
+        await map_concurrently(lambda _: _until_written(client), range(count), max_concurrency=_CLIENTS)
+    say(f"  {count} tokens were created first")
 
 
 async def _kill(cluster: Cluster, recorder: Recorder, rng: random.Random) -> Steps:
