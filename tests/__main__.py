@@ -93,6 +93,9 @@ _ON_VAULT = (
     "tests/integration/issuance/test_private_ca_standards.py",
     "tests/integration/issuance/test_revocation_in_own_engine.py",
     "tests/integration/issuance/test_revocation_survives_restore.py",
+    # These tests start embedded storage, so they would not use Vault.
+    "--deselect=tests/integration/issuance/test_private_ca_standards.py::test_python_curl_go_and_java",
+    "--deselect=tests/integration/issuance/test_revocation_survives_restore.py::test_revocations_survive_a_backup",
 )
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
