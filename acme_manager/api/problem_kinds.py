@@ -220,7 +220,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         503,
         "state-not-current",
         "This node can't check the credential",
-        "Try again in a few seconds, or use another node. If the error persists, check /ready on this node.",
+        "Try again in a few seconds, or use another node. If the error persists, check the Cluster page.",
     ),
     errors.OutcomeUnknown: HttpProblemKind(
         503,

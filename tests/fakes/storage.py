@@ -59,6 +59,12 @@ class MemoryStorage:
         self._histories.setdefault(key, []).append(_Version(info, copy.deepcopy(dict(value))))
         return info.version
 
+    def seed(self, key: str, value: Mapping[str, Any]) -> None:
+        """Add a version without waiting or failing, to set up a test."""
+        history = self._histories.setdefault(key, [])
+        info = SecretVersionInfo(len(history) + 1, self._clock.now(), deleted=False, destroyed=False)
+        history.append(_Version(info, copy.deepcopy(dict(value))))
+
     async def delete(self, key: str) -> None:
         for newest in (await self._history(key))[-1:]:
             newest.info = replace(newest.info, deleted=not newest.info.destroyed)

@@ -32,6 +32,7 @@ class UnconfirmedTokenWrite(msgspec.Struct, frozen=True, kw_only=True):
     """The write of a new secret that may need a rollback. `version` is the version that the write creates."""
 
     old: Token | None
+    old_version: int
     new: Token
     version: int
     term: int | None
@@ -78,7 +79,9 @@ class TokenWriter:
         """
         is_moved = old is not None and old.username != new.username
         expected = (await self.read_stored_token(new))[1] if is_moved else old_version
-        write = UnconfirmedTokenWrite(old=old, new=new, version=expected + 1, term=self.deps.ring.leader_term())
+        write = UnconfirmedTokenWrite(
+            old=old, old_version=old_version, new=new, version=expected + 1, term=self.deps.ring.leader_term()
+        )
         async with self._record_change(new, old):
             self.unconfirmed_writes[new.id] = write
             try:
@@ -97,15 +100,19 @@ class TokenWriter:
             if old is not None and is_moved:
                 await self._purge_old_path(self.build_storage_path(old))
 
-    async def purge(self, token_id: str, paths: Sequence[str]) -> None:
-        """Destroy and unpublish a token. `paths` has its copies, the newest first.
+    async def remove(self, token_id: str, paths: Sequence[str]) -> None:
+        """Remove and unpublish a token. `paths` has its copies, the newest first.
 
-        The newest copy goes last, or an older copy could become valid again.
+        Storage has no conditional deletion, so a former leader's delayed deletion could remove a token after a later
+        change. The newest copy is therefore first emptied with check-and-set. Raises StorageUnavailable, StorageDenied,
+        StaleVersion, OutcomeUnknown.
         """
+        stored = await self.deps.storage.get(paths[0])
         async with self.deps.access_changes.record_change(TOKEN_PREFIX + token_id, *reversed(paths)):
-            for path in reversed(paths):
-                await self.deps.storage.purge(path)
+            if stored.value:
+                await self.deps.storage.put(paths[0], {}, expected=stored.version)
             self.deps.state.tokens.unpublish(token_id)
+        await purge_removed_token(self.deps.storage, paths)
 
     async def roll_back_unconfirmed_write(self, token_id: str) -> None:
         """Roll back a token's unconfirmed write, if this term has made one. Raises the errors of storage."""
@@ -123,11 +130,16 @@ class TokenWriter:
         if stored is None or (stored.token_hash, version) != (write.new.token_hash, write.version):
             return
         await self.deps.ring.confirm_leadership()
-        async with self._record_change(write.new, write.old):
-            if write.old is not None and write.old.username == write.new.username:
-                await self._store(write.old, write.version)
-            else:
-                await self.deps.storage.purge(self.build_storage_path(write.new))
+        new_path = self.build_storage_path(write.new)
+        if write.old is None:
+            await self.remove(write.new.id, [new_path])
+        else:
+            async with self._record_change(write.old, write.new):
+                if self.build_storage_path(write.old) == new_path:
+                    await self._store(write.old, write.version)
+                else:  # the newest copy of a token counts
+                    await self._store(write.old, write.old_version)
+                    await self.deps.storage.purge(new_path)
         _log.warning(
             "creating or replacing a token was rolled back because its new secret never reached the caller; repeat "
             "the request to create or replace the token",
@@ -140,8 +152,8 @@ class TokenWriter:
         record = token_to_storage_record(token, include_updated_at=can_store_timestamps)
         await self.deps.storage.put(self.build_storage_path(token), record, expected=expected)
 
-    def _record_change(self, token: Token, old: Token | None = None) -> AbstractAsyncContextManager[None]:
-        paths = [self.build_storage_path(version) for version in (old, token) if version is not None]
+    def _record_change(self, token: Token, replaced: Token | None = None) -> AbstractAsyncContextManager[None]:
+        paths = [self.build_storage_path(version) for version in (replaced, token) if version is not None]
         return self.deps.access_changes.record_change(TOKEN_PREFIX + token.id, *paths)
 
     async def _purge_old_path(self, key: str) -> None:
@@ -173,6 +185,23 @@ def _build_outcome_unknown_error(error: Exception, new: Token, old: Token | None
     else:
         outcome = "was replaced. Its new secret was never shown: repeat the request to get a working secret"
     return OutcomeUnknown(f"{error}. It is not known whether token '{new.id}' {outcome}")
+
+
+async def purge_removed_token(storage: Storage, paths: Sequence[str]) -> None:
+    """Destroy all copies of a token whose newest copy is empty. If that fails, the next resync tries again.
+
+    `paths` has the newest copy first. That copy goes last, or an older copy could become valid again.
+    """
+    try:
+        for path in reversed(paths):
+            await storage.purge(path)
+    except Unavailable as error:
+        _log.warning(
+            "a token was revoked, but its history could not be removed from storage; the next resync removes the "
+            "history. If this recurs, fix the cause in the error field",
+            key=paths[0],
+            error=str(error),
+        )
 
 
 async def find_token_paths(storage: Storage, prefix: str, token_id: str) -> Sequence[str]:

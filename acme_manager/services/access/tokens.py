@@ -349,7 +349,7 @@ class Tokens:
             self._require_unchanged(token_id, expected_version)
             published_path = self._writer.build_storage_path(self.get_token(token_id))
             paths = await find_token_paths(self._storage, self._prefix, token_id)
-            await self._writer.purge(token_id, paths or [published_path])
+            await self._writer.remove(token_id, paths or [published_path])
 
     def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.
@@ -388,7 +388,7 @@ class Tokens:
                 return False
             if not has_token_expired(stored, self._clock.certainly_passed_time()):
                 return False  # replaced directly in storage: the reconciler will publish it
-            await self._writer.purge(token_id, paths)
+            await self._writer.remove(token_id, paths)
             return True
 
     async def roll_back_unconfirmed_writes(self) -> None:

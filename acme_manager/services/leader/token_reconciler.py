@@ -16,7 +16,7 @@ from acme_manager.errors import (
     StorageDenied,
 )
 from acme_manager.ports.storage import VersionedValue
-from acme_manager.services.access.token_writer import is_same_token, sort_paths_newest_first
+from acme_manager.services.access.token_writer import is_same_token, purge_removed_token, sort_paths_newest_first
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.leader.differences import StorageResyncResult
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -63,6 +63,9 @@ class TokenReconciler:
         (key, *older_paths), secret, stored = await read_latest_token_secret(self.deps, token_id, paths)
         if not secret.value:
             self._unpublish_token(result, current, key)
+            if secret.value is not None:  # a revocation was interrupted after it had emptied the record
+                await purge_removed_token(self.deps.storage, [key, *older_paths])
+                return
         else:
             result.tokens += 1
             if stored is None:

@@ -176,6 +176,8 @@ class Interrupted(MemoryStorage):
     done = False
 
     async def put(self, key: str, value: Any, *, expected: int) -> int:
+        if "/acme-server/accounts/" not in key:
+            return await super().put(key, value, expected=expected)
         self.writes -= 1
         if self.writes == 0 and not self.done:
             raise StorageUnavailable("the write is lost")

@@ -56,6 +56,7 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
 async def test_oversized_request_is_rejected_without_side_effects(path: str, field: str, value: Any) -> None:
     async with open_api() as api:
         before = api.world.cluster.get_latest_stamp()
+        stored_before = await api.world.storage.list("certificates")
         body = {CERTIFICATE: REQUEST_BODY, TOKEN: {"username": "web", "scope": ["read"]}, OPERATION: {}}[path] | {
             field: value
         }
@@ -63,7 +64,8 @@ async def test_oversized_request_is_rejected_without_side_effects(path: str, fie
         assert (response.status_code, (await response.get_json())["complaints"][0]["field"]) == (400, field)
         assert len(await response.get_data(as_text=False)) < 5000
         assert api.world.ca.requests == []
-        assert await api.world.storage.list("certificates") == await api.world.storage.list("tokens") == []
+        assert await api.world.storage.list("certificates") == stored_before
+        assert await api.world.storage.list("tokens") == []
         assert api.world.cluster.get_latest_stamp() == before
 
 

@@ -88,5 +88,5 @@ async def test_follower_without_certificates_forwards_owner_reads() -> None:
             assert [certificate["domain"] for certificate in responses["agent"].json()] == ["a.example"]
             state.loaded.set()
         # A request that was already forwarded is not forwarded again, and this node does not know the token.
-        assert responses["node"].json()["code"] == "state-not-current"
+        assert responses["node"].json()["type"] == "/problems/state-not-current"
         nursery.cancel_scope.cancel()

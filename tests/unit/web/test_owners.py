@@ -13,7 +13,7 @@ import trio.testing
 
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.request import OperationParams
-from acme_manager.domain.token import Scope
+from acme_manager.domain.token import Scope, token_to_storage_record
 from acme_manager.errors import InvalidRequest
 from acme_manager.web.bulk_operations import BulkOperationDraft
 from acme_manager.web.forms import Form
@@ -102,6 +102,7 @@ async def test_token_keeps_its_owner_when_rotated_or_revoked() -> None:
     async with with_twins() as (api, admin):
         api.token(Scope.READ, username=TWIN)
         id = f"t-{TWIN}-read"
+        api.world.storage.seed(f"tokens/{TWIN}/{id}", token_to_storage_record(api.services.tokens.get_token(id)))
         form = (await admin.get(f"token-replace?{urlencode({'id': id})}")).form("token-replace")
         assert (await admin.submit(form, keep_secret="", duration="1d")).status == 200
         assert api.services.tokens.get_token(id).username == TWIN

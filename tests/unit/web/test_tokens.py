@@ -43,6 +43,7 @@ def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     """Store a token for an owner of the same name."""
     token = Token(id=id, token_hash=hash_secret(id), username=id, scope=(Scope.READ,), expires=expires)
     api.world.state.tokens.put(id, token)
+    api.world.storage.seed(f"tokens/{id}/{id}", token_to_storage_record(token))
     return token
 
 

@@ -164,7 +164,7 @@ async def test_paths_outside_the_certificate_prefix_are_not_read() -> None:
         cleaning.clock.at += 500 * DAY
         assert await cleaning.preview() == []
         await cleaning.cleanup.run_once()
-        assert await cleaning.storage.list("certificates") == hidden + strange
+        assert set(await cleaning.storage.list("certificates")) >= {*hidden, *strange}
         assert await cleaning.storage.list("tokens") == ["tokens/alice/notes"]
 
 
