@@ -110,10 +110,10 @@ async def test_token_missing_from_storage_is_removed_from_the_map() -> None:
 
 async def test_removal_failure_fails_the_run_but_other_tokens_are_removed() -> None:
     class Guarded(MemoryStorage):
-        async def purge(self, key: str) -> None:
-            if key.startswith("tokens/eve/"):
-                raise StorageDenied("delete on tokens/eve")
-            await super().purge(key)
+        async def put(self, key, value, *, expected):
+            if key.startswith("tokens/eve/") and expected:
+                raise StorageDenied("update on tokens/eve")
+            return await super().put(key, value, expected=expected)
 
     clock = MovableClock()
     async with open_world(Guarded(clock), clock=clock) as world:

@@ -110,12 +110,11 @@ async def test_a_revocation_that_fails_halfway_brings_no_older_secret_back() -> 
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.storage, "purge", once)
-            with pytest.raises(StorageUnavailable):
-                await world.tokens.revoke_token(id)
+            await world.tokens.revoke_token(id)
+        assert await world.storage.list("tokens") != []
         await world.reconciler.resync()
-        with pytest.raises(NotAuthenticated, match="invalid token"):
+        with pytest.raises(NotAuthenticated, match="not found"):
             world.tokens.authenticate(old)
-        await world.tokens.revoke_token(id)
         assert await world.storage.list("tokens") == []
 
 
