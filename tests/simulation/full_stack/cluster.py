@@ -13,7 +13,7 @@ import shutil
 import socket
 import ssl
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -253,6 +253,13 @@ def run_scenario(
         cluster = Cluster(seed, Path(folder), write_trace)
         with _replace_boundary(cluster), _log_to_trace(cluster):
             return trio.run(run_with_cluster, clock=clock)
+
+
+async def run_concurrently(actions: Iterable[Callable[[], Awaitable[None]]]) -> None:
+    """Start all actions at the same time, and return when all have finished."""
+    async with trio.open_nursery() as nursery:
+        for action in actions:
+            nursery.start_soon(action)
 
 
 @contextmanager

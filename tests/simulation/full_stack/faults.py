@@ -5,7 +5,7 @@ A fault surrounds itself with the requests that it is most likely to break, whil
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -15,12 +15,13 @@ from tests.consistency.checker import MAX_READ_STALENESS_SECONDS, MAX_READY_WHIL
 from tests.consistency.history import Isolation, Operation
 from tests.consistency.records import ApprovalClient, RecordClient, TeamClient, TokenClient
 from tests.consistency.workload import Restrictions, Workload
-from tests.simulation.full_stack.cluster import Cluster, Node
+from tests.simulation.full_stack.cluster import Cluster, Node, run_concurrently
 from tests.simulation.full_stack.network import ALL_PORTS, API_PORT, GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.vault import WriteFault
 
 _REPLICATION_SECONDS = 1.0
-_MAX_ELECTION_SECONDS = 2.5  # after a crash; requests arrive at a random point of this period
+_MIN_ELECTION_SECONDS = 1.25  # from a crash until the next leader is elected
+_MAX_DOWNTIME_SECONDS = 5.0
 _TRIGGER_TIMEOUT_SECONDS = 30.0
 _WRITE_START_TIMEOUT_SECONDS = 2.0
 _PROBE_MARGIN_SECONDS = 0.5
@@ -35,11 +36,11 @@ async def crash_after_restrictions(lost_ports: Sequence[int], cluster: Cluster, 
     with cluster.block(leader, lost_ports):
         await restrictions.apply(leader.name)
         cluster.crash(leader)
-    await trio.sleep(cluster.rng.uniform(0, _MAX_ELECTION_SECONDS / 2))
-    await _challenge(restrictions, cluster.list_other_nodes(leader))
+    await trio.sleep(cluster.rng.uniform(0, _MIN_ELECTION_SECONDS))
+    await restrictions.challenge(*(node.name for node in cluster.list_other_nodes(leader)))
     cluster.start(leader)
     await cluster.wait_until_listening(leader)
-    await _challenge(restrictions, [leader])
+    await restrictions.challenge(leader.name)
 
 
 async def crash_after_any_acknowledgement(cluster: Cluster, workload: Workload) -> None:
@@ -58,7 +59,7 @@ async def crash_after_any_acknowledgement(cluster: Cluster, workload: Workload) 
     with trio.fail_after(_TRIGGER_TIMEOUT_SECONDS):
         await crashed.wait()
     for victim in victims:
-        await trio.sleep(cluster.rng.uniform(0, 2 * _MAX_ELECTION_SECONDS))
+        await trio.sleep(cluster.rng.uniform(0, _MAX_DOWNTIME_SECONDS))
         cluster.start(victim)
 
 
@@ -71,7 +72,7 @@ async def block_follower(ports: Sequence[int], cluster: Cluster, workload: Workl
         blocked_at = trio.current_time()
         await restrictions.apply(leader.name)
         await _challenge_blocked_node(workload, restrictions, follower, ports, blocked_at)
-    await _challenge(restrictions, [follower])
+    await restrictions.challenge(follower.name)
 
 
 async def block_leader(ports: Sequence[int], cluster: Cluster, workload: Workload) -> None:
@@ -85,7 +86,7 @@ async def block_leader(ports: Sequence[int], cluster: Cluster, workload: Workloa
         await restrictions.apply(leader.name)
         target = cluster.rng.choice(cluster.list_other_nodes(blocked)) if keeps_leading else blocked
         await _challenge_blocked_node(workload, restrictions, target, ports, replaced_at)
-    await _challenge(restrictions, [target])
+    await restrictions.challenge(target.name)
 
 
 async def restart_gracefully(cluster: Cluster, workload: Workload) -> None:
@@ -97,7 +98,7 @@ async def restart_gracefully(cluster: Cluster, workload: Workload) -> None:
         nursery.start_soon(restrictions.apply, cluster.rng.choice(cluster.nodes).name)
         await trio.sleep(cluster.rng.uniform(0, 0.1))
         await cluster.stop(leader)
-    await _challenge(restrictions, followers)
+    await restrictions.challenge(*(follower.name for follower in followers))
     cluster.start(leader)
     for follower in followers:
         await cluster.wait_until_healthy()
@@ -132,14 +133,14 @@ async def interrupt_writes(write_fault: WriteFault, cluster: Cluster, workload: 
         for interception in interceptions[1:]:
             if cluster.rng.random() < 0.5:
                 interception.released.set()
-        await _run_concurrently(partial(record.use, leader.name) for record in records)
-        await _run_concurrently(
+        await run_concurrently(partial(record.use, leader.name) for record in records)
+        await run_concurrently(
             partial(cluster.rng.choice([record.restrict, record.update]), leader.name) for record in records
         )
     await cluster.wait_until_healthy()
     await _make_leader(cluster, former_leader)
     await cluster.wait_until_healthy()
-    await _run_concurrently(record.use_on_every_node for record in records)
+    await run_concurrently(record.use_on_every_node for record in records)
 
 
 async def lead_again(cluster: Cluster, workload: Workload) -> None:
@@ -153,7 +154,7 @@ async def lead_again(cluster: Cluster, workload: Workload) -> None:
             await restrictions.apply(leader.name)
             cluster.crash(leader)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_challenge, restrictions, [former_leader, third_node])
+        nursery.start_soon(restrictions.challenge, former_leader.name, third_node.name)
         with cluster.block(third_node, [STORAGE_PORT]):
             await cluster.wait_for_leader([former_leader])
     cluster.start(leader)
@@ -195,18 +196,12 @@ async def _prepare_interrupted_changes(
     return [(revoked, revoked.revoke), (rotated, rotated.rotate), (other, other.change_randomly)]
 
 
-async def _challenge(restrictions: Restrictions, nodes: Sequence[Node]) -> None:
-    """Challenge one node after the other, because the changes of one record must not overlap."""
-    for node in nodes:
-        await restrictions.challenge(node.name)
-
-
 async def _challenge_blocked_node(
     workload: Workload, restrictions: Restrictions, node: Node, ports: Sequence[int], blocked_at: float
 ) -> None:
     """Challenge a node now and after the permitted staleness. Without gossip, the node must then stop being ready."""
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_challenge, restrictions, [node])
+        nursery.start_soon(restrictions.challenge, node.name)
         await trio.sleep(MAX_READ_STALENESS_SECONDS + _PROBE_MARGIN_SECONDS)
         for token in (restrictions.revoked, restrictions.rotated):
             nursery.start_soon(token.use, node.name)
@@ -225,9 +220,3 @@ async def _make_leader(cluster: Cluster, successor: Node) -> None:
     (third_node,) = (node for node in cluster.list_other_nodes(leader) if node is not successor)
     with cluster.block(leader, [GOSSIP_PORT]), cluster.block(third_node, [STORAGE_PORT]):
         await cluster.wait_for_leader([successor])
-
-
-async def _run_concurrently(actions: Iterable[Callable[[], Awaitable[None]]]) -> None:
-    async with trio.open_nursery() as nursery:
-        for action in actions:
-            nursery.start_soon(action)

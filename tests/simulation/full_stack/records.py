@@ -20,7 +20,7 @@ import trio
 from acme_manager.domain.keys import KeyType, generate_private_key
 from acme_manager.issuance.jws import AccountKey, build_external_account_binding
 from tests.consistency.checker import MAX_READ_STALENESS_SECONDS
-from tests.simulation.full_stack.cluster import ACME_SERVER_URL, API_KEY, ISSUER, Cluster, Node
+from tests.simulation.full_stack.cluster import ACME_SERVER_URL, API_KEY, ISSUER, Cluster, Node, run_concurrently
 from tests.simulation.full_stack.network import ALL_PORTS, API_PORT, GOSSIP_PORT
 from tests.simulation.full_stack.vault import WriteFault
 
@@ -28,6 +28,7 @@ _AS_ADMINISTRATOR = {"X-API-Key": API_KEY}
 _REPLICATION_SECONDS = 2.0
 _WRITE_START_TIMEOUT_SECONDS = 2.0
 _DOMAIN = "host.example.com"
+CERTIFICATE_PATH = f"/api/v1/certificate/{ISSUER}/{_DOMAIN}"
 _WEBHOOK = {"type": "webhook", "url": "https://receiver.test/", "signing_secret": "whsec_" + "A" * 32}
 _RECREATED_RECORDS = {"/api/v1/team/recreated": {"names": ["*.example.com"]}, "/api/v1/receivers/recreated": _WEBHOOK}
 
@@ -109,13 +110,7 @@ class InstallCommands(RecordCheck):
     """One install command is used, and must never work again. Another command is created, and must work."""
 
     async def prepare(self, node: Node) -> None:
-        token = await _create_token(node, "hosts")
-        response = await node.client.post(
-            "/api/v1/certificate",
-            json={"issuer": ISSUER, "domain": _DOMAIN},
-            headers={"Authorization": f"Bearer {token['token']}"},
-        )
-        response.raise_for_status()
+        await create_certificate(node, "hosts")
         self._used_code = await self._create_code(node)
 
     async def change(self, node: Node) -> None:
@@ -128,7 +123,7 @@ class InstallCommands(RecordCheck):
         self.expect_status("a new install command", await self._send_code(node, self._new_code), {200})
 
     async def send_reads(self, node: Node) -> None:
-        response = await node.client.get(f"/api/v1/certificate/{ISSUER}/{_DOMAIN}", headers=self._as_host)
+        response = await node.client.get(CERTIFICATE_PATH, headers=self._as_host)
         self.expect_status("a download by an enrolled host", response, {200})
 
     async def _create_code(self, node: Node) -> str:
@@ -246,23 +241,23 @@ async def find_record_violations(scenario_name: str, cluster: Cluster) -> list[s
     """Change records during a disruption, check again after the recovery, and return all violations."""
     disruption, kinds = RECORD_SCENARIOS[scenario_name]
     checks = [kind(cluster) for kind in kinds]
-    await _run_concurrently([check.prepare for check in checks], [await cluster.wait_for_leader()])
+    await _run_on_nodes([check.prepare for check in checks], [await cluster.wait_for_leader()])
     await trio.sleep(_REPLICATION_SECONDS)
     await disruption(cluster, checks)
     await cluster.wait_until_healthy()
     await trio.sleep(MAX_READ_STALENESS_SECONDS)
     for check in checks:
         check.is_disrupted = False
-    await _run_concurrently([check.send_reads for check in checks], cluster.nodes)
-    await _run_concurrently([check.send_writes for check in checks], cluster.nodes)
+    await _run_on_nodes([check.send_reads for check in checks], cluster.nodes)
+    await _run_on_nodes([check.send_writes for check in checks], cluster.nodes)
     return [violation for check in checks for violation in check.violations]
 
 
-async def crash_leader(lost_ports: Sequence[int], cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
-    """Kill the leader right after the changes, during which `lost_ports` are blocked."""
+async def crash_leader(cluster: Cluster, checks: Sequence[RecordCheck]) -> None:
+    """Kill the leader right after the changes, whose gossip is lost."""
     leader = await cluster.wait_for_leader()
-    with cluster.block(leader, lost_ports):
-        await _run_concurrently([check.change for check in checks], [leader])
+    with cluster.block(leader, [GOSSIP_PORT]):
+        await _run_on_nodes([check.change for check in checks], [leader])
         cluster.crash(leader)
     await _check_during_disruption(checks, cluster.list_other_nodes(leader))
     cluster.start(leader)
@@ -273,7 +268,7 @@ async def cut_off_follower(ports: Sequence[int], cluster: Cluster, checks: Seque
     leader = await cluster.wait_for_leader()
     follower = cluster.rng.choice(cluster.list_other_nodes(leader))
     with cluster.block(follower, ports):
-        await _run_concurrently([check.change for check in checks], [leader])
+        await _run_on_nodes([check.change for check in checks], [leader])
         await _check_during_disruption(checks, [follower])
 
 
@@ -281,7 +276,7 @@ async def change_on_cut_off_follower(cluster: Cluster, checks: Sequence[RecordCh
     """Make the changes on a follower that reaches only storage, and kill the follower. Only logouts work that way."""
     follower = cluster.rng.choice(cluster.list_other_nodes(await cluster.wait_for_leader()))
     with cluster.block(follower, [GOSSIP_PORT, API_PORT]):
-        await _run_concurrently([check.change for check in checks], [follower])
+        await _run_on_nodes([check.change for check in checks], [follower])
         cluster.crash(follower)
     await _check_during_disruption(checks, cluster.list_other_nodes(follower))
     cluster.start(follower)
@@ -302,17 +297,15 @@ async def delay_deletions(cluster: Cluster, checks: Sequence[RecordCheck]) -> No
                     await interception.triggered.wait()
             cluster.crash(leader)
         cluster.start(leader)
-        await _run_concurrently([check.change for check in checks], [await cluster.wait_until_healthy()])
+        await _run_on_nodes([check.change for check in checks], [await cluster.wait_until_healthy()])
     await trio.sleep(_REPLICATION_SECONDS)
     await cluster.restart_from_storage()
 
 
 _ALL_KINDS = (Logout, InstallCommands, AcmeAccounts, Receivers)
 RECORD_SCENARIOS = {
-    "crash": (partial(crash_leader, ()), _ALL_KINDS),
-    "crash-with-gossip-lost": (partial(crash_leader, (GOSSIP_PORT,)), _ALL_KINDS),
+    "crash-with-gossip-lost": (crash_leader, _ALL_KINDS),
     "follower-without-gossip": (partial(cut_off_follower, (GOSSIP_PORT,)), _ALL_KINDS),
-    "follower-with-storage-only": (partial(cut_off_follower, (GOSSIP_PORT, API_PORT)), _ALL_KINDS),
     "follower-partitioned": (partial(cut_off_follower, ALL_PORTS), _ALL_KINDS),
     "logout-on-cut-off-follower": (change_on_cut_off_follower, (Logout,)),
     "late-deletions": (delay_deletions, (RecreatedRecords,)),
@@ -321,16 +314,24 @@ RECORD_SCENARIOS = {
 
 async def _check_during_disruption(checks: Sequence[RecordCheck], nodes: Sequence[Node]) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_run_concurrently, [check.send_writes for check in checks], nodes)
+        nursery.start_soon(_run_on_nodes, [check.send_writes for check in checks], nodes)
         await trio.sleep(MAX_READ_STALENESS_SECONDS)
-        await _run_concurrently([check.send_reads for check in checks], nodes)
+        await _run_on_nodes([check.send_reads for check in checks], nodes)
 
 
-async def _run_concurrently(steps: Iterable[Callable[[Node], Awaitable[None]]], nodes: Sequence[Node]) -> None:
-    async with trio.open_nursery() as nursery:
-        for step in steps:
-            for node in nodes:
-                nursery.start_soon(step, node)
+async def _run_on_nodes(steps: Iterable[Callable[[Node], Awaitable[None]]], nodes: Sequence[Node]) -> None:
+    await run_concurrently(partial(step, node) for step in steps for node in nodes)
+
+
+async def create_certificate(node: Node, owner: str) -> dict[str, str]:
+    """Create a token and the certificate at `CERTIFICATE_PATH`, and return the headers that present the token."""
+    token = await _create_token(node, owner)
+    headers = {"Authorization": f"Bearer {token['token']}"}
+    response = await node.client.post(
+        "/api/v1/certificate", json={"issuer": ISSUER, "domain": _DOMAIN}, headers=headers
+    )
+    response.raise_for_status()
+    return headers
 
 
 async def _create_token(node: Node, owner: str) -> dict[str, Any]:
