@@ -11,7 +11,8 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -20,20 +21,24 @@ import attrs
 import trio
 
 from acme_manager.util.concurrency import run_in_background
+from tests.consistency.history import Operation
+from tests.consistency.workload import Workload
 from tests.integration.cluster.clients import (
     OWNER,
     Reader,
     Writer,
     certificates_shown_by,
+    is_writers_user,
     state_in,
     token_of,
     tokens_shown_by,
 )
 from tests.integration.cluster.history import History, Outcome, Write, check
-from tests.integration.cluster.nemesis import Nemesis, plan
+from tests.integration.cluster.nemesis import FAULTS, Nemesis, plan
 from tests.integration.cluster.observers import OrderBook
-from tests.parts.cluster import Cluster, open_cluster
+from tests.parts.cluster import ZONE, Cluster, open_cluster
 from tests.parts.hosts import open_hosts, why_no_hosts
+from tests.parts.node import API_KEY
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.program import PartFailed
 
@@ -52,6 +57,7 @@ class Report:
 
     faults: int
     writes: Sequence[Write]
+    operations: Sequence[Operation]  # of the workload on tokens, teams and approval requests
     reads: int
     orders: int
     violations: Sequence[str]
@@ -60,23 +66,30 @@ class Report:
         outcomes = Counter(write.outcome for write in self.writes)
         summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items()))
         done = f"{self.faults} faults; {len(self.writes)} writes: {summary}; {self.orders} orders; {self.reads} reads"
-        return "\n".join([done, *self.violations]) if self.violations else f"{done}; nothing to complain of"
+        done += f"; {len(self.operations)} operations on tokens, teams and approval requests"
+        return "\n".join([done, *self.violations]) if self.violations else f"{done}; no violations"
 
 
-async def run(folder: Path, seconds: float, seed: int, log_progress: Callable[[str], None]) -> Report:
-    """Run one. Raises PartFailed when something around the nodes does not work, or a node ends by itself."""
+async def run(
+    folder: Path, faults: Sequence[str], seconds: float, seed: int, log_progress: Callable[[str], None]
+) -> Report:
+    """Run a campaign that injects each of the faults at least once, and lasts at least `seconds`.
+
+    Raises PartFailed if a test server fails, a fault can't be injected, or a node exits unexpectedly.
+    """
     rng = random.Random(seed)
-    steps = plan(rng, seconds, nodes=3)
+    steps = plan(rng, faults, seconds, nodes=3)
     async with (
         open_hosts(folder, ["n1", "n2", "n3"]) as network,
         open_cluster(folder, network=network, flags=(_RECONCILE,)) as cluster,
+        _open_workload(cluster, random.Random(rng.random())) as workload,
     ):
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         writers = [Writer(f"w{number}", cluster.nodes, random.Random(rng.random())) for number in range(_WRITERS)]
         readers = [Reader(node) for node in cluster.nodes]
         async with run_in_background(*(reader.run for reader in readers)):
-            async with run_in_background(*(writer.run for writer in writers)):
-                await Nemesis(cluster, network, readers, log_progress).run(steps)
+            async with run_in_background(workload.run, *(writer.run for writer in writers)):
+                await Nemesis(cluster, network, readers, workload, log_progress).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_WRITES_TIMEOUT_SECONDS):  # a busy machine has had less done meanwhile
                     while sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes) < LEAST:  # noqa: ASYNC110
@@ -90,14 +103,27 @@ async def run(folder: Path, seconds: float, seed: int, log_progress: Callable[[s
                 while await cluster.bao.keys(_ORDERS):  # noqa: ASYNC110 another process
                     await trio.sleep(0.2)
             if not forming.cancelled_caught:
-                violations = await _find_violations(cluster, writers, readers, book)
+                violations = [
+                    *await _find_violations(cluster, writers, readers, book),
+                    *map(str, await workload.check_when_converged(_EQUAL)),
+                ]
         return Report(
             faults=len(steps),
             writes=[write for writer in writers for write in writer.writes],
+            operations=workload.history.operations,
             reads=sum(reader.answered for reader in readers),
             orders=len(book.orders),
             violations=violations,
         )
+
+
+@asynccontextmanager
+async def _open_workload(cluster: Cluster, rng: random.Random) -> AsyncIterator[Workload]:
+    async with AsyncExitStack() as stack:
+        clients = {node.name: await stack.enter_async_context(node.anonymous()) for node in cluster.nodes}
+        workload = Workload(clients, rng, api_key=API_KEY, issuer="pebble", zone=ZONE)
+        await workload.set_up()
+        yield workload
 
 
 async def _find_violations(
@@ -129,7 +155,7 @@ async def _stored(bao: OpenBao) -> dict[str, list[str | None]]:
     for domain in await bao.keys(folder):
         stored[domain] = await _versions(bao, f"{folder}/{domain}")
     for user in await bao.keys(TOKENS):
-        if user != f"{OWNER}/":
+        if is_writers_user(user.rstrip("/")):
             stored[token_of(user.rstrip("/"))] = ["there" for _ in await bao.keys(f"{TOKENS}/{user}")]
     return stored
 
@@ -149,7 +175,10 @@ async def _versions(bao: OpenBao, key: str) -> list[str | None]:
 def main(arguments: Sequence[str]) -> int:
     """Run a campaign. Return the exit code: 1 if there are violations, 2 if the campaign can't run."""
     parser = argparse.ArgumentParser(prog="scripts/campaign", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=120, help="how long to do harm")
+    parser.add_argument(
+        "--seconds", type=float, default=120, help="the minimum duration; each fault comes at least once"
+    )
+    parser.add_argument("--fault", action="append", choices=FAULTS, help="inject only this fault; can be repeated")
     parser.add_argument("--seed", type=int, default=1, help="the same seed gives the same faults in the same order")
     given = parser.parse_args(arguments)
     if reason := why_no_hosts():
@@ -157,7 +186,7 @@ def main(arguments: Sequence[str]) -> int:
         return 2
     folder = Path(tempfile.mkdtemp(prefix="acme-manager-campaign-"))
     try:
-        report = trio.run(partial(run, folder, given.seconds, given.seed, _log_progress))
+        report = trio.run(partial(run, folder, given.fault or FAULTS, given.seconds, given.seed, _log_progress))
     except PartFailed as error:
         _log_progress(f"{error}\nlogs are in {folder}")
         return 2

@@ -14,6 +14,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.api.request import HOP_HEADER
+from tests.consistency.records import OWNER_PREFIX
 from tests.integration.cluster.asking import certificate_request, path_of
 from tests.integration.cluster.history import Outcome, Write
 from tests.integration.cluster.observers import key_of, short
@@ -193,7 +194,7 @@ class Reader:
     node: Node
     refused: list[str] = attrs.field(factory=list)
     answered: int = 0
-    excused: bool = False  # it is being stopped or frozen
+    excused: bool = False  # the node is being stopped, is frozen, or reaches neither a leader nor storage
     pause: float = _READ_INTERVAL_SECONDS  # between two reads
     _proven: int = 0  # the process that has answered
 
@@ -228,11 +229,16 @@ def token_of(user: str) -> str:
     return f"token of {user}"
 
 
+def is_writers_user(user: str) -> bool:
+    """Return True if a `Writer` has created the tokens of this user."""
+    return user != OWNER and not user.startswith(OWNER_PREFIX)
+
+
 async def tokens_shown_by(node: Node) -> dict[str, str]:
     """The state of every writer's token that a node has."""
     async with node.anonymous(**AS_ADMINISTRATOR) as client:
         answer = (await client.get(_TOKENS, timeout=_WRITE_TIMEOUT_SECONDS)).raise_for_status()
-    return {token_of(entry["username"]): "there" for entry in answer.json() if entry["username"] != OWNER}
+    return {token_of(entry["username"]): "there" for entry in answer.json() if is_writers_user(entry["username"])}
 
 
 async def certificates_shown_by(node: Node) -> dict[str, str]:

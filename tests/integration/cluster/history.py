@@ -10,7 +10,8 @@ Every key has one writer, which sends its requests sequentially. The rules:
 4. A certificate is not ordered twice without cause: of two orders with the same signing request, the earlier one must
    have failed at the CA, or must have had no record in storage when its holder stopped leading. (Each request of the
    writers has a signing request of its own; a retry sends the same one.)
-5. A running node that has once answered a read keeps answering reads, whatever is cut, lost, slow, or sealed.
+5. A running node that has once answered a read keeps answering reads, whatever is cut, lost, slow, or sealed, unless
+   the node is cut off from both the leader and storage.
 """
 
 from __future__ import annotations

@@ -1,27 +1,41 @@
-"""A short campaign of faults; scripts/campaign runs longer ones."""
+"""Short fault campaigns that inject every kind of fault once. scripts/campaign runs longer campaigns."""
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
+from tests.consistency import history as consistency
 from tests.integration.cluster.campaign import LEAST, run
 from tests.integration.cluster.history import Outcome
+from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_FAULTS
 
 
-# The first seed has storage sealed, all nodes killed, and two leaders killed or frozen in so short a time.
 @pytest.mark.usefixtures("hosts_can_be_made")
-@pytest.mark.parametrize(("seconds", "seed"), [(25, 3527), pytest.param(180, 9, marks=pytest.mark.long)])
-async def test_faults_lose_no_acknowledged_write_and_duplicate_no_order(
-    tmp_path: Path, seconds: float, seed: int
+@pytest.mark.parametrize(
+    ("faults", "seconds", "seed"),
+    [
+        pytest.param(TARGETED_FAULTS, 0, 1, id="targeted"),
+        pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, id="randomly-timed"),
+        pytest.param(FAULTS, 300, 9, id="mixed", marks=pytest.mark.long),
+    ],
+)
+async def test_faults_break_no_guarantee_and_duplicate_no_order(
+    tmp_path: Path, faults: Sequence[str], seconds: float, seed: int
 ) -> None:
     output: list[str] = []
-    report = await run(tmp_path, seconds, seed, output.append)
+    report = await run(tmp_path, faults, seconds, seed, output.append)
     assert not report.violations, "\n".join([*output, str(report)])
-    assert report.faults >= 5
     outcomes = Counter(write.outcome for write in report.writes)
     assert outcomes[Outcome.DONE] >= LEAST
     assert report.orders > 5
     assert report.reads > 100
+    # A cluster that answers everything with 503 would violate no guarantee.
+    successes = Counter(
+        operation.action for operation in report.operations if operation.outcome is consistency.Outcome.ACKNOWLEDGED
+    )
+    assert sum(successes[action] for action in consistency.CHANGES) >= LEAST
+    assert successes.keys() >= set(consistency.Action) - consistency.CHANGES
