@@ -400,6 +400,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     certificates = current_services().certificates
     versions_before: Sequence[CertificateVersion] = ()
     if not revoke:
+        await certificates.wait_until_current(id)
         stored_id = certificates.get_metadata(id, viewer.read_access).id
         versions_before = await certificates.list_valid_versions(stored_id)  # the deletion removes the newest version
     await current_services().removal.delete(

@@ -39,7 +39,7 @@ from acme_manager.api.responses import (
 from acme_manager.api.viewer import authenticate_api_caller
 from acme_manager.build import format_install_command
 from acme_manager.domain.audit import ENROLLMENT_ACTOR, INVITATION_ACTOR, describe_field_changes
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.discovery import DiscoveryReport
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.host_report import (
@@ -381,6 +381,8 @@ async def admit_host() -> Response:
     if existing_token is None:
         request.actor = ENROLLMENT_ACTOR
         request.purpose = build_host_token_purpose(params.host) if params.host else ""
+    if not invitation.is_used:
+        await current_services().certificates.wait_until_current(CertificateId.from_key(invitation.sealed_payload))
     certificate = codes.get_invited_certificate(invitation)
     bearer = ""
     if params.host:

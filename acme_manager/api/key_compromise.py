@@ -113,6 +113,7 @@ async def replace_key() -> Response:
             raise InvalidRequest(
                 f"'{field}' requires the admin API key: remove the field, or authenticate with X-API-Key", field
             )
+    await current_services().certificates.wait_until_current(id)
     certificate = current_services().certificates.get_for_change(id, caller)
     reason = parse_permanent_revocation_reason(params.reason)
     operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
@@ -142,6 +143,7 @@ async def lock_out_host() -> Response:
     request = current_request()
     request.audit_object = f"{params.owner}/{params.host}"
     reason = parse_permanent_revocation_reason(params.reason)
+    await current_services().certificates.take_over.wait_until_loaded()
     plan = current_services().host_access.plan_lock_out(params.owner, params.host)
     if params.preview:
         request.audit_action = None

@@ -343,14 +343,14 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
 @form_page(routes, "certificate-revoke-earlier")
 async def show_revoke_earlier_versions_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before the earlier versions of a certificate are revoked."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     return await render_page("certificates/revoke_earlier.html", viewer, certificate=certificate, failure=error)
 
 
 @show_revoke_earlier_versions_form.on_submit("certificate.revoke")
 async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response:
     """Revoke the earlier versions of the certificate at their CAs."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     if "typed" in form.fields:  # the form of earlier releases has no such field
         form.require_typed_confirmation(format_certificate_title(certificate))
     await current_services().removal.revoke_replaced_versions(
@@ -362,7 +362,7 @@ async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response
 @form_handler(routes, "certificate-renew", "certificate.renew")
 async def submit_renew_certificate(viewer: Viewer, form: Form) -> Response:
     """Start renewing the certificate unchanged, and go to its page, which shows the progress."""
-    certificate_id = get_authorized_certificate(viewer, form, Scope.UPDATE).id
+    certificate_id = (await get_authorized_certificate(viewer, form, Scope.UPDATE)).id
     caller = None if viewer.admin else viewer.get_acting_token(certificate_id.owner)
     return redirect_to(
         build_certificate_page_url(

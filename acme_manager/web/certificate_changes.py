@@ -210,7 +210,7 @@ async def submit_delete_certificate(viewer: Viewer, form: Form) -> Response:
 
 
 async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
-    certificate = get_authorized_certificate(viewer, form, Scope.DELETE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     check_no_concurrent_edit(form, _build_removal_baseline_form(certificate))
     current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
     reason = parse_revocation_reason(form["reason"]) if revoking else None
@@ -257,7 +257,7 @@ def _group_tokens_by_host(page: DeploymentPage) -> dict[str, list[HostToken]]:
 async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
-    certificate = get_authorized_certificate(viewer, form, Scope.DELETE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     deployments = await _query_affected_hosts(certificate, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
     configured_hosts = {host.report.host for host, deployment in deployments.deployments if deployment.installed.listed}
@@ -285,7 +285,7 @@ def _build_removal_baseline_form(certificate: Certificate) -> Form:
 @form_page(routes, "certificate-update", restorable=True)
 async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form, filled in with the current values, or with what was typed before a session ended."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     if error is None and "basis" not in form.fields:
         form = certificate_to_form(certificate)
     form = rebase_form(form, build_certificate_baseline_form(certificate), error)
@@ -296,7 +296,7 @@ async def show_update_certificate_form(viewer: Viewer, form: Form, error: BaseEx
 @show_update_certificate_form.on_submit("certificate.update")
 async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     """Update the certificate, or start reissuing it, and go to its page, which shows the progress."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     check_no_concurrent_edit(form, build_certificate_baseline_form(certificate))
     params = _parse_update_form(await _preselect_challenge_for_update(viewer, form, certificate), certificate)
     caller = viewer.get_acting_token(certificate.owner)
@@ -315,7 +315,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
 @show_update_certificate_form.on_submit(address="certificate-update-check", any_node=True)
 async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Response:
     """Show the form again with a preview of the update. While the user types, the script uses only the preview."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     caller = viewer.get_acting_token(certificate.owner)
     requested = await _preselect_challenge_for_update(viewer, form, certificate)
     params = _parse_update_form(requested, certificate)

@@ -173,10 +173,12 @@ def parse_certificate_id(fields: Mapping[str, str]) -> CertificateId:
     return CertificateId(*(fields.get(part, "") for part in ("owner", "issuer", "domain", "name")))
 
 
-def get_authorized_certificate(viewer: Viewer, form: Form, scope: Scope) -> Certificate:
+async def get_authorized_certificate(viewer: Viewer, form: Form, scope: Scope) -> Certificate:
     """Return the form's certificate if the viewer has the scope for it. Raises CertificateNotFound, MissingScope."""
     certificate_id = parse_certificate_id(form.sent)
     audit_and_require_scope(viewer, certificate_id, scope)
+    if current_request().is_served_as_leader:
+        await current_services().certificates.wait_until_current(certificate_id)
     return current_services().certificates.get_metadata(certificate_id, viewer.read_access)
 
 

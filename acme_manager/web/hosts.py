@@ -59,7 +59,7 @@ from acme_manager.web.page import (
     render_page_or_json,
     wants_json,
 )
-from acme_manager.web.viewer import get_current_viewer
+from acme_manager.web.viewer import get_current_viewer, reauthenticate_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
@@ -234,7 +234,8 @@ async def show_add_host_page() -> Response:
 @with_audit_action("host.invite")
 async def submit_generate_install_command() -> Response:
     """Create an enrollment token, and show the install command once."""
-    viewer, form = await read_authenticated_form()
+    _, form = await read_authenticated_form()
+    viewer = await reauthenticate_viewer()
     viewer.require_token_manager(viewer.owner)
     form.reject_private_keys()
     enrollment = await create_enrollment(viewer, CertificateId.from_key(form.sent.get("certificate", "")))

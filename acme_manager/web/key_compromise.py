@@ -29,7 +29,7 @@ routes = Blueprint("ui_emergencies", __name__, url_prefix="/ui")
 @form_page(routes, "certificate-replace-key")
 async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show who generates the new key, and which tokens can read it."""
-    certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     readers = (
         await current_services().emergencies.list_tokens_reading_new_key(certificate)
         if viewer.can_manage_tokens(certificate.owner)
@@ -56,7 +56,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
 @show_replace_key_form.on_submit("certificate.replace_key")
 async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
     """Start replacing the key, and go to the certificate's page, which shows the progress."""
-    visible_certificate = get_authorized_certificate(viewer, form, Scope.UPDATE)
+    visible_certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     certificate = current_services().certificates.get_for_change(
         visible_certificate.id, viewer.get_acting_token(visible_certificate.owner)
     )
@@ -81,6 +81,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
 @show_lock_out_host_form.on_submit("host.lock_out")
 async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
     """Revoke the host's tokens and certificates."""
+    await current_services().certificates.take_over.wait_until_loaded()
     plan = _plan_host_lock_out(viewer, form)
     reason = parse_permanent_revocation_reason(form["reason"])
     if form["known"] != _hash_lock_out_plan(plan):

@@ -57,6 +57,7 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest.
     """
     viewer.require_token_manager(viewer.owner)
+    await current_services().freshness.confirm_team(certificate_id.owner, strict=True)
     certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
     current_request().audit_object = certificate.key
     current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)

@@ -55,9 +55,14 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record.get("actor_purpose", "")
 
     @property
+    def is_used(self) -> bool:
+        """Whether the invitation was redeemed."""
+        return "sealed" not in self.record
+
+    @property
     def sealed_payload(self) -> str:
         """The payload for the invited node or host. Raises Conflict if the invitation was used."""
-        if "sealed" not in self.record:
+        if self.is_used:
             raise Conflict(
                 f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code "
                 "works only once: create a new code with 'acme-manager-server invite' (for a node) "
