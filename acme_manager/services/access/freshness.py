@@ -33,6 +33,10 @@ _REFRESH_AGE_SECONDS = 2.0  # a confirmation is renewed early, so that it lasts 
 _PEER_TIMEOUT_SECONDS = 1.5
 _STORAGE_TIMEOUT_SECONDS = 2.0
 _STRICT_STORAGE_TIMEOUT_SECONDS = 8.0  # storage may be electing its own leader, and no other source is left
+_NO_LEADER_MESSAGE = (
+    "this node can't check the credential, because it has no contact with a leader, and the credential may have been "
+    "created or changed meanwhile: retry in a few seconds, or use another node"
+)
 
 _MatchesStorage = Callable[[], Awaitable[bool]]
 
@@ -75,7 +79,10 @@ class AccessFreshness:
 
     async def confirm_token(self, token_id: str, *, strict: bool = False) -> None:
         """Return once this node's copy of a token, or the token's absence, is confirmed."""
-        await self.confirm(partial(self._tokens.matches_storage, token_id), strict=strict)
+        if self._state.tokens.get(token_id) is not None:
+            await self.confirm(partial(self._tokens.matches_storage, token_id), strict=strict)
+        elif not await self._confirm_with_leader():  # storage can't help, because a token's path depends on its owner
+            raise StateNotCurrent(_NO_LEADER_MESSAGE)
 
     async def confirm_team(self, owner: str, *, strict: bool = False) -> None:
         """Return once this node's copy of a team, or the team's absence, is confirmed."""
@@ -100,10 +107,7 @@ class AccessFreshness:
                 f"storage ({str(error) or 'no response in time'}): retry in a few seconds, or use another node"
             ) from error
         if not is_current and not await self._confirm_with_leader():
-            raise StateNotCurrent(
-                "this node can't check the credential, because it has no contact with a leader, and the credential "
-                "may have been created or changed meanwhile: retry in a few seconds, or use another node"
-            )
+            raise StateNotCurrent(_NO_LEADER_MESSAGE)
 
     async def _has_recent_confirmation(self, now: float) -> bool:
         """Return True if the last confirmation still counts. One request in a while renews the confirmation early."""
