@@ -5,7 +5,8 @@ Every path that creates or revives a certificate calls `CertificateAuthorizer.au
 by the route.
 
 A certificate keeps the names and the issuer that it has, so a stricter rule never blocks a renewal. A CSR with another
-key hands these names to a new holder, so a restricted issuer requires a grant for that.
+key, or a switch from a CSR to a server-generated key, hands these names to a new holder. A restricted issuer requires a
+grant for that.
 """
 
 from __future__ import annotations
@@ -189,9 +190,11 @@ class CertificateAuthorizer:
 
 
 def _certifies_another_key(requested: Certificate, existing: Certificate) -> bool:
-    """Return True if a request brings its own new key. An ACME account may renew its certificate with a new key."""
-    if not requested.csr or requested.csr == existing.csr:
+    """Return True if a request changes who holds the key. An ACME account may renew its certificate with a new key."""
+    if requested.csr == existing.csr:
         return False
+    if not requested.csr:  # the server would generate the key, and return it to the caller
+        return True
     if requested.acme_account and requested.acme_account == existing.acme_account:
         return False
     return not existing.csr or not csrs_have_same_key(requested.csr, existing.csr)

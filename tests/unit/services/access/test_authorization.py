@@ -88,6 +88,16 @@ async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with
         await world.certificates.update(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
 
 
+async def test_certificate_of_a_restricted_issuer_switches_to_a_server_key_only_with_a_grant():
+    async with open_world() as world:
+        restrict(world)
+        granted = attrs.evolve(ALICE, issuers=("test",))
+        await world.certificates.request(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
+        with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
+            await world.certificates.update(ALICE, certificate_params(domain="a.example"))
+        assert (await world.certificates.update(granted, certificate_params(domain="a.example"))).private_key
+
+
 async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_after_a_move_there():
     async with open_world(fallback={"private": MemoryCa()}) as world:
         restrict(world, "private")
