@@ -45,11 +45,11 @@ def format_actor_name(actor: str, purpose: str) -> str:
 def describe_field_changes(before: Mapping[str, Any] | None, after: Mapping[str, Any]) -> str:
     """Describe the changes to text and unordered list fields, such as `labels: +cost=42; issuer: a → b`.
 
-    `before` is None for a new object.
+    `before` is None for a new object. A missing field counts as empty.
     """
     if before is None:
         return "; ".join(f"{name}: {_format_field_value(value)}" for name, value in after.items() if value)
-    changed = {name: (before[name] or "", value or "") for name, value in after.items()}
+    changed = {name: (before.get(name) or "", after.get(name) or "") for name in {**after, **before}}
     return "; ".join(
         f"{name}: {_describe_value_change(old, new)}" for name, (old, new) in changed.items() if old != new
     )

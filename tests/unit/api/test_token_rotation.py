@@ -111,3 +111,13 @@ async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
         assert "created_by" not in token_to_storage_record(token) | token_to_storage_record(
             api.services.tokens.get_token(token.id)
         )
+
+
+@pytest.mark.parametrize(("old_name", "new_name", "detail"), [("", "ci", "none → ci"), ("ci", "", "ci → none")])
+async def test_naming_a_token_returns_its_new_secret_and_is_audited(old_name, new_name, detail, autojump_clock):
+    async with open_api() as api, audited(api):
+        token, _ = await api.services.tokens.create_token(token_params(token_name=old_name))
+        response = await api.client.put("/api/v1/token", json={"id": token.id, "token_name": new_name}, headers=ADMIN)
+        assert response.status_code == 200
+        assert await works(api, (await response.get_json())["token"])
+        assert f"token name: {detail}" in (await entries(api, "?action=token"))[0]["detail"]
