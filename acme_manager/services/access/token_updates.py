@@ -30,13 +30,13 @@ def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token
     return attrs.evolve(params, **{name: getattr(token, name) for name in _STORED_FIELDS if name not in sent_fields})
 
 
-def keep_member_of_named_token(purpose: str, token: Token) -> str:
+def keep_creating_member(purpose: str, token: Token) -> str:
     """Return the new purpose of a token that keeps its secret, still naming a team member who knows the secret.
 
-    Without the member, the token could use restricted issuers. A configuration file must not cause that unnoticed.
+    Without the member, the token could use restricted issuers. A new description must not change permissions.
     """
     member = get_creating_team_member(token)
-    return append_creator_to_purpose(purpose, member) if member and token.token_name else purpose
+    return append_creator_to_purpose(purpose, member) if member else purpose
 
 
 def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
@@ -45,7 +45,7 @@ def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:
     The order of a list and the unit of a period have no effect, so they are no difference.
     """
     is_equal_by_field = {
-        "purpose": token.purpose in {params.purpose, keep_member_of_named_token(params.purpose, token)},
+        "purpose": token.purpose in {params.purpose, keep_creating_member(params.purpose, token)},
         "scope": set(token.scope) == set(params.scope),
         "domains": set(token.domains) == set(params.domains),
         "issuers": set(token.issuers) == set(params.issuers),

@@ -44,7 +44,7 @@ from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, Toke
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
-from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields, keep_member_of_named_token
+from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields, keep_creating_member
 from acme_manager.services.access.token_validation import (
     TokenValidity,
     check_token_params,
@@ -508,7 +508,7 @@ class Tokens:
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
-            token = attrs.evolve(token, purpose=keep_member_of_named_token(token.purpose, old))
+            token = attrs.evolve(token, purpose=keep_creating_member(token.purpose, old))
             async with self._names.reserve_name(token, old):
                 await self._writer.update_keeping_secret(token, old_version)
             return token, ""

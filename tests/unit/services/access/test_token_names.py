@@ -72,9 +72,10 @@ async def test_name_of_a_stored_but_unpublished_token_is_in_use():
             await world.tokens.create_token(token_params(token_name="ci"))
 
 
-async def test_new_purpose_still_names_the_member_who_knows_the_secret():
+@pytest.mark.parametrize("name", ["ci", ""])
+async def test_new_purpose_still_names_the_member_who_knows_the_secret(name):
     async with open_world() as world:
-        token, _ = await world.tokens.create_token(token_params(token_name="ci", purpose="CI, made by anna"))
+        token, _ = await world.tokens.create_token(token_params(token_name=name, purpose="CI, made by anna"))
         params = TokenParams(id=token.id, purpose="Deployments", keep_secret=True)
         changed, _ = await world.tokens.replace_token(params, sent_fields={"purpose"})
         assert get_creating_team_member(changed) == "anna"
