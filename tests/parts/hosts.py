@@ -66,7 +66,7 @@ class Network:
     _ports: Mapping[Place, str]
     _loss: dict[Way, float] = attrs.field(factory=dict)
     _delay: dict[Way, float] = attrs.field(factory=dict)
-    _port_rules: dict[Place, list[str]] = attrs.field(factory=dict)
+    _has_blocked_ports: bool = False
 
     @property
     def everybody(self) -> Sequence[Place]:
@@ -95,7 +95,7 @@ class Network:
                 for protocol, side in product((socket.IPPROTO_TCP, socket.IPPROTO_UDP), ("sport", "dport"))
             ]
             _ip(place, [*_DROP_ROUTE, *(f"rule add {rule}" for rule in rules)])
-            self._port_rules.setdefault(place, []).extend(rules)
+        self._has_blocked_ports = True
 
     async def loss(self, share: float, among: Sequence[Place] = ()) -> None:
         """Drop a share of the frames in each direction between these places, by default between the hosts."""
@@ -109,9 +109,10 @@ class Network:
         """Remove all faults."""
         self._loss.clear()
         self._delay.clear()
-        for place, rules in self._port_rules.items():
-            _ip(place, [f"rule delete {rule}" for rule in rules])
-        self._port_rules.clear()
+        if self._has_blocked_ports:
+            for place in self.everybody:
+                _ip(place, [f"rule flush table {_DROP_TABLE}"])
+            self._has_blocked_ports = False
         await self._send_plan()
 
     async def settle(self) -> None:

@@ -32,6 +32,7 @@ async def test_blocked_port_drops_tcp_and_udp_in_both_directions_until_healed(tm
         assert await datagram_arrives(network, a, b, PORT + 1)
         await round_trip(b, c)
         await round_trip(a, a)
+        network.block_port(b, PORT)
         await network.heal()
         await round_trip(b, a)
 
