@@ -115,7 +115,7 @@ class Workload:
         records = [record for record in self._records if record.path]
         while True:
             for record in records:
-                states = await _gather(partial(self._read, record), self._nodes)
+                states = await _gather(partial(self.read, record), self._nodes)
                 self.history.final_states[record.name] = dict(zip(self._nodes, states, strict=True))
             violations = check(self.history)
             unsettled = {violation.subject for violation in violations if violation.guarantee is Guarantee.DURABILITY}
@@ -123,6 +123,11 @@ class Workload:
                 return violations
             records = [record for record in records if record.name in unsettled]
             await trio.sleep(self._pause)
+
+    async def read(self, record: RecordClient, node: str) -> Fields | None:
+        """Wait until a node shows a record or its absence, without recording the reads. Raises trio.TooSlowError."""
+        response = await self._send_until_answered(Request("GET", record.path), {200, 404}, node)
+        return record.parse(response.json()) if response.is_success else None
 
     def _add_record(self, client_class: type[Client]) -> Client:
         name = f"{client_class.__name__.removesuffix('Client').lower()}-{len(self._records)}"
@@ -170,10 +175,6 @@ class Workload:
 
     def _choose_node(self) -> str:
         return self._rng.choice(self._nodes)
-
-    async def _read(self, record: RecordClient, node: str) -> Fields | None:
-        response = await self._send_until_answered(Request("GET", record.path), {200, 404}, node)
-        return record.parse(response.json()) if response.is_success else None
 
     async def _send_until_answered(self, request: Request, statuses: set[int], node: str = "") -> httpx.Response:
         """Repeat a request until the response has one of the statuses. Raises trio.TooSlowError."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 import attrs
 import httpx
@@ -41,15 +41,15 @@ RANDOMLY_TIMED_FAULTS = (
     "kill all",
 )
 # These faults strike at exact points of changes to tokens, teams and approval requests.
-TARGETED_FAULTS = (
-    "crash after an acknowledgement",
-    "crash with lost gossip",
+TARGETED_CRASHES = ("crash after an acknowledgement", "crash with lost gossip", "crash all and delay the election")
+TARGETED_STALLS = (
     "block gossip",
     "block the API",
     "block storage",
     "freeze before a storage write",
     "freeze after a storage write and lead again",
 )
+TARGETED_FAULTS = TARGETED_CRASHES + TARGETED_STALLS
 FAULTS = RANDOMLY_TIMED_FAULTS + TARGETED_FAULTS
 
 _GOSSIP_PORT = 7946
@@ -127,6 +127,8 @@ class Nemesis:
                 await self._crash_after_acknowledgement(leader)
             case "crash with lost gossip":
                 await self._crash_with_lost_gossip(leader)
+            case "crash all and delay the election":
+                await self._crash_all_and_delay_election(leader)
             case "block gossip":
                 await self._isolate_follower(leader, step)
             case "block the API":
@@ -165,6 +167,26 @@ class Nemesis:
         await restrictions.challenge(*self._get_other_names(leader))
         await self._network.heal()
         await self._cluster.start(leader, ready=False)
+
+    async def _crash_all_and_delay_election(self, leader: Node) -> None:
+        """Kill all nodes after some changes, and restart them without gossip until each has read storage itself."""
+        restrictions = await self._workload.prepare_restrictions(leader.name)
+        await restrictions.apply(leader.name)
+        for node in self._cluster.nodes:
+            node.program.kill()
+        for node in self._cluster.nodes:
+            self._network.block_port(node.program.place, _GOSSIP_PORT)
+        with ExitStack() as stack:
+            for node in self._cluster.nodes:  # no leader confirms tokens, and storage is busy with three cold starts
+                stack.enter_context(self._excused(node))
+            await self._cluster.start(ready=False)
+            for node in self._cluster.nodes:
+                await self._workload.read(restrictions.revoked, node.name)
+            await self._network.heal()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(restrictions.challenge, *self._cluster.names)
+                await self._cluster.wait_for_leader()
+                await restrictions.use(*self._cluster.names)
 
     async def _isolate_follower(self, leader: Node, step: Step) -> None:
         """Block a follower's gossip until it must have stopped trusting its replica, and must not be ready."""

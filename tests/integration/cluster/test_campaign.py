@@ -11,14 +11,15 @@ import pytest
 from tests.consistency import history as consistency
 from tests.integration.cluster.campaign import LEAST, run
 from tests.integration.cluster.history import Outcome
-from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_FAULTS
+from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_CRASHES, TARGETED_STALLS
 
 
 @pytest.mark.usefixtures("hosts_can_be_made")
 @pytest.mark.parametrize(
     ("faults", "seconds", "seed"),
     [
-        pytest.param(TARGETED_FAULTS, 0, 1, id="targeted"),
+        pytest.param(TARGETED_CRASHES, 0, 1, id="targeted-crashes"),
+        pytest.param(TARGETED_STALLS, 0, 1, id="targeted-stalls"),
         pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, id="randomly-timed"),
         pytest.param(FAULTS, 300, 9, id="mixed", marks=pytest.mark.long),
     ],
