@@ -492,7 +492,7 @@ class ReplicatedTable(ObservableTable[T]):
         for key in self.keys() - stored.keys():
             self.unpublish(key)
         for key, record in stored.items():
-            if record != self.get(key):
+            if record != self.get(key) or not self.is_shared(key):  # a preloaded record is only on this node
                 self.publish(key, record)
 
     def is_shared(self, key: str) -> bool:

@@ -206,3 +206,13 @@ async def test_partial_updates_merge_with_storage_instead_of_the_shared_map():
         await world.services.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
         assert world.tokens.authenticate(bearer).scope == ("read",)
         assert world.state.get_team("shop") == Team(names=("*.a.test",), most_certificates=50)
+
+
+async def test_team_that_the_first_leader_has_preloaded_is_published():
+    team = Team(names=("*.a.test",))
+    async with open_world() as former:
+        await former.services.teams.save_team("shop", team)
+    async with open_world(former.storage, load=False) as restarted:
+        restarted.state.teams.put("shop", team)  # as a node does that starts without a leader
+        await restarted.reconciler.take_over_as_leader()
+        assert (restarted.state.get_team("shop"), restarted.state.teams.is_shared("shop")) == (team, True)
