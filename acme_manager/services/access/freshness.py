@@ -109,6 +109,12 @@ class AccessFreshness:
         if not is_current and not await self._confirm_with_leader():
             raise StateNotCurrent(_NO_LEADER_MESSAGE)
 
+    async def is_in_contact_with_cluster(self) -> bool:
+        """Return True if a leader or a majority confirms this node's shared map. Call this after storage has failed."""
+        if self.is_ready_leader() or await self._has_recent_confirmation(trio.current_time()):
+            return True
+        return await self._confirm_with_leader() or await self._confirm_outage()
+
     async def _has_recent_confirmation(self, now: float) -> bool:
         """Return True if the last confirmation still counts. One request in a while renews the confirmation early."""
         if now - max(self._confirmed_at, self._outage_confirmed_at) > MAX_STALENESS_SECONDS:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import math
 import re
 import secrets
 import zlib
@@ -46,14 +47,16 @@ from acme_manager.domain.token import Token
 from acme_manager.errors import (
     LoginDenied,
     NotAuthenticated,
+    OutcomeUnknown,
     RateLimited,
     StaleVersion,
+    StateNotCurrent,
     StorageDenied,
     StorageUnavailable,
     Unavailable,
 )
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
-from acme_manager.services.access.freshness import MAX_STALENESS_SECONDS, AccessFreshness
+from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
@@ -68,6 +71,9 @@ _log = structlog.get_logger(__name__)
 # Intervals between reads of the session key. The shorter one applies while the key is missing or logouts are unsaved.
 _KEY_REFRESH_SECONDS = 600.0
 _RETRY_SECONDS = 5.0
+# Added to the age of a confirmation by other nodes, this must stay below the 10 s that the manual promises.
+_LOGOUT_CHECK_INTERVAL_SECONDS = 1.5
+_MAX_TRACKED_SESSIONS = 10_000
 _MAX_COOKIE_CHARACTERS = 4096
 _MAX_UNCOMPRESSED_BYTES = 2970  # browsers silently drop longer cookies; earlier releases open only uncompressed ones
 _LOGIN_RATE_LIMIT = {"burst": 500, "refill": 30}  # per user or key: each logout adds a record to storage
@@ -82,6 +88,9 @@ class WebSessions:
         self._clock = deps.clock
         self._tokens = tokens
         self._freshness = freshness
+        self._cluster = deps.ring
+        self._confirmed_ids = ExpiringCache[bool](_LOGOUT_CHECK_INTERVAL_SECONDS, _MAX_TRACKED_SESSIONS)
+        self._ids_created_without_leader = ExpiringCache[bool](math.inf, _MAX_TRACKED_SESSIONS)
         self._settings = deps.context.settings
         self.revocations = RevokedSessions(deps)
         self._login_buckets = PerSourceTokenBuckets(**_LOGIN_RATE_LIMIT)
@@ -211,16 +220,34 @@ class WebSessions:
             with limit_storage_wait():
                 await self._freshness.catch_up_with_storage()
                 await self.revocations.read_revocation(session)
-        else:
-            await self.revocations.read_revocation_if_due(session)
         # This node may not have the session's new token or team yet, so only a strict check can end the session.
-        strict = strict or not self.is_credential_still_valid(session)
+        is_credential_strict = strict or not self.is_credential_still_valid(session)
         if session.proof is LoginMethod.TOKEN:
-            await self._freshness.confirm_token(session.token_id, strict=strict)
+            await self._freshness.confirm_token(session.token_id, strict=is_credential_strict)
         elif session.groups and session.owner:
-            await self._freshness.confirm_team(session.owner, strict=strict)
+            await self._freshness.confirm_team(session.owner, strict=is_credential_strict)
+        if not strict:
+            await self._confirm_logouts(session)
         has_ended = has_session_ended(session, self._get_current_credential(session), self._clock.now())
         return not has_ended and session not in self.revocations
+
+    async def _confirm_logouts(self, session: LoginSession) -> None:
+        """Raise StateNotCurrent unless this node would know of a session's logout, by storage or from other nodes.
+
+        A node that reaches neither accepts only the sessions that it has created since, so that administrators can log
+        in again to diagnose the node.
+        """
+        if self._confirmed_ids.get(session.id):
+            return
+        is_new = self._ids_created_without_leader.get(session.id)
+        if await self.revocations.try_read_revocation(session):
+            self._ids_created_without_leader.invalidate(session.id)
+        elif not is_new and not await self._freshness.is_in_contact_with_cluster():
+            raise StateNotCurrent(
+                "this node can't check your session, because it reaches neither storage nor the other nodes: use "
+                "another node, or log in again with the admin API key at /ui/login"
+            )
+        self._confirmed_ids.put(session.id, True)
 
     def is_credential_still_valid(self, session: LoginSession) -> bool:
         """Return True if the session's API key, token or team membership is still valid, whatever the session's age."""
@@ -252,8 +279,11 @@ class WebSessions:
         if wait > 0:
             raise RateLimited(f"'{name}' has logged in too often: try again in {wait + 0.5:.0f} s", wait)
         self._login_buckets.record_attempt(bucket_key, now)
+        session_id = secrets.token_urlsafe(18)
+        if self._cluster.get_leader_name() is None:
+            self._ids_created_without_leader.put(session_id, True)
         return LoginSession(
-            id=secrets.token_urlsafe(18),
+            id=session_id,
             proof=auth_method,
             ground=compute_truncated_sha256(credential),
             name=name,
@@ -334,7 +364,6 @@ def _parse_fernet_key(key: str) -> bytes:
 _MAX_GOSSIPED_LOGOUTS = 1000  # per node: a gossiped value holds at most 64 KiB
 _LOGOUT_SAVE_TIMEOUT_SECONDS = 2.0
 _LOGOUT_READ_TIMEOUT_SECONDS = 1.0
-_MAX_CHECKED_SESSIONS = 10_000
 _MAX_CONCURRENT_WRITES = 8
 _SESSION_DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
 
@@ -374,7 +403,7 @@ class RevokedSessions:
             "storage is reachable and unsealed",
         )
         self._gossiped: list[str] = []  # digests that this node has announced without a leader
-        self._checked = ExpiringCache[bool](MAX_STALENESS_SECONDS, _MAX_CHECKED_SESSIONS)  # by session digest
+        self._read_failed_at = -math.inf
         self.save_needed = WakeupEvent()  # rings when there are logouts to store
 
     @contextmanager
@@ -396,7 +425,8 @@ class RevokedSessions:
     async def revoke_session(self, session: LoginSession) -> None:
         """Revoke a session on all nodes.
 
-        Returns once the logout is stored, or after a short timeout; `sync_with_storage` then retries.
+        Returns once storage or a majority of the nodes has the logout. Otherwise raises OutcomeUnknown after a short
+        timeout. `sync_with_storage` stores the logout later.
         """
         digest = compute_truncated_sha256(session.id)
         self._merge_revocations({digest: to_unix_milliseconds(session.ends)})
@@ -405,6 +435,16 @@ class RevokedSessions:
             await self._save_pending_revocations()
         if self._unsaved:
             self.save_needed.notify()
+        if digest in self._unsaved and not await self._try_sync_with_majority():
+            raise OutcomeUnknown(
+                "you are logged out only on this node, because it reaches neither storage nor the other nodes. Until "
+                "this node is back, the session works on the other nodes: log out again on another node"
+            )
+
+    async def _try_sync_with_majority(self) -> bool:
+        with trio.move_on_after(_LOGOUT_SAVE_TIMEOUT_SECONDS):
+            return await self._ring.sync_with_majority()
+        return False
 
     async def read_revocation(self, session: LoginSession) -> None:
         """Look for a session's logout in storage, because gossip can be lost. Raises the errors of storage."""
@@ -413,13 +453,15 @@ class RevokedSessions:
         if (await self._storage.get(self._build_storage_path(digest, expires_at))).value is not None:
             self._revoked[digest] = expires_at
 
-    async def read_revocation_if_due(self, session: LoginSession) -> None:
-        """Call `read_revocation` unless its last result still counts. Sessions keep working while storage fails."""
-        digest = compute_truncated_sha256(session.id)
-        if not self._checked.get(digest):
-            with trio.move_on_after(_LOGOUT_READ_TIMEOUT_SECONDS), suppress(Unavailable):
-                await self.read_revocation(session)
-            self._checked.put(digest, True)
+    async def try_read_revocation(self, session: LoginSession) -> bool:
+        """Call `read_revocation`, and return True on success. After a failure, storage is not asked for a while."""
+        if trio.current_time() < self._read_failed_at + _RETRY_SECONDS:
+            return False
+        with trio.move_on_after(_LOGOUT_READ_TIMEOUT_SECONDS), suppress(Unavailable):
+            await self.read_revocation(session)
+            return True
+        self._read_failed_at = trio.current_time()
+        return False
 
     async def load_from_storage(self) -> None:
         """Read the revoked sessions from storage. Raises StorageUnavailable, StorageDenied."""

@@ -16,7 +16,15 @@ from acme_manager.config.ui import OidcConfig, UiConfig
 from acme_manager.domain.session import LoginMethod, LoginPermissions, session_to_json
 from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import Scope, encode_bearer_token, hash_secret
-from acme_manager.errors import LoginDenied, NotAuthenticated, RateLimited, StorageDenied, StorageUnavailable
+from acme_manager.errors import (
+    LoginDenied,
+    NotAuthenticated,
+    OutcomeUnknown,
+    RateLimited,
+    StateNotCurrent,
+    StorageDenied,
+    StorageUnavailable,
+)
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
@@ -274,3 +282,28 @@ async def test_a_session_lasts_as_configured_and_never_longer_than_its_token() -
     assert await instance.sessions.load_session(cookie) is None
     with pytest.raises(NotAuthenticated):
         instance.sessions.log_in_with_api_key("wrong")
+
+
+async def test_isolated_node_accepts_only_the_sessions_that_it_has_created_since(autojump_clock, monkeypatch) -> None:
+    instance = node()
+    earlier = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+    instance.storage.down = StorageUnavailable("unreachable")
+    instance.cluster.leading = False
+    instance.cluster.is_replica_current = False
+    assert await instance.sessions.load_session(earlier) is not None, "the majority would know of a logout"
+
+    async def fail_to_sync() -> bool:
+        return False
+
+    monkeypatch.setattr(instance.sessions._freshness, "_sync_with_majority", fail_to_sync)
+    await trio.sleep(10)
+    later = await instance.sessions.encrypt_session(instance.sessions.log_in_with_api_key("admin"))
+    with pytest.raises(StateNotCurrent):
+        await instance.sessions.load_session(earlier)
+    session = await instance.sessions.load_session(later)
+    assert session is not None
+
+    monkeypatch.setattr(instance.cluster, "sync_with_majority", fail_to_sync)
+    with pytest.raises(OutcomeUnknown, match="logged out only on this node"):
+        await instance.sessions.revocations.revoke_session(session)
+    assert await instance.sessions.load_session(later) is None
