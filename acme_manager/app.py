@@ -319,7 +319,8 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         _register_rollout_tasks(deps, services.health, storage, embedded)
         register_clock_monitor(deps, storage.estimate_server_time, services.renewals.wakeup.notify)
         services.private_cas.register_background_tasks(storage.get_pki_engine)
-        tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", forwarder.check_leader_reachable)
+        probe_forwarding = partial(services.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
+        tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe_forwarding)
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
         ring_keys = ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed)))

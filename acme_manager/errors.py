@@ -316,7 +316,7 @@ class NodeBusy(Unavailable):
 
 
 class StateNotCurrent(Unavailable):
-    """This node can't confirm that its copy of a credential is current, so it neither accepts nor refuses it."""
+    """This node can't confirm that its copy of a record is current, so it neither accepts nor refuses a request."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, 1.0)

@@ -6,6 +6,7 @@ Administrators act for any owner, which they name in the query parameter `owner`
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TypeVar
 
 import attrs
@@ -375,7 +376,11 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
     owner = authorize_owner(viewer, Scope.READ)
-    stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
+    certificates = current_services().certificates
+    id = certificates.resolve_id(CertificateId(owner, issuer, domain, name))
+    if not certificates.exists(id):  # clients take 404 as final, and gossip may not have delivered the certificate yet
+        await current_services().freshness.confirm(partial(certificates.is_missing_in_storage, id), strict=True)
+    stored = await certificates.get(id, viewer.read_access)
     stored = await _authorize_private_key(stored, viewer)
     request = current_request()
     record_certificate_fetch(stored.certificate.id, by=request.actor)

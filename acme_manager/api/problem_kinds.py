@@ -219,7 +219,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     errors.StateNotCurrent: HttpProblemKind(
         503,
         "state-not-current",
-        "This node can't check the credential",
+        "This node's data may be outdated",
         "Try again in a few seconds, or use another node. If the error persists, check the Cluster page.",
     ),
     errors.OutcomeUnknown: HttpProblemKind(

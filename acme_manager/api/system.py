@@ -26,7 +26,7 @@ from acme_manager.services.alerts.system import compute_system_alerts
 from acme_manager.services.health.checks import PluginStatus
 from acme_manager.services.health.rollout import is_rollout_exempt_from_isolation
 from acme_manager.services.limits.budgets import report_issuer_budgets
-from acme_manager.services.runtime.readiness import HealthResults, explain_isolation
+from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.gzip_parts import compress_with_gzip
 
 routes = Blueprint("system", __name__)
@@ -195,7 +195,8 @@ async def ready() -> Response:
     Returns the status of each component. The HTTP status is 503 if a component that this node needs has failed, or
     if this node is cut off from the rest of the cluster (component `isolation`).
     """
-    return await _build_readiness_response({}, fail_if_isolated=True)
+    isolation = current_services().isolation
+    return await _build_readiness_response({}, isolation.explain_missing_leader() or isolation.explain_blocked_port())
 
 
 @routes.get("/ready/rollout")
@@ -208,20 +209,18 @@ async def ready_for_rollout() -> Response:
     afterwards. It also passes while the whole cluster has had no leader for a minute.
     """
     services = current_services()
-    return await _build_readiness_response(
-        {"rollout": services.health.rollout_error},
-        fail_if_isolated=not is_rollout_exempt_from_isolation(services.cluster),
-    )
+    is_exempt = is_rollout_exempt_from_isolation(services.cluster)
+    isolation_error = None if is_exempt else services.isolation.explain_missing_leader()
+    return await _build_readiness_response({"rollout": services.health.rollout_error}, isolation_error)
 
 
-async def _build_readiness_response(additional_checks: HealthResults, *, fail_if_isolated: bool) -> Response:
+async def _build_readiness_response(additional_checks: HealthResults, isolation_error: str | None) -> Response:
     health_checker = current_services().health
     required_checks = {**await health_checker.check_required_components(), **additional_checks}
     if health_checker.is_stopping:
         required_checks["shutdown"] = "this node is stopping"
     optional_checks = await health_checker.check_optional_components(_READINESS_TIMEOUT_SECONDS)
-    isolation_error = explain_isolation(current_services().cluster, optional_checks.get("storage"))
-    if isolation_error and fail_if_isolated:
+    if isolation_error:
         required_checks["isolation"] = isolation_error
     is_ready = not any(required_checks.values())
     parts = {part: error or "ok" for part, error in {**required_checks, **optional_checks}.items()}

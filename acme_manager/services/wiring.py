@@ -66,6 +66,7 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.dane.wiring import make_tlsa_monitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.health.checks import ConfiguredPlugins
+from acme_manager.services.health.isolation import IsolationMonitor
 from acme_manager.services.health.wiring import make_health_services
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -153,6 +154,7 @@ class Services:
 
     # health/
     health: NodeHealthChecker
+    isolation: IsolationMonitor
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
     plugins: ConfiguredPlugins
@@ -335,6 +337,7 @@ def make_services(
         queued_requests=lifecycle.queued_requests,
         shared_names=lifecycle.shared_names,
         health=health.health,
+        isolation=health.isolation,
         storage_denial=health.storage_denial,
         dependencies=health.dependencies,
         plugins=health.plugins,

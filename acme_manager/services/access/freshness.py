@@ -4,7 +4,8 @@ A copy counts as current if one of these sources confirms it. They are tried in 
 
 1. This node is the leader, and has loaded the changes of earlier terms.
 2. Such a leader has confirmed this node's copy of the shared map (ring/confirmation.py).
-3. Storage has the same record as this node.
+3. Storage has the same record as this node. This source doesn't count on a node that is cut off from a working leader,
+   because the certificates in its shared map are outdated too, and agents must move to another node.
 4. Storage is unavailable, and a majority of the nodes has no leader, so that nothing can change. This source never
    counts for private keys, or for refusing a credential.
 """
@@ -34,7 +35,7 @@ _PEER_TIMEOUT_SECONDS = 1.5
 _STORAGE_TIMEOUT_SECONDS = 2.0
 _STRICT_STORAGE_TIMEOUT_SECONDS = 8.0  # storage may be electing its own leader, and no other source is left
 _NO_LEADER_MESSAGE = (
-    "this node can't check the credential, because it has no contact with a leader, and the credential may have been "
+    "this node has no contact with a leader, and the credential or certificate may have been "
     "created or changed meanwhile: retry in a few seconds, or use another node"
 )
 
@@ -95,6 +96,11 @@ class AccessFreshness:
             return
         if await self._confirm_with_leader():
             return
+        leader = self._cluster.get_unreachable_leader()
+        if leader is not None:
+            raise StateNotCurrent(
+                f"this node's data may be outdated, because it can't reach the leader '{leader}': use another node"
+            )
         try:
             with trio.fail_after(_STRICT_STORAGE_TIMEOUT_SECONDS if strict else _STORAGE_TIMEOUT_SECONDS):
                 await self.catch_up_with_storage()

@@ -13,6 +13,7 @@ from acme_manager.services.backup.backup import LastBackupMonitor
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.health import monitors
 from acme_manager.services.health.checks import ConfiguredPlugins, DnsProviderMonitor
+from acme_manager.services.health.isolation import IsolationMonitor
 from acme_manager.services.health.issuers import IssuerHealthChecker
 from acme_manager.services.health.monitors import (
     ABSENT_MEMBER_GRACE_SECONDS,
@@ -43,6 +44,7 @@ class HealthServices:
     """The services that report the health of this node."""
 
     health: NodeHealthChecker
+    isolation: IsolationMonitor
     storage_denial: LatestDenial
     dependencies: DependencyHealthTracker
     plugins: ConfiguredPlugins
@@ -67,8 +69,12 @@ def make_health_services(
     issuers_changed = context.issuers_changed
     node_tasks = tasks.on_every_node
 
+    isolation = IsolationMonitor(ring)
+
     async def probe_storage() -> HealthResults:
-        return {"storage": await run_check_with_timeout(storage_health)}
+        error = await run_check_with_timeout(storage_health)
+        isolation.record_storage_check(error)
+        return {"storage": error}
 
     async def probe_cluster_and_dependencies() -> HealthResults:
         issuer_findings = {f"issuer {name}": finding.error or None for name, finding in findings.all().items()}
@@ -126,6 +132,7 @@ def make_health_services(
     )
     return HealthServices(
         health=health,
+        isolation=isolation,
         storage_denial=storage_denial,
         dependencies=tasks.dependencies,
         plugins=ConfiguredPlugins(context),

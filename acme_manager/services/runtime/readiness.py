@@ -10,11 +10,10 @@ import trio
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.domain.runbook import get_runbook_entry
-from acme_manager.errors import ClusterNotReady, NoQuorum, StorageDenied, Unavailable, WrongStorage
+from acme_manager.errors import ClusterNotReady, StorageDenied, Unavailable, WrongStorage
 from acme_manager.ports.cluster import Cluster
 
 _CHECK_TIMEOUT_SECONDS = 3.0  # for a component that is reported together with others
-_MAX_ISOLATED_SECONDS = 10.0  # longer than an election
 
 HealthResults = Mapping[str, str | None]
 """An error message for each component, or None if the component works."""
@@ -84,22 +83,6 @@ async def check_cluster_readiness(cluster: Cluster) -> str | None:
     if isinstance(error, WrongStorage) and cluster.get_leader_name() in {None, cluster.name}:
         return None
     return _format_error_with_advice(error) if isinstance(error, WrongStorage | ClusterNotReady) else None
-
-
-def explain_isolation(cluster: Cluster, storage_error: str | None) -> str | None:
-    """Return why this node is, or may be, cut off from a working cluster. Return None if it is not."""
-    advice = get_runbook_entry("forwarding").advice
-    leader = cluster.get_unreachable_leader()
-    if leader is not None:
-        return f"this node is cut off: '{leader}' leads the cluster, but can't be reached from this node. {advice}"
-    if storage_error and cluster.get_leaderless_seconds() >= _MAX_ISOLATED_SECONDS:
-        error = cluster.explain_why_not_writable()
-        if isinstance(error, NoQuorum):
-            return (
-                f"this node reaches neither storage nor a majority of the nodes, so it can't check tokens: {error}. "
-                f"Start the nodes that are down. If they are running: {advice}"
-            )
-    return None
 
 
 def describe_cluster_health(cluster: Cluster) -> HealthResults:
