@@ -37,10 +37,9 @@ def _without(*folders: str) -> tuple[str, ...]:
     return tuple(f"--ignore={folder}" for folder in folders)
 
 
-# An integration test mostly waits, and uses about a quarter of a core. More processes would delay the servers that the
-# tests wait for, without finishing earlier on two cores.
-_INTEGRATION = Group(("tests/integration",), processes=6)
-_TOUR = "tests/browser/test_tour.py"
+# An integration test mostly waits. With more processes, two cores are so overloaded that leases expire, and the extra
+# elections and polling make the run longer.
+_INTEGRATION = Group(("tests/integration",), processes=4)
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
@@ -69,10 +68,8 @@ SELECTIONS = {
     "python": (Group(_NODE_INTERFACES), Group(_NODE_INTERNALS), Group(_VIRTUAL, processes=2)),
     "programs": (
         _INTEGRATION,
-        Group(("tests/browser", *_without(_TOUR))),
-        Group((_TOUR,)),
-        Group((*_AGENT, *_WEB)),
-        Group(_OTHERS),
+        Group(("tests/browser",)),
+        Group(("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))),
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
@@ -193,8 +190,9 @@ def start_group(group: Group, options: list[str], claims_folder: str, *, nice: b
     arguments = [*group.arguments, *options]
     if group.processes > 1:
         arguments += ["-p", "tests.work_queue", f"--claims={tempfile.mkdtemp(dir=claims_folder)}"]
-    for _ in range(group.processes):
-        yield start(arguments, nice=nice)
+    for number in range(group.processes):
+        is_in_second_half = group.processes > 1 and number >= group.processes / 2
+        yield start([*arguments, *(["--clusters-last"] if is_in_second_half else [])], nice=nice)
 
 
 def start(arguments: list[str], *, nice: bool = False, vault: str = "") -> Run:

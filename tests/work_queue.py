@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
+_CLUSTER_TESTS = "tests/integration/cluster/"
 # These tests take minutes. They start first, so that no process works on alone after the others have finished.
 _SLOWEST_FIRST = (
     "tests/integration/issuance/test_large_crl.py",
     "tests/integration/agent/test_services.py",
-    "tests/integration/cluster/",
+    _CLUSTER_TESTS,
     "tests/integration/agent/",
     "tests/simulation/lifecycle/",
     "tests/simulation/test_revocation.py",
@@ -23,7 +24,10 @@ _SLOWEST_FIRST = (
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option `--claims`."""
+    """Add the options `--claims` and `--clusters-last`."""
+    parser.addoption(
+        "--clusters-last", action="store_true", help="take the cluster tests last, so that fewer clusters run at once"
+    )
     parser.addoption("--claims", type=Path, help="the folder in which the processes of a group claim their tests")
 
 
@@ -32,7 +36,10 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     if session.testsfailed or session.config.getoption("collectonly"):
         return None  # pytest's own loop handles collection errors and runs nothing
     folder = session.config.getoption("--claims")
-    claimed_items = (item for item in sorted(session.items, key=_get_rank) if _claim(item, folder))
+    items = sorted(session.items, key=_get_rank)
+    if session.config.getoption("--clusters-last"):
+        items.sort(key=lambda item: item.nodeid.startswith(_CLUSTER_TESTS))
+    claimed_items = (item for item in items if _claim(item, folder))
     item = next(claimed_items, None)
     while item is not None:
         next_item = next(claimed_items, None)  # pytest keeps the fixtures that the next test shares
