@@ -296,6 +296,7 @@ class ElectionStateMachine:
         granted = self._voter.renew_lease(claim, now, request.promise_ms / 1000 or self._config.lease)
         if granted:
             self._step_down_for_other_node(now)
+            self._takeover.record_leader_contact()
             self._newest_fence_version = request.version
             self._failed_attempts = 0
             self._next_attempt_at = self._voter.promise_expires_at + self._compute_delay_behind_successor(

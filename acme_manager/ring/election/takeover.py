@@ -24,11 +24,20 @@ class TakeoverTracker:
     _last_claim_sent_at: float = math.inf
     _longest_gap: float = 0.0  # seconds between two claims in which another write may have happened
     _rewritten_by_rival: bool = False  # another node wrote the record twice within a short time
+    _had_leader_since_read: bool = False
+
+    def record_leader_contact(self) -> None:
+        """Record that this node leads or follows a leader, whose writes so far are no sign of an unreachable leader."""
+        self._had_leader_since_read = True
 
     def record_read_version(self, version: int, now: float) -> None:
         """Record the version that was read. If another node has written the record, the wait restarts."""
-        if version != self._version:
+        if self._had_leader_since_read:
+            self._rewritten_by_rival = False
+        elif version != self._version:
             self._rewritten_by_rival = self._was_changed_recently(now)
+        self._had_leader_since_read = False
+        if version != self._version:
             self._version = version
             self._unchanged_since = now
             self._first_claim_at = self._last_claim_sent_at = math.inf
