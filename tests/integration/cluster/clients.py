@@ -194,7 +194,7 @@ class Reader:
     node: Node
     refused: list[str] = attrs.field(factory=list)
     answered: int = 0
-    excused: bool = False  # the node is being stopped, is frozen, or reaches neither a leader nor storage
+    excused: bool = False  # the node is being stopped, is frozen, or may be cut off from the leader
     pause: float = _READ_INTERVAL_SECONDS  # between two reads
     _proven: int = 0  # the process that has answered
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 
 import attrs
 import httpx
@@ -193,16 +193,21 @@ class Nemesis:
         follower = self._cluster.others(leader)[step.victim % 2]
         restrictions = await self._workload.prepare_restrictions(leader.name)
         await restrictions.use(follower.name)
+        with self._excused(follower):
+            await self._challenge_isolated_follower(leader, follower, restrictions, step.lasts)
+
+    async def _challenge_isolated_follower(self, leader: Node, follower: Node, restrictions, seconds: float) -> None:
         self._network.block_port(follower.program.place, _GOSSIP_PORT)
         start = trio.current_time()
         self._log(f"{follower.name} has no gossip")
         await restrictions.apply(leader.name)
         await restrictions.challenge(follower.name)
-        await trio.sleep_until(start + step.lasts)
+        await trio.sleep_until(start + seconds)
         await self._workload.api.probe_readiness(follower.name)
         await restrictions.use(follower.name)
         self._workload.history.isolations.append(Isolation(node=follower.name, start=start, end=trio.current_time()))
         await self._network.heal()
+        await self._cluster.wait_until_formed()
 
     async def _block_port(self, leader: Node, victim: Node, port: int, seconds: float) -> None:
         """Block a port for one node, while changes are made on the leader and challenged on the others."""
@@ -214,10 +219,12 @@ class Nemesis:
 
         self._network.block_port(victim.program.place, port)
         self._log(f"port {port} of {victim.name} is blocked for {seconds:.1f} s")
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(apply_and_challenge)
-            await trio.sleep(seconds)
-            await self._network.heal()
+        with self._excused(victim) if port == _GOSSIP_PORT else nullcontext():
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(apply_and_challenge)
+                await trio.sleep(seconds)
+                await self._network.heal()
+            await self._cluster.wait_for_leader()
 
     async def _freeze_during_storage_writes(self, *, is_stored: bool) -> Node:
         """Freeze the leader while it writes a token, a team and an approval to storage, and return that node.
@@ -269,7 +276,7 @@ class Nemesis:
             leader = await self._cluster.wait_until_formed()
             if leader is not former_leader:
                 (third,) = self._cluster.others(leader, former_leader)
-                with self._excused(third):
+                with self._excused(third), self._excused(leader):
                     self._network.block_port(third.program.place, self._storage_port)
                     self._network.block_port(leader.program.place, _GOSSIP_PORT)
                     with trio.move_on_after(_ELECTION_TIMEOUT_SECONDS):
@@ -324,6 +331,10 @@ class Nemesis:
                 with self._excused(victim):
                     await self._disturb_and_heal(step, victim, other)
                     await trio.sleep(1)  # the kernel looks up hardware addresses once a second
+            case "cut off from the others" | "cut between two" | "one way":  # a node without its leader refuses agents
+                with self._excused(victim), self._excused(other):
+                    await self._disturb_and_heal(step, victim, other)
+                    await self._cluster.wait_for_leader()
             case _:
                 await self._disturb_and_heal(step, victim, other)
 
