@@ -46,18 +46,14 @@ class CertificateReader:
         """Return a certificate. Raises CertificateNotFound, StorageUnavailable."""
         return await self._store.read(self.get_metadata(id, access).id)
 
-    def exists(self, id: CertificateId) -> bool:
-        """Return True if this node's state has a certificate. Raises StillStarting."""
-        self._state.require_loaded(id.owner)
-        return self._store.exists(id)
-
-    async def is_missing_in_storage(self, id: CertificateId) -> bool:
-        """Return True if storage has no such certificate. Raises StorageUnavailable, StorageDenied."""
+    async def existence_matches_storage(self, id: CertificateId) -> bool:
+        """Return True if this node and storage agree on whether a certificate exists. Raises the errors of storage."""
+        id = self.resolve_id(id)
         try:
             stored, _ = await self._store.read_version(id)
         except InvalidRequest:  # no certificate can have this ID
             return True
-        return stored is None
+        return (stored is not None) == self._store.exists(id)
 
     async def prepare_name_index(self, access: CertificateAccessFilter) -> None:
         """Prepare the name index for a token's access. Call this before `list`: the first call can be slow."""
