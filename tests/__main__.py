@@ -39,7 +39,7 @@ def _without(*folders: str) -> tuple[str, ...]:
 
 # An integration test mostly waits. With more processes, two cores are so overloaded that leases expire, and the extra
 # elections and polling make the run longer.
-_INTEGRATION = Group(("tests/integration",), processes=4)
+_INTEGRATION = Group(("tests/integration",), processes=3)
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)

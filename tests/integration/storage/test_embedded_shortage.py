@@ -85,9 +85,13 @@ async def test_another_node_leads_before_the_disk_is_full(tmp_path: Path) -> Non
             await eventually(follows)
             await until_written(first)
             async with first.anonymous() as client:
-                readiness = (await client.get("/ready")).json()["parts"]["storage disk"]
+
+                async def reports_the_disk() -> bool:  # the monitor publishes its results after the handover has begun
+                    parts = (await client.get("/ready")).json()["parts"]
+                    return "a node with more free space leads" in parts["storage disk"]
+
+                await eventually(reports_the_disk)
                 metrics = (await client.get("/metrics")).text
-            assert "a node with more free space leads" in readiness
             assert re.search(r'embedded_storage_handovers_total\{.*reason="disk"\} 1.0', metrics)
             await first.program.stop()
 

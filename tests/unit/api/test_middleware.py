@@ -81,16 +81,17 @@ async def test_requests_are_counted_by_route_not_path() -> None:
         assert api.served("acme_manager_http_requests_in_flight") == 0
 
 
-async def test_client_disconnect_is_recorded() -> None:
-    class Hanging:
-        async def get(self, _id: Any, _sight: Any) -> None:
-            started.set()
-            await trio.sleep_forever()
-
+async def test_client_disconnect_is_recorded(monkeypatch: pytest.MonkeyPatch) -> None:
     started = trio.Event()
-    async with open_api(replaced={"certificates": Hanging()}) as api:
+
+    async def hang(*_: Any) -> None:
+        started.set()
+        await trio.sleep_forever()
+
+    async with open_api() as api:
+        monkeypatch.setattr(api.services.certificates, "get", hang)
         caller = api.token()
-        with structlog.testing.capture_logs() as lines:
+        with structlog.testing.capture_logs() as lines, trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(lambda: api.client.get("/api/v1/certificate/web", headers=caller))
                 await started.wait()

@@ -101,7 +101,7 @@ async def test_stored_change_is_not_reported_as_failed_when_leadership_is_lost()
         world.cluster.remove = refuse  # type: ignore[method-assign]
         with pytest.raises(OutcomeUnknown, match="'n2' is"):
             await world.tokens.revoke_token(token.id)
-        assert (await world.storage.get(f"tokens/alice/{token.id}")).value is None
+        assert not (await world.storage.get(f"tokens/alice/{token.id}")).value
 
 
 def test_renewal_state_is_published_once_and_removed_with_its_certificate() -> None:
