@@ -15,6 +15,12 @@ _RUN = """async (options) => (await axe.run(document, options)).violations.flatM
 _SNIFF = """() => new Promise((done) => HTMLCS.process("WCAG2AA", document, () => done(HTMLCS.getMessages()
     .filter((one) => one.type === HTMLCS.ERROR)
     .map((one) => `${one.code}: ${one.element.outerHTML?.slice(0, 200)}: ${one.msg}`))))"""
+# A check can start at any time, for example after a pause in typing, and fades the results that it will replace.
+_DISABLE_FADING = """() => {
+    const sheet = new CSSStyleSheet();
+    sheet.replaceSync('[aria-busy="true"] > * { opacity: 1 !important; transition: none !important; }');
+    document.adoptedStyleSheets = [sheet];
+}"""
 
 # An option without a value submits its text, which browsers may translate.
 _UNTOLD = """[...document.querySelectorAll("option:not([value])")].map((one) => `no value: ${one.outerHTML}`)"""
@@ -33,11 +39,12 @@ def _checkers() -> list[str]:
 def violations(page: Page, *rules: str, contrast: bool = True) -> list[str]:
     """Return the violations of all rules, or of the given axe-core rules.
 
-    Waits until the page is complete and no element is faded by a running check. Without `contrast`, only
+    Waits until the page is complete and no check is running. Without `contrast`, only
     HTML_CodeSniffer (if installed) measures contrast, because that takes most of axe-core's time.
     """
     page.wait_for_load_state()
     expect(page.locator('[aria-busy="true"]')).to_have_count(0)
+    page.evaluate(_DISABLE_FADING)
     options: dict[str, Any] = {"resultTypes": ["violations"]}
     if rules:
         options["runOnly"] = list(rules)
