@@ -32,6 +32,7 @@ class CertificateNotFound(NotFound):
 
     def __init__(self, key: str) -> None:
         super().__init__(f"certificate '{key}' not found")
+        self.key = key
 
 
 class TokenNotFound(NotFound):

@@ -48,6 +48,7 @@ from acme_manager.api import (
     teams,
     tokens,
 )
+from acme_manager.api.absence import read_confirming_absence
 from acme_manager.api.auth import confirm_bearer_token, decode_utf8_header, has_bearer_authorization, parse_bearer_token
 from acme_manager.api.capacity import REQUEST_LIMITER_EXTENSION as SHARES
 from acme_manager.api.capacity import ConcurrentRequestLimiter, ConnectionLimits
@@ -280,7 +281,8 @@ class ApiApplication(QuartTrio):
             return redirect_to_https_or_refuse(request)
         if request.has_scope_extension(OVER_CAPACITY_EXTENSION) and has_bearer_authorization():
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
-        if request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH):
+        needs_state = request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH)
+        if needs_state:
             # Wait until this node can serve the request, or has the leader's response.
             token_id = _get_certificate_reader_token_id(request)
             read_from_leader = None
@@ -291,7 +293,10 @@ class ApiApplication(QuartTrio):
                 return leader_response
         if has_bearer_authorization() and not always_runs_on_leader(self.view_functions.get(request.endpoint or "")):
             await confirm_bearer_token()
-        return await super().dispatch_request(*context)
+        run_handler = partial(super().dispatch_request, *context)
+        if needs_state and request.method in {"GET", "HEAD"}:
+            return await read_confirming_absence(run_handler)
+        return await run_handler()
 
     async def handle_user_exception(self, error: Exception | BaseExceptionGroup) -> Response | HTTPException:
         """Turn an error into a problem document; redirects and the like are left as they are."""

@@ -6,7 +6,6 @@ Administrators act for any owner, which they name in the query parameter `owner`
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TypeVar
 
 import attrs
@@ -64,7 +63,6 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
     AccessDenied,
     ApprovalPending,
-    CertificateNotFound,
     InvalidRequest,
     NotAuthenticated,
     OutcomeUnknown,
@@ -377,7 +375,7 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
     owner = authorize_owner(viewer, Scope.READ)
-    stored = await _read_confirming_absence(CertificateId(owner, issuer, domain, name), viewer)
+    stored = await current_services().certificates.get(CertificateId(owner, issuer, domain, name), viewer.read_access)
     stored = await _authorize_private_key(stored, viewer)
     request = current_request()
     record_certificate_fetch(stored.certificate.id, by=request.actor)
@@ -385,15 +383,6 @@ async def _read_certificate_response(issuer: str, domain: str, name: str) -> Res
         request.audit_action = KEY_READ_ACTION
         request.audit_object = stored.certificate.id.key
     return _build_json_response(stored, 200)
-
-
-async def _read_confirming_absence(id: CertificateId, viewer: Viewer) -> StoredCertificate:
-    """Read a certificate. Clients take 404 as final, so first rule out that gossip has not delivered it yet."""
-    services = current_services()
-    with suppress(CertificateNotFound):
-        return await services.certificates.get(id, viewer.read_access)
-    await services.freshness.confirm(lambda: services.certificates.existence_matches_storage(id), strict=True)
-    return await services.certificates.get(id, viewer.read_access)
 
 
 async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> Response:

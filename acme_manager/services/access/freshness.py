@@ -35,11 +35,12 @@ _PEER_TIMEOUT_SECONDS = 1.5
 _STORAGE_TIMEOUT_SECONDS = 2.0
 _STRICT_STORAGE_TIMEOUT_SECONDS = 8.0  # storage may be electing its own leader, and no other source is left
 _NO_LEADER_MESSAGE = (
-    "this node has no contact with a leader, and the credential or certificate may have been "
+    "no leader has confirmed this node's data yet, and the credential or the requested object may have been "
     "created or changed meanwhile: retry in a few seconds, or use another node"
 )
 
 _MatchesStorage = Callable[[], Awaitable[bool]]
+_GetLoadedStamp = Callable[[int], str | None]  # returns the version at which the leader of a term had loaded records
 
 
 class AccessFreshness:
@@ -67,6 +68,11 @@ class AccessFreshness:
         term = self._cluster.leader_term()
         return term is not None and self._state.get_access_loaded_stamp(term) is not None
 
+    def is_fully_loaded_leader(self) -> bool:
+        """Return True if this node leads, and has loaded the certificates too."""
+        term = self._cluster.leader_term()
+        return term is not None and self._state.get_load_complete_stamp(term) is not None
+
     async def confirm_bearer(self, bearer: str, *, strict: bool = False) -> Token:
         """Return the current token of a bearer value. Raises NotAuthenticated only after a strict confirmation."""
         token_id, _ = decode_bearer_token(bearer)
@@ -82,8 +88,18 @@ class AccessFreshness:
         """Return once this node's copy of a token, or the token's absence, is confirmed."""
         if self._state.tokens.get(token_id) is not None:
             await self.confirm(partial(self._tokens.matches_storage, token_id), strict=strict)
-        elif not await self._confirm_with_leader():  # storage can't help, because a token's path depends on its owner
+        else:  # storage can't help, because a token's path depends on its owner
+            await self.confirm_shared_map()
+
+    async def confirm_shared_map(self) -> None:
+        """Return once a leader has confirmed that this node has all earlier changes, except those of certificates."""
+        if not await self._confirm_with_leader():
             raise StateNotCurrent(_NO_LEADER_MESSAGE)
+
+    async def confirm_certificate(self, matches_storage: _MatchesStorage) -> None:
+        """Return once this node knows whether a certificate exists. A new leader loads the certificates last."""
+        if not await self._confirm_with_leader(self._state.get_load_complete_stamp):
+            await self._confirm_without_leader(matches_storage, self._state.get_load_complete_stamp, strict=True)
 
     async def confirm_team(self, owner: str, *, strict: bool = False) -> None:
         """Return once this node's copy of a team, or the team's absence, is confirmed."""
@@ -94,8 +110,13 @@ class AccessFreshness:
         started_at = trio.current_time()
         if not strict and not self.is_ready_leader() and await self._has_recent_confirmation(started_at):
             return
-        if await self._confirm_with_leader():
-            return
+        if not await self._confirm_with_leader():
+            await self._confirm_without_leader(matches_storage, self._state.get_access_loaded_stamp, strict=strict)
+
+    async def _confirm_without_leader(
+        self, matches_storage: _MatchesStorage, get_loaded_stamp: _GetLoadedStamp, *, strict: bool
+    ) -> None:
+        """Ask storage. If that fails, a leader may have become available meanwhile."""
         leader = self._cluster.get_unreachable_leader()
         if leader is not None:
             raise StateNotCurrent(
@@ -106,13 +127,15 @@ class AccessFreshness:
                 await self.catch_up_with_storage()
                 is_current = await matches_storage()
         except (Unavailable, trio.TooSlowError) as error:
-            if await self._confirm_with_leader() or (not strict and await self._confirm_outage()):  # noqa: ASYNC120
+            if await self._confirm_with_leader(get_loaded_stamp):  # noqa: ASYNC120
+                return
+            if not strict and await self._confirm_outage():  # noqa: ASYNC120
                 return
             raise StateNotCurrent(
                 "this node can't check whether the credential is still valid, because it reaches neither a leader nor "
                 f"storage ({str(error) or 'no response in time'}): retry in a few seconds, or use another node"
             ) from error
-        if not is_current and not await self._confirm_with_leader():
+        if not is_current and not await self._confirm_with_leader(get_loaded_stamp):
             raise StateNotCurrent(_NO_LEADER_MESSAGE)
 
     async def is_in_contact_with_cluster(self) -> bool:
@@ -130,13 +153,16 @@ class AccessFreshness:
             await self._confirm_with_leader()
         return True
 
-    async def _confirm_with_leader(self) -> bool:
+    async def _confirm_with_leader(self, get_loaded_stamp: _GetLoadedStamp | None = None) -> bool:
+        """Return True if this node has all changes of a leader that has loaded its records, by default the tokens."""
+        get_loaded_stamp = get_loaded_stamp or self._state.get_access_loaded_stamp
         started_at = trio.current_time()
-        is_confirmed = self.is_ready_leader()
+        own_term = self._cluster.leader_term()
+        is_confirmed = own_term is not None and get_loaded_stamp(own_term) is not None
         if not is_confirmed:
             with trio.move_on_after(_PEER_TIMEOUT_SECONDS):
                 term = await self._cluster.confirm_with_leader()
-                loaded_stamp = None if term is None else self._state.get_access_loaded_stamp(term)
+                loaded_stamp = None if term is None else get_loaded_stamp(term)
                 if loaded_stamp is not None:
                     await self._cluster.wait_for_stamp(loaded_stamp)  # the leader may have answered just before
                     is_confirmed = True

@@ -279,11 +279,16 @@ class ClusterState:
 
     def get_access_loaded_stamp(self, term: int) -> str | None:
         """Return the version at which a term's leader had loaded what authorizes writes, or None if it has not."""
-        for key in (_ACCESS_LOADED_KEY, _COMPLETE_KEY):  # leaders of earlier releases announce only the latter
-            version = (self._shared.get(key) or b"").decode()
-            if version.startswith(f"{term}."):
-                return version
-        return None
+        # Leaders of earlier releases announce only the complete load.
+        return self._get_stamp_of_term(_ACCESS_LOADED_KEY, term) or self.get_load_complete_stamp(term)
+
+    def get_load_complete_stamp(self, term: int) -> str | None:
+        """Return the version at which a term's leader had also loaded the certificates, or None if it has not."""
+        return self._get_stamp_of_term(_COMPLETE_KEY, term)
+
+    def _get_stamp_of_term(self, key: str, term: int) -> str | None:
+        version = (self._shared.get(key) or b"").decode()
+        return version if version.startswith(f"{term}.") else None
 
     def announce_load_complete(self, version: str) -> None:
         """Announce that the map contains all of storage as of `version`. Raises NotLeader, NoQuorum."""
