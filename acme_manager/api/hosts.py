@@ -166,7 +166,7 @@ async def take_report() -> Response:
         if caller.read_access.is_restricted
         else None
     )
-    current_services().reports.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
+    await current_services().host_records.accept_report(caller.username, report, can_see=is_visible, sender=caller.id)
     return Response(b"", 204)
 
 

@@ -143,7 +143,7 @@ async def lock_out_host() -> Response:
     request = current_request()
     request.audit_object = f"{params.owner}/{params.host}"
     reason = parse_permanent_revocation_reason(params.reason)
-    await current_services().certificates.take_over.wait_until_loaded()
+    await wait_for_lock_out_data()
     plan = current_services().host_access.plan_lock_out(params.owner, params.host)
     if params.preview:
         request.audit_action = None
@@ -193,6 +193,12 @@ async def start_key_replacement(
     request.owner = certificate.owner
     request.audit_detail = f"reason: {reason.name}; bulk operation {operation.id}"
     return operation
+
+
+async def wait_for_lock_out_data() -> None:
+    """On a new leader, wait for all certificates and host reports: a lock-out must see every host that it affects."""
+    await current_services().certificates.take_over.wait_until_loaded()
+    await current_services().host_records.load_reports()
 
 
 async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:

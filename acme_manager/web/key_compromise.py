@@ -11,6 +11,7 @@ from acme_manager.api.key_compromise import (
     execute_host_lock_out,
     parse_permanent_revocation_reason,
     start_key_replacement,
+    wait_for_lock_out_data,
 )
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
@@ -81,7 +82,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
 @show_lock_out_host_form.on_submit("host.lock_out")
 async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
     """Revoke the host's tokens and certificates."""
-    await current_services().certificates.take_over.wait_until_loaded()
+    await wait_for_lock_out_data()
     plan = _plan_host_lock_out(viewer, form)
     reason = parse_permanent_revocation_reason(form["reason"])
     if form["known"] != _hash_lock_out_plan(plan):

@@ -10,7 +10,8 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.errors import InvalidRequest, RecordTooLarge
+from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageDenied
 from acme_manager.services.activity.host_reports import (
     HostReport,
     HostReportRegistry,
@@ -20,6 +21,7 @@ from acme_manager.services.activity.host_reports import (
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
+from acme_manager.util.coalesced_call import CoalescedCall
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _log = structlog.get_logger(__name__)
@@ -32,14 +34,22 @@ _STORAGE_REFRESH_INTERVAL_MS = 86400 * 1000
 class HostReportPersister:
     """Stores the hosts' last reports, so that they survive a restart of all nodes. Runs on the leader.
 
-    If nothing else has changed, the time of the last report is written once a day. Call `begin_term` in each term.
+    Lock-outs, deletions and key renewals depend on which tokens and certificates a host uses. A report that changes
+    these is stored before it is acknowledged. Other changes are stored by `sync_to_storage`. If nothing else has
+    changed, the time of the last report is written once a day.
     """
 
     deps: NodeDeps
     reports: HostReportRegistry
     on_host_removed: Callable[[str, str], None]  # receives the owner and the host name
-    _stored: dict[str, HostReport] | None = attrs.field(default=None, init=False)  # by key in the map; None: not read
+    _stored: dict[str, HostReport] = attrs.field(factory=dict, init=False)  # by key in the map
+    _loaded_term: int | None = attrs.field(default=None, init=False)  # in which `_stored` was read
+    _keys_with_new_usage: set[str] = attrs.field(factory=set, init=False)  # of reports that are not stored yet
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _store_new_usage: CoalescedCall[None] = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._store_new_usage = CoalescedCall(self._store_reports_with_new_usage)
 
     @property
     def _records(self) -> RecordStore[str]:
@@ -47,9 +57,35 @@ class HostReportPersister:
             keys.HOST, lambda record: str(record.get("last")), lambda last: {"last": last}
         )
 
-    def begin_term(self) -> None:
-        """Drop the cache of stored reports, because other leaders may have changed storage."""
-        self._stored = None
+    async def accept_report(
+        self,
+        owner: str,
+        report: AgentHostReport,
+        *,
+        can_see: Callable[[InstalledCertificate], bool] | None = None,
+        sender: str = "",
+    ) -> None:
+        """Call `HostReportRegistry.accept_report`, and store the report if the host's tokens or certificates differ.
+
+        Raises InvalidRequest, StorageUnavailable, NotLeader, NoQuorum.
+        """
+        with suppress(StorageDenied):  # the periodic run raises an alert, and reports still work in memory
+            await self.load_reports()  # first, because the report is merged with the host's previous report
+        key = f"{owner}/{report.host}"
+        previous = self.reports.all_reports().get(key)
+        self.reports.accept_report(owner, report, can_see=can_see, sender=sender)
+        current = self.reports.all_reports().get(key)
+        if current is not previous and _collect_usage(current) != _collect_usage(previous):
+            self._keys_with_new_usage.add(key)
+        if key in self._keys_with_new_usage:
+            with suppress(StorageDenied):
+                await self._store_new_usage()
+
+    async def load_reports(self) -> None:
+        """Read the stored reports, once in each term. Raises the errors of `sync_to_storage`."""
+        if self._loaded_term != self.deps.ring.leader_term():
+            async with self._lock:
+                await self._load_once_per_term()
 
     async def sync_to_storage(self) -> dict[str, int]:
         """Store changed reports and delete removed ones.
@@ -57,8 +93,7 @@ class HostReportPersister:
         Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
         """
         async with self._lock:
-            if self._stored is None:
-                self._stored = await self._load_and_publish_stored_reports()
+            await self._load_once_per_term()
             hosts = tuple(self.reports.all_reports().values())
             changed = list[HostReport]()
             async for host in CooperativeIterator(hosts):
@@ -81,8 +116,19 @@ class HostReportPersister:
                 self.reports.remove_host(host.key)
                 self.on_host_removed(host.owner, host.report.host)
 
+    async def _store_reports_with_new_usage(self) -> None:
+        async with self._lock:
+            hosts = list(filter(None, map(self.reports.all_reports().get, self._keys_with_new_usage)))
+            await map_concurrently(self._store_report, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
+
+    async def _load_once_per_term(self) -> None:
+        term = self.deps.ring.leader_term()
+        if self._loaded_term != term:  # other leaders may have changed storage
+            self._stored = await self._load_and_publish_stored_reports()
+            self._loaded_term = term
+
     async def _load_and_publish_stored_reports(self) -> dict[str, HostReport]:
-        """Read all reports, and share those that only storage has."""
+        """Read all reports, and share those that this node has not received."""
         reports = dict[str, HostReport]()
         async for path, encoded in CooperativeIterator((await self._records.read_all()).items()):
             try:
@@ -98,7 +144,8 @@ class HostReportPersister:
                     error=str(error),
                 )
         async for key, host in CooperativeIterator(reports.items()):
-            if key not in self.reports.all_reports():
+            shared = self.reports.all_reports().get(key)
+            if shared is None or shared.at < host.at:
                 self.reports.publish_report(host)
         return reports
 
@@ -113,15 +160,23 @@ class HostReportPersister:
                 host=host.report.host,
                 error=str(error),
             )
-        self._stored_cache()[host.key] = host
+        self._stored[host.key] = host
+        if _collect_usage(self.reports.all_reports().get(host.key, host)) == _collect_usage(host):
+            self._keys_with_new_usage.discard(host.key)
 
     async def _delete_stored_report(self, host: HostReport) -> None:
         with suppress(InvalidRequest):  # such a host is not in storage
             await self._records.delete_record(host.owner, host.report.host)
-        self._stored_cache().pop(host.key, None)
+        self._stored.pop(host.key, None)
+        self._keys_with_new_usage.discard(host.key)
 
-    def _stored_cache(self) -> dict[str, HostReport]:
-        return {} if self._stored is None else self._stored
+
+def _collect_usage(host: HostReport | None) -> tuple[tuple[str, ...], dict[str, bool]] | None:
+    """Return the IDs of a host's tokens, and for each of its certificates whether the host keeps the key."""
+    if host is None:
+        return None
+    certificates = host.report.certificates
+    return host.senders, {installed.build_certificate_key(host.owner): installed.keep_key for installed in certificates}
 
 
 def _needs_storing(host: HostReport, stored: HostReport | None) -> bool:

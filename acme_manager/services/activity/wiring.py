@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.services.activity.attempts import IssuanceAttemptLog, IssuanceStepPublisher
@@ -15,7 +17,7 @@ from acme_manager.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.services.activity.signals import UiChangeNotifier
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.discovery.wiring import build_discovery_inventory
-from acme_manager.services.runtime.background_tasks import WorkerRunTracker
+from acme_manager.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _HOST_SAVE_INTERVAL_SECONDS = 60.0
@@ -67,11 +69,8 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         discovery=discovery,
     )
 
-    async def persist_host_reports() -> None:
-        services.host_records.begin_term()
-        await tasks.on_leader.make_periodic_loop(
-            _HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, services.host_records.sync_to_storage
-        )()
+    save_hosts = services.host_records.sync_to_storage
+    save_hosts_periodically = tasks.on_leader.make_periodic_loop(_HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, save_hosts)
 
     tasks.add_subscriptions(
         services.attempts.subscribed,
@@ -91,7 +90,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         services.plain.publish_callers_forever,
         services.node_watch.sample_and_publish_forever,
     )
-    tasks.on_leader.add_loops(persist_host_reports)
+    tasks.on_leader.add_loops(partial(run_and_save_on_shutdown, ring, save_hosts, save_hosts_periodically))
     tasks.map_cleanups += (
         services.counters.aggregate_deleted_certificates,
         services.attempts.delete_expired_attempts,

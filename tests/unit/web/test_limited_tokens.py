@@ -126,7 +126,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 told = {name: value for name, value in response.headers.items() if name.lower() not in own}
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
-        api.services.reports.remove_host(f"alice/{NOTHING['host']}")
+        await api.services.host_records.remove_hosts(api.services.reports.reports_of_host("alice", NOTHING["host"]))
         after = snapshot(api)
         assert {key for key in before | after if before.get(key) != after.get(key)} == set()
 

@@ -81,7 +81,7 @@ async def test_host_record_is_written_on_change_and_once_a_day(nodes: Nodes) -> 
         assert await written() == version
     records.reports.accept_report("alice", attrs.evolve(REPORT, version="2"))
     assert await written() == 3
-    records.begin_term()  # a new term rereads all records and finds no difference
+    records = nodes.start()  # a new leader rereads all records and finds no difference
     assert await written() == 3
 
 
