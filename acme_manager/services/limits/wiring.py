@@ -29,5 +29,5 @@ def build_limit_services(deps: NodeDeps, progress: IssuanceStepPublisher) -> Lim
 
     tasks.add_subscriptions(budgets.subscribed)
     tasks.map_cleanups.append(rate_limits.remove_expired_counts)
-    tasks.persisted_prefixes.append(PREFIX)
+    deps.persist_decisions(PREFIX)
     return LimitServices(budgets=budgets, rate_limits=rate_limits)
