@@ -9,6 +9,7 @@ from acme_manager.api.request import current_services
 from acme_manager.api.responses import TRANSFER_TIMEOUT_SECONDS
 from acme_manager.domain.crl_location import CRL_PATH
 from acme_manager.services.issuers.published_crls import find_crl
+from acme_manager.storage.records import limit_storage_wait
 
 routes = Blueprint("crls", __name__)
 
@@ -24,6 +25,8 @@ async def download_crl(key_id: str) -> Response:
     Certificates contain this URL as their CRL distribution point. CRLs are signed, so this route also works without
     TLS.
     """
+    with limit_storage_wait():  # a TLS client is waiting, while reading a long CRL can't have a short timeout
+        await current_services().freshness.catch_up_with_storage()
     crl = await find_crl(current_services().issuers, key_id)
     headers = {"Cache-Control": f"max-age={_CRL_CACHE_SECONDS}"}
     response = Response(crl, headers=headers, content_type="application/pkix-crl")
