@@ -1,0 +1,125 @@
+"""What a leader has acknowledged is known everywhere, even if the leader's gossip never arrived."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import trio
+
+from tests.simulation.full_stack.cluster import API_KEY, ISSUER, run_concurrently, run_scenario
+from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
+from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
+
+ADMIN = {"X-API-Key": API_KEY}
+REPLICATION_SECONDS = 2
+
+
+async def create_token(node, owner):
+    body = {"username": owner, "scope": ["create", "read"]}
+    response = await node.client.post("/api/v1/token", json=body, headers=ADMIN)
+    return {"Authorization": f"Bearer {response.raise_for_status().json()['token']}"}
+
+
+async def request_certificate(node, headers, domain):
+    return await node.client.post("/api/v1/certificate", json={"issuer": ISSUER, "domain": domain}, headers=headers)
+
+
+def test_new_objects_are_never_reported_as_missing_during_a_failover():
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        headers = await create_token(leader, "web")
+        team = {"protected_names": ["*.pay.example.com"]}
+        (await leader.client.put("/api/v1/team/pay", json=team, headers=ADMIN)).raise_for_status()
+        await trio.sleep(REPLICATION_SECONDS)
+        with cluster.block(leader, [GOSSIP_PORT]):
+            (await request_certificate(leader, headers, "host.example.com")).raise_for_status()
+            refusal = await request_certificate(leader, headers, "a.pay.example.com")
+            (approval_id,) = refusal.json()["pending_approvals"]
+            cluster.crash(leader)
+
+        async def read_until_found(node, path, headers):
+            with trio.fail_after(30):
+                while (status := (await node.client.get(path, headers=headers)).status_code) != 200:
+                    assert status == 503, f"{node.name} answered {status} for {path}"
+                    await trio.sleep(0.02)
+
+        reads = {
+            CERTIFICATE_PATH: headers,
+            f"/api/v1/certificates/details?issuer={ISSUER}&domain=host.example.com": headers,
+            f"/api/v1/approvals/{approval_id}": ADMIN,
+        }
+        survivors = cluster.list_other_nodes(leader)
+        await run_concurrently(partial(read_until_found, node, *read) for node in survivors for read in reads.items())
+        for node in survivors:
+            for path in (f"/api/v1/certificate/{ISSUER}/missing.example.com", "/api/v1/approvals/missing"):
+                assert (await node.client.get(path, headers=headers)).status_code == 404
+
+    run_scenario(scenario, 0, print)
+
+
+def test_certificate_is_not_reported_as_missing_while_a_new_leader_loads_certificates(monkeypatch):
+    async def load_forever(*_arguments):
+        await trio.sleep_forever()
+
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        headers = await create_token(leader, "web")
+        await trio.sleep(REPLICATION_SECONDS)
+        survivors = cluster.list_other_nodes(leader)
+        monkeypatch.setattr("acme_manager.services.leader.reconciler.StorageReconciler._load_state", load_forever)
+        with cluster.block(leader, [GOSSIP_PORT]):
+            (await request_certificate(leader, headers, "host.example.com")).raise_for_status()
+            cluster.crash(leader)
+        await create_token(await cluster.wait_for_leader(), "proof-that-writes-resumed")
+        for node in survivors:
+            assert (await node.client.get(CERTIFICATE_PATH, headers=headers)).status_code == 503
+            missing = await node.client.get(f"/api/v1/certificate/{ISSUER}/missing.example.com", headers=headers)
+            assert missing.status_code == 404
+
+    run_scenario(scenario, 0, print)
+
+
+@pytest.mark.parametrize("all_nodes_crash", [False, True])
+def test_lock_outs_and_weekly_order_limits_count_what_was_acknowledged(all_nodes_crash):
+    async def report(node, headers, host, domains):
+        body = {"host": host, "certificates": [{"issuer": ISSUER, "domain": domain} for domain in domains]}
+        (await node.client.post("/api/v1/certificate/report", json=body, headers=headers)).raise_for_status()
+
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        first_token = await create_certificate(leader, "web")
+        second_token = await create_token(leader, "web")
+        limited_token = await create_token(leader, "limited")
+        team = {"max_orders_per_week": 1}
+        (await leader.client.put("/api/v1/team/limited", json=team, headers=ADMIN)).raise_for_status()
+        await report(leader, second_token, "web2", [])
+        await trio.sleep(REPLICATION_SECONDS)
+        with cluster.block(leader, [GOSSIP_PORT]):
+            for host in ("web1", "web2"):
+                await report(leader, first_token, host, ["host.example.com"])
+            (await request_certificate(leader, limited_token, "first.example.com")).raise_for_status()
+            for node in cluster.nodes if all_nodes_crash else [leader]:
+                cluster.crash(node)
+        if all_nodes_crash:
+            for node in cluster.nodes:
+                cluster.start(node)
+        leader = await cluster.wait_for_leader()
+
+        lock_out = {"owner": "web", "host": "web1", "preview": True}
+        plan = (await leader.client.post("/api/v1/hosts/lock-out", json=lock_out, headers=ADMIN)).raise_for_status()
+        assert [token["shared_with"] for token in plan.json()["tokens"]] == [["web2"]]
+        assert [certificate["shared_with"] for certificate in plan.json()["certificates"]] == [["web2"]]
+        assert (await request_certificate(leader, limited_token, "second.example.com")).status_code == 429
+
+    run_scenario(scenario, 0, print)
+
+
+def test_crl_request_fails_quickly_on_a_node_without_storage():
+    async def scenario(cluster):
+        follower, _ = cluster.list_other_nodes(await cluster.wait_for_leader())
+        with cluster.block(follower, [STORAGE_PORT]), trio.fail_after(6):
+            response = await follower.client.get("/crl/00.crl")
+        assert response.json()["type"] == "/problems/storage-unavailable"
+
+    run_scenario(scenario, 0, print)
