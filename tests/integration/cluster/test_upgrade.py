@@ -21,21 +21,27 @@ from tests.parts.node import AS_ADMINISTRATOR, COMMAND
 from tests.parts.program import PATIENCE
 
 ROOT = Path(__file__).parents[3]
-EARLIER_RELEASE = "4922e806fe355de419ee775895c315f20931b224"  # writes format 16
+FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
+FORMAT_18_RELEASE = "7dfa86b393e5eec7ca289a90c4532da330e2e950"
 CERTIFICATE = "/api/v1/certificate"
 AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start import client; sys.exit(client())")
 
 
-@pytest.fixture
-def earlier_release(tmp_path):
+@pytest.fixture(
+    params=[
+        pytest.param(FORMAT_16_RELEASE, id="format-16"),
+        pytest.param(FORMAT_18_RELEASE, id="format-18", marks=pytest.mark.long),
+    ]
+)
+def earlier_release(request, tmp_path):
     """The source of the earlier release, from the history of this checkout."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", EARLIER_RELEASE], capture_output=True, check=False)
+    archive = subprocess.run(["git", "-C", ROOT, "archive", request.param], capture_output=True, check=False)
     if archive.returncode:
-        reason = f"this checkout lacks commit {EARLIER_RELEASE}: run `git fetch --unshallow`"
+        reason = f"this checkout lacks commit {request.param}: run `git fetch --unshallow`"
         if os.environ.get("CI"):
             pytest.fail(f"{reason}\n{archive.stderr.decode()}")
         pytest.skip(reason)
-    folder = tmp_path / "earlier"
+    folder = tmp_path / request.param
     folder.mkdir()
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
     return folder
@@ -118,7 +124,9 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         async with first.client(token) as client:
             subject = [csrs.rdn((csrs.CN, name)) for name in ("evil.shop.example", "admin")]
             csr = csrs.build_csr(subject, [csrs.extension_request(csrs.san("evil.shop.example"))])
-            (await request(client, "evil.shop.example", csr=csrs.as_parameter(csr))).raise_for_status()
+            # Only the oldest release overlooks the second common name.
+            has_hidden_name = (await request(client, "evil.shop.example", csr=csrs.as_parameter(csr))).is_success
+            assert has_hidden_name == (earlier_release.name == FORMAT_16_RELEASE)
 
         agents = {}
         for name, source in (("old", earlier_release), ("new", ROOT)):
@@ -145,7 +153,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
                 return any("evil.shop.example" in alert["detail"] + alert["title"] for alert in home["troubles"])
 
             await eventually(new_format_is_in_use)
-            await eventually(hidden_name_raises_an_alert)
+            if has_hidden_name:
+                await eventually(hidden_name_raises_an_alert)
             (await request(client, "approved.pay.example")).raise_for_status()
             assert [entry["name"] for entry in (await admin.get("/api/v1/question")).json()] == ["pending.pay.example"]
         for node in cluster.nodes:
