@@ -15,8 +15,10 @@ import attrs
 import httpx
 import trio
 
+from acme_manager.domain.token import Scope, Token, hash_secret, token_to_storage_record
 from acme_manager.ring.config import RingConfig
-from acme_manager.util.concurrency import map_concurrently, run_in_background
+from acme_manager.storage.keys import build_token_path
+from acme_manager.util.concurrency import run_in_background
 from tests.bench import machine
 from tests.bench.failover_steps import Recorder, Steps, steps_table
 from tests.bench.figures import say, spread, table
@@ -24,6 +26,8 @@ from tests.bench.parts import BenchFailed
 from tests.integration.cluster.asking import written_with_one_retry
 from tests.parts.cluster import Cluster, open_cluster
 from tests.parts.node import AS_ADMINISTRATOR, Node
+from tests.parts.openbao import TOKENS
+from tests.parts.stock import Record, store
 
 _LEASE = RingConfig().lease
 _REJOIN_TIMEOUT_SECONDS = 60.0  # seconds until all three are voters again
@@ -56,8 +60,10 @@ async def bench_failover(*, rounds: int, stops: int, tokens: int) -> None:
     say(f"  load average before: {machine.load()}")
     rng = random.Random()
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
-        async with open_cluster(Path(name)) as cluster:
-            await _create_tokens(cluster, tokens)
+        async with open_cluster(Path(name), start=False) as cluster:
+            await store(cluster.bao, range(tokens), _build_token_record)
+            say(f"  tokens in storage: {tokens}")
+            await cluster.start(ready=False)
             recorder = Recorder(cluster)
             kills = []
             for number in range(1, rounds + 1):
@@ -70,11 +76,10 @@ async def bench_failover(*, rounds: int, stops: int, tokens: int) -> None:
     say(f"  load average after: {machine.load()}")
 
 
-async def _create_tokens(cluster: Cluster, count: int) -> None:
-    """Create tokens through the API. A new leader must know all tokens before it accepts a write."""
-    async with _client(await _formed(cluster)) as client:
-        await map_concurrently(lambda _: _until_written(client), range(count), max_concurrency=_CLIENTS)
-    say(f"  {count} tokens were created first")
+def _build_token_record(number: int) -> Record:
+    """Return the path and the value of a stored token. A new leader must know all tokens before it accepts a write."""
+    token = Token(id=f"t{number}", token_hash=hash_secret("secret"), username="stored", scope=(Scope.READ,))
+    return build_token_path(TOKENS, token.username, token.id), token_to_storage_record(token)
 
 
 async def _kill(cluster: Cluster, recorder: Recorder, rng: random.Random) -> Steps:
