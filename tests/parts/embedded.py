@@ -106,15 +106,22 @@ class Embedded:
     async def until_whole(self, voters: int = 3, *, within: float = 90.0, secret: str = "secret") -> None:
         """Wait until all running nodes see the same healthy members, of which `voters` vote."""
         running = [node for node in self.nodes if node.program.alive]
-        seen: list[Mapping[str, RaftServer]] = []
+        assert running, "no node is running"
+        seen: dict[str, Mapping[str, RaftServer]] = {}
+
+        async def all_see_whole_storage() -> bool:
+            for node in running:  # each query logs in, which is a write: stop at the first node that disagrees
+                seen[node.name] = await self.servers(node, secret)
+                servers = seen[node.name].values()
+                is_complete = len(servers) == len(running) and sum(server.is_voter for server in servers) == voters
+                if not is_complete or not all(server.healthy for server in servers):
+                    return False
+            return True
+
         with trio.move_on_after(within):
-            while True:
-                seen = [await self.servers(node, secret) for node in running]
-                votes = [sum(server.is_voter for server in servers.values()) for servers in seen]
-                healthy = all(server.healthy for servers in seen for server in servers.values())
-                if healthy and set(votes) == {voters} and all(len(servers) == len(running) for servers in seen):
-                    return
+            while not await all_see_whole_storage():  # noqa: ASYNC110 OpenBao sets no events of ours
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
+            return
         logs = "\n".join(f"{node.name}: {node.program.log()[-2000:]}" for node in self.nodes)
         raise AssertionError(f"no whole storage after {within:g} s: {seen}\n{logs}")
 

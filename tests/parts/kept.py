@@ -12,7 +12,7 @@ import attrs
 from tests.parts.place import THIS_MACHINE, here
 from tests.parts.program import Program, on_free_ports
 
-_MAX_IDLE_SERVERS = 4
+_MAX_IDLE_SERVERS = 12  # an idle Pebble takes no CPU time, but a new one takes a second for its RSA keys
 
 
 class Server(Protocol):

@@ -19,15 +19,15 @@ import trio
 
 from tests.parts.embedded import Embedded
 from tests.parts.kubernetes_api import SERVICE, STATEFUL_SET, KubernetesApi, kubernetes_api
-from tests.parts.node import AS_ADMINISTRATOR, COMMAND, Node, new_node
+from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
 from tests.parts.place import Place
 from tests.parts.program import EVERYWHERE, PATH, free_ports
+from tests.parts.zygote import HOSTS_FILE, completed
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
-_WITH_HOSTS_FILE = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
 _READY_TIMEOUT_SECONDS = 180.0
 _GRACE_PERIOD_SECONDS = 75.0
-_POLL_SECONDS = 0.3
+_POLL_SECONDS = 0.5
 
 
 @attrs.define(kw_only=True)
@@ -78,10 +78,9 @@ class Pods:
                 port=self.api_port,
                 name=name,
                 flags=flags,
-                command=(*_WITH_HOSTS_FILE, str(hosts_file), *COMMAND),
             )
         (node.folder / "storage").symlink_to(volume)
-        node.program.env = {**node.program.env, **self.api.environment}
+        node.program.env = {**node.program.env, **self.api.environment, HOSTS_FILE: str(hosts_file)}
         self._write_hosts_file(name)
         return node
 
@@ -99,18 +98,8 @@ class Pods:
     async def run_job(self, *words: str, volume: Path | None = None, stdin: bytes = b"") -> CompletedProcess[bytes]:
         """Run a command in a pod that is no member, without ring flags or an API server."""
         node = self.create_node("job", next(self._unused_addresses), volume or self.storage.folder / "job-volume")
-        command = (*_WITH_HOSTS_FILE, str(self._get_hosts_file("job")), *COMMAND, *words)
         environment = {name: value for name, value in node.program.env.items() if name not in self.api.environment}
-        with trio.fail_after(_READY_TIMEOUT_SECONDS):
-            return await trio.run_process(
-                command,
-                stdin=stdin,
-                cwd=node.folder,
-                env={"PATH": PATH, **environment},
-                capture_stdout=True,
-                capture_stderr=True,
-                check=False,
-            )
+        return await completed(words, folder=node.folder, env={"PATH": PATH, **environment}, stdin=stdin)
 
     def update_dns(self) -> None:
         """Let all pods resolve the current addresses."""
@@ -163,10 +152,10 @@ class Pods:
         self.start(*new_ordinals)
         await self.wait_until_ready(*new_ordinals)
 
-    async def send_traffic(self) -> None:
+    async def send_traffic(self, pause_seconds: float) -> None:
         """Create a token and read it through each endpoint in turn, and record the results. Never returns."""
         for turn in count():
-            await trio.sleep(0.2)
+            await trio.sleep(pause_seconds)
             node = self.nodes[sorted(self.endpoints)[turn % len(self.endpoints)]]
             try:
                 async with node.anonymous(**AS_ADMINISTRATOR) as client:

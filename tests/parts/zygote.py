@@ -1,12 +1,14 @@
 """Starts our programs by forking a process that has imported them, as imports take most of the CPU time of a start.
 
 Such a program differs from one that was started by its command only in what /proc shows as its command line and
-environment. All of them have the same hash seed, and agents don't search the machine's /etc.
+environment. All of them have the same hash seed, agents don't search the machine's /etc, and a server's embedded
+OpenBao gets the Go settings of the other test servers.
 `python -m tests.parts.zygote` is that process.
 """
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import json
 import os
@@ -16,10 +18,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import attrs
 import trio
@@ -27,19 +30,35 @@ import trio
 from acme_manager.errors import ConfigInvalid
 from acme_manager.sandbox.run import become_subreaper
 from tests.parts.place import call_libc
-from tests.parts.program import Process, Program
+from tests.parts.program import GO_VARIABLES, Process, Program, find_program
 
 _ROOT = Path(__file__).parents[2]
 A_DAY_LATER = "TESTS_A_DAY_LATER"
 """In the environment of a forked server: it trusts its clock as one does that has run for a day."""
+HOSTS_FILE = "TESTS_HOSTS_FILE"
+"""In the environment of a forked program: a file that replaces /etc/hosts for that program, which must run as root."""
 NO_SERVICE_CONFIGS = Path("/none")
 """Replaces /etc in the agent's search for references to its files, which is slow and can time out on a busy machine."""
 
 _SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of prctl(2)
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET of setns(2)
+_NEW_MOUNTS = 0x20000  # CLONE_NEWNS of unshare(2)
 _MAX_REQUEST_BYTES = 1 << 16
 _TIMEOUT_SECONDS = 300.0  # on a busy machine, the first request waits long for the imports
 _POLL_INTERVAL_SECONDS = 0.001
+# The programs and their libraries import these modules only when they need them.
+_LAZILY_IMPORTED_MODULES = (
+    "httpcore",
+    "cryptography.hazmat.backends.openssl",
+    "acme_manager.app",
+    "acme_manager.agent.run",
+    "acme_manager.agent.subcommands",
+    "acme_manager.cli.backup",
+    "acme_manager.cli.storage",
+    "acme_manager.dev.run",
+    "acme_manager.services.runtime.node_name",
+    "acme_manager.services.runtime.storage_node",
+)
 
 
 @attrs.define(eq=False)
@@ -71,6 +90,7 @@ class Fork:
 class Zygote:
     """The process that has imported our programs. It starts on the first request."""
 
+    template_cache: str = ""  # a folder in which the servers share the compiled templates of the web UI
     _process: subprocess.Popen[bytes] | None = None
     _control: socket.socket | None = None
 
@@ -82,6 +102,7 @@ class Zygote:
         env: Mapping[str, str],
         log: int,
         errors: int | None = None,
+        stdin: bytes = b"",
         network: int | None = None,
         program: str = "server",
     ) -> Fork:
@@ -93,8 +114,9 @@ class Zygote:
         """
         control = self._control or self._start()
         request = {"program": program, "arguments": arguments, "folder": str(folder), "env": {**_roots(), **env}}
-        files = [log, log if errors is None else errors, *(() if network is None else (network,))]
-        socket.send_fds(control, [json.dumps(request).encode()], files)
+        with _open_input(stdin) as input_file:
+            streams = [input_file.fileno(), log, log if errors is None else errors]
+            socket.send_fds(control, [json.dumps(request).encode()], streams + ([] if network is None else [network]))
         return Fork(int(control.recv(16)))
 
     def end(self) -> None:
@@ -108,10 +130,24 @@ class Zygote:
         self._control, its = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._control.settimeout(_TIMEOUT_SECONDS)
         with its:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", __name__, str(its.fileno())], cwd=_ROOT, env={}, pass_fds=[its.fileno()]
-            )
+            command = [sys.executable, "-m", __name__, str(its.fileno()), self.template_cache]
+            self._process = subprocess.Popen(command, cwd=_ROOT, env={}, pass_fds=[its.fileno()])
         return self._control
+
+
+@contextmanager
+def _open_input(content: bytes) -> Iterator[IO[bytes]]:
+    """Yield a pipe that holds the content, or /dev/null if there is none. The content may have up to 1 MiB."""
+    if not content:
+        with Path(os.devnull).open("rb") as null_device:
+            yield null_device
+        return
+    read_end, write_end = os.pipe()
+    with os.fdopen(read_end, "rb") as reader:
+        with os.fdopen(write_end, "wb") as writer:
+            fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, len(content))
+            writer.write(content)
+        yield reader
 
 
 def _roots() -> dict[str, str]:
@@ -125,12 +161,13 @@ _zygote: Zygote | None = None
 def forked_servers() -> Iterator[None]:
     """Start all our programs by forking for the duration of the block."""
     global _zygote  # noqa: PLW0603 one for a run of the tests, whoever starts a program
-    _zygote = Zygote()
-    try:
-        yield
-    finally:
-        _zygote.end()
-        _zygote = None
+    with tempfile.TemporaryDirectory(prefix="templates-") as template_cache:
+        _zygote = Zygote(template_cache)
+        try:
+            yield
+        finally:
+            _zygote.end()
+            _zygote = None
 
 
 def current() -> Zygote | None:
@@ -139,13 +176,13 @@ def current() -> Zygote | None:
 
 
 async def completed(
-    arguments: Sequence[str], *, folder: Path, env: Mapping[str, str], program: str = "server"
+    arguments: Sequence[str], *, folder: Path, env: Mapping[str, str], program: str = "server", stdin: bytes = b""
 ) -> subprocess.CompletedProcess[bytes]:
     """Run the server, or the `client`, to completion. Raises trio.TooSlowError."""
     assert _zygote is not None
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         process = _zygote.fork(
-            arguments, program=program, folder=folder, env=env, log=output.fileno(), errors=errors.fileno()
+            arguments, program=program, folder=folder, env=env, log=output.fileno(), errors=errors.fileno(), stdin=stdin
         )
         try:
             with trio.fail_after(_TIMEOUT_SECONDS):
@@ -179,28 +216,41 @@ class OurProgram(Program):
         )
 
 
-def main(control: socket.socket) -> int:
-    """Fork a program for each request until the socket is closed. In a fork, return the program's exit code."""
-    import httpcore  # noqa: F401, PLC0415 httpx imports it for its first client
-    from cryptography.hazmat.backends import openssl  # noqa: F401, PLC0415 and josepy that for its first key
+def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[str]], int]]:
+    """Do the work that every start would repeat, and return the programs' main functions by name."""
+    gc.disable()
+    for module in _LAZILY_IMPORTED_MODULES:
+        import_module(module)
+    # The test run itself needs none of these modules.
+    from jinja2 import FileSystemBytecodeCache  # noqa: PLC0415
 
-    from acme_manager import app  # noqa: F401, PLC0415 the server imports it when it needs it
-    from acme_manager.agent import run  # noqa: F401, PLC0415 like the app
-    from acme_manager.agent.verification import service_config  # noqa: PLC0415 like the app
-    from acme_manager.cli import agent, server  # noqa: PLC0415 the test run needs none of it
-    from acme_manager.config.load import load_config  # noqa: PLC0415 like the clock
-    from acme_manager.dev.run import run_dev_server  # noqa: F401, PLC0415
-    from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
+    from acme_manager.agent.verification import service_config  # noqa: PLC0415
+    from acme_manager.cli import agent, server  # noqa: PLC0415
+    from acme_manager.config.load import load_config  # noqa: PLC0415
+    from acme_manager.domain.names import load_public_suffixes  # noqa: PLC0415
+    from acme_manager.web import templates  # noqa: PLC0415
 
-    programs = {"server": server.main, "client": agent.main}
     service_config._CONFIG_ROOT = NO_SERVICE_CONFIGS
+    if template_cache:
+        templates._environment.bytecode_cache = FileSystemBytecodeCache(template_cache)
+    _tune_embedded_openbao()
+    load_public_suffixes()
     with suppress(ConfigInvalid):
         load_config(_ROOT / "config/example.yml", {})  # makes the functions that read each section
+    gc.enable()
+    return {"server": server.main, "client": agent.main}
+
+
+def main(control: socket.socket, template_cache: str) -> int:
+    """Fork a program for each request until the socket is closed. In a fork, return the program's exit code."""
+    from acme_manager.util.clock import SystemClock  # noqa: PLC0415 the test run needs none of it
+
+    programs = _preload_programs(template_cache)
     gc.collect()
     gc.freeze()  # otherwise each program's garbage collection would write to all pages, and so copy them
     test_run = os.getppid()
     while True:
-        request, files, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 3)
+        request, files, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 4)
         if not request:
             return 0
         if os.fork() == 0:
@@ -222,7 +272,7 @@ def main(control: socket.socket) -> int:
 
 
 def _settle(
-    test_run: int, log: int, errors: int, network: int | None = None, *, folder: str, env: dict[str, str]
+    test_run: int, stdin: int, log: int, errors: int, network: int | None = None, *, folder: str, env: dict[str, str]
 ) -> None:
     """Set up the forked process as if a command had started it: session, network, streams and environment."""
     call_libc("prctl", _SET_DEATH_SIGNAL, signal.SIGKILL)
@@ -232,16 +282,35 @@ def _settle(
     if network is not None:
         call_libc("setns", network, _NEW_NETWORK)
         os.close(network)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(log, 1)
-    os.dup2(errors, 2)
-    os.close(log)
-    os.close(errors)
+    if hosts_file := env.pop(HOSTS_FILE, ""):
+        _replace_hosts_file(hosts_file)
+    for number, file in enumerate((stdin, log, errors)):
+        os.dup2(file, number)
+        os.close(file)
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(env)
     tempfile.tempdir = None  # the environment says where it is
 
 
+def _replace_hosts_file(path: str) -> None:
+    """Move this process into a mount namespace of its own, in which /etc/hosts is the given file."""
+    call_libc("unshare", _NEW_MOUNTS)
+    for arguments in (("--make-rprivate", "/"), ("--bind", path, "/etc/hosts")):
+        subprocess.run([find_program("mount"), *arguments], check=True, timeout=_TIMEOUT_SECONDS)
+
+
+def _tune_embedded_openbao() -> None:
+    """Add GO_VARIABLES to the environment of embedded OpenBao, which inherits no variable from the server."""
+    open_process = trio.lowlevel.open_process
+
+    async def open_tuned_process(command: Sequence[str], **options: Any) -> trio.Process:
+        if any(str(word).endswith("parent_watchdog.py") for word in command):
+            options["env"] = {**options["env"], **GO_VARIABLES}
+        return await open_process(command, **options)
+
+    trio.lowlevel.open_process = open_tuned_process  # type: ignore[assignment]
+
+
 if __name__ == "__main__":
-    sys.exit(main(socket.socket(fileno=int(sys.argv[1]))))
+    sys.exit(main(socket.socket(fileno=int(sys.argv[1])), sys.argv[2]))

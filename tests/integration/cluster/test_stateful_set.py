@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import pyrage
+import pytest
 import trio
 
 from acme_manager.util.concurrency import run_in_background
@@ -14,11 +16,14 @@ from tests.parts.stateful_set import Pods, open_pods
 
 pytestmark = MOUNTS
 
+TRAFFIC_RATES = pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
 
-async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path) -> None:
+
+@TRAFFIC_RATES
+async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path, pause_seconds: float) -> None:
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
-        async with run_in_background(pods.send_traffic):
+        async with run_in_background(partial(pods.send_traffic, pause_seconds)):
             for ordinal in (2, 1, 0):
                 await pods.terminate(ordinal)
                 pods.start(ordinal, update_dns=False)
@@ -43,11 +48,12 @@ async def test_rolling_restart_with_stale_dns_loses_no_request(tmp_path: Path) -
         await pods.storage.until_whole(3)
 
 
-async def test_scaling_with_old_and_deleted_volumes_loses_no_request(tmp_path: Path) -> None:
+@TRAFFIC_RATES
+async def test_scaling_with_old_and_deleted_volumes_loses_no_request(tmp_path: Path, pause_seconds: float) -> None:
     async with open_pods(tmp_path) as pods:
         await pods.scale(3)
         cluster_id = await pods.storage.identity(pods.nodes[0])
-        async with run_in_background(pods.send_traffic):
+        async with run_in_background(partial(pods.send_traffic, pause_seconds)):
             await scale_and_verify(pods, 5)
             await scale_and_verify(pods, 3)
             pods.delete_volume(4)
