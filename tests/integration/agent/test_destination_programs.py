@@ -85,6 +85,8 @@ async def sshd(folder: Path) -> AsyncIterator[Mapping[str, str]]:
     (home / "known").write_text(f"[{LOOPBACK}]:{port} {(home / 'host.pub').read_text()}")
     settings = {"HostKey": home / "host", "AuthorizedKeysFile": home / "client.pub", "PidFile": "none"}
     settings |= {"ListenAddress": f"{LOOPBACK}:{port}", "StrictModes": "no", "UsePAM": "no", "PermitRootLogin": "yes"}
+    settings["SetEnv"] = f"HOME={home}"  # or each login runs this user's .bashrc, which can take seconds
+    settings["KexAlgorithms"] = "curve25519-sha256"  # the default takes ten times the CPU time
     (home / "config").write_text("".join(f"{name} {value}\n" for name, value in settings.items()))
     program = Program(
         argv=(which("sshd", path=PATH) or "sshd", "-D", "-e", "-f", str(home / "config")),

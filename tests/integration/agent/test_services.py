@@ -118,6 +118,7 @@ def booted_machine(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
     options = [
         "--system-call-filter=fanotify_init fanotify_mark",
         "--volatile=overlay",
+        "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
         f"--bind={tmp_path}:/srv",
         *(f"--bind-ro={folder}" for folder in sorted(ours)),
     ]

@@ -200,6 +200,7 @@ async def java_client(site, client, url):
         "com.sun.security.enableCRLDP": "true",
     }
     options = [f"-D{name}={value}" for name, value in properties.items()]
+    options += ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]  # the client exits before optimized code would pay off
     return await run_client("java", *options, CLIENT_SOURCES / "Client.java", url)
 
 
