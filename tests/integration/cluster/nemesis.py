@@ -180,8 +180,8 @@ class Nemesis:
             for node in self._cluster.nodes:  # no leader confirms tokens, and storage is busy with three cold starts
                 stack.enter_context(self._excused(node))
             await self._cluster.start(ready=False)
-            for node in self._cluster.nodes:
-                await self._workload.read(restrictions.revoked, node.name)
+            for node in self._cluster.nodes:  # an existing record, because only a leader can confirm an absence
+                await self._workload.read(restrictions.restricted[0], node.name)
             await self._network.heal()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(restrictions.challenge, *self._cluster.names)
