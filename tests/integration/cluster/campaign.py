@@ -43,12 +43,25 @@ from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.program import PartFailed
 
 LEAST = 30  # minimum number of successful writes for a meaningful result
+MIN_ORDERS = 6  # likewise
 _WRITES_TIMEOUT_SECONDS = 300.0  # after the last fault, until that many writes have succeeded
-_WRITERS = 4  # the number of concurrent orders that Pebble handles without a deadlock
 _FORMED = 60.0  # seconds until all nodes are voters again
 _EQUAL = 30.0  # and then, until all replicas are equal: invariant 5 in docs/internals/leadership.md
 _RECONCILE = "-check-renewal-interval=10s"  # what a leader wrote as it lost its lease is found by then
 _ORDERS = f"{CERTIFICATES}/.acme-manager/orders"
+
+
+@attrs.frozen(kw_only=True)
+class Load:
+    """The load that clients put on the cluster during a campaign."""
+
+    certificate_writers: int  # Pebble handles up to four concurrent orders without a deadlock
+    record_writers: int  # of tokens, teams and approval requests
+    read_interval_seconds: float  # for each node
+
+
+FULL_LOAD = Load(certificate_writers=4, record_writers=3, read_interval_seconds=0.25)
+LIGHT_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=0.5)
 
 
 @attrs.frozen(kw_only=True)
@@ -71,7 +84,12 @@ class Report:
 
 
 async def run(
-    folder: Path, faults: Sequence[str], seconds: float, seed: int, log_progress: Callable[[str], None]
+    folder: Path,
+    faults: Sequence[str],
+    seconds: float,
+    seed: int,
+    log_progress: Callable[[str], None],
+    load: Load = FULL_LOAD,
 ) -> Report:
     """Run a campaign that injects each of the faults at least once, and lasts at least `seconds`.
 
@@ -82,17 +100,20 @@ async def run(
     async with (
         open_hosts(folder, ["n1", "n2", "n3"]) as network,
         open_cluster(folder, network=network, flags=(_RECONCILE,)) as cluster,
-        _open_workload(cluster, random.Random(rng.random())) as workload,
+        _open_workload(cluster, random.Random(rng.random()), load.record_writers) as workload,
     ):
         book = OrderBook(cluster.to_ca, cluster.to_bao)
-        writers = [Writer(f"w{number}", cluster.nodes, random.Random(rng.random())) for number in range(_WRITERS)]
-        readers = [Reader(node) for node in cluster.nodes]
+        writers = [
+            Writer(f"w{number}", cluster.nodes, random.Random(rng.random()))
+            for number in range(load.certificate_writers)
+        ]
+        readers = [Reader(node, pause=load.read_interval_seconds) for node in cluster.nodes]
         async with run_in_background(*(reader.run for reader in readers)):
             async with run_in_background(workload.run, *(writer.run for writer in writers)):
                 await Nemesis(cluster, network, readers, workload, log_progress).run(steps)
                 await trio.sleep(3)
                 with trio.move_on_after(_WRITES_TIMEOUT_SECONDS):  # a busy machine has had less done meanwhile
-                    while sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes) < LEAST:  # noqa: ASYNC110
+                    while not _has_enough_writes(writers, book):  # noqa: ASYNC110 the writers set no event
                         await trio.sleep(0.2)
             log_progress("calm")
             violations: Sequence[str] = [f"after {_FORMED:g} s of calm not all vote, or there are orders in flight"]
@@ -117,11 +138,16 @@ async def run(
         )
 
 
+def _has_enough_writes(writers: Sequence[Writer], book: OrderBook) -> bool:
+    successes = sum(write.outcome is Outcome.DONE for writer in writers for write in writer.writes)
+    return successes >= LEAST and len(book.orders) >= MIN_ORDERS
+
+
 @asynccontextmanager
-async def _open_workload(cluster: Cluster, rng: random.Random) -> AsyncIterator[Workload]:
+async def _open_workload(cluster: Cluster, rng: random.Random, writers: int) -> AsyncIterator[Workload]:
     async with AsyncExitStack() as stack:
         clients = {node.name: await stack.enter_async_context(node.anonymous()) for node in cluster.nodes}
-        workload = Workload(clients, rng, api_key=API_KEY, issuer="pebble", zone=ZONE)
+        workload = Workload(clients, rng, api_key=API_KEY, issuer="pebble", zone=ZONE, writers=writers)
         await workload.set_up()
         yield workload
 

@@ -9,12 +9,15 @@ from pathlib import Path
 import pytest
 
 from tests.consistency import history as consistency
-from tests.integration.cluster.campaign import LEAST, run
+from tests.integration.cluster.campaign import FULL_LOAD, LEAST, LIGHT_LOAD, MIN_ORDERS, Load, run
 from tests.integration.cluster.history import Outcome
 from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_CRASHES, TARGETED_STALLS
 
 
 @pytest.mark.usefixtures("hosts_can_be_made")
+@pytest.mark.parametrize(
+    "load", [pytest.param(LIGHT_LOAD, id="light"), pytest.param(FULL_LOAD, id="full", marks=pytest.mark.long)]
+)
 @pytest.mark.parametrize(
     ("faults", "seconds", "seed"),
     [
@@ -25,14 +28,14 @@ from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TAR
     ],
 )
 async def test_faults_break_no_guarantee_and_duplicate_no_order(
-    tmp_path: Path, faults: Sequence[str], seconds: float, seed: int
+    tmp_path: Path, faults: Sequence[str], seconds: float, seed: int, load: Load
 ) -> None:
     output: list[str] = []
-    report = await run(tmp_path, faults, seconds, seed, output.append)
+    report = await run(tmp_path, faults, seconds, seed, output.append, load)
     assert not report.violations, "\n".join([*output, str(report)])
     outcomes = Counter(write.outcome for write in report.writes)
     assert outcomes[Outcome.DONE] >= LEAST
-    assert report.orders > 5
+    assert report.orders >= MIN_ORDERS
     assert report.reads > 100
     # A cluster that answers everything with 503 would violate no guarantee.
     successes = Counter(
