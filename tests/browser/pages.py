@@ -70,7 +70,8 @@ async def create_sample_data(stage: Stage) -> SampleData:
         for name in (PROTECTED, _APPROVED):
             approval = {"issuer": "pebble", "domain": name, "purpose": "New checkout"}
             (await client.post("/api/v1/approvals", json=approval)).raise_for_status()
-    async with stage.leader.anonymous(**AS_ADMINISTRATOR) as client:
+    leader = await stage.cluster.wait_for_leader()  # it may have changed, and other nodes list the requests later
+    async with leader.anonymous(**AS_ADMINISTRATOR) as client:
         approvals = (await client.get("/api/v1/approvals")).raise_for_status().json()
         approval_ids = {request["name"]: request["id"] for request in approvals}
         (await client.post(f"/api/v1/approvals/{approval_ids[_APPROVED]}/approve")).raise_for_status()
