@@ -44,6 +44,9 @@ _FLAGS = (
     "--disable-gpu",
     "--disable-software-rasterizer",
     "--js-flags=--no-opt --no-maglev",
+    # Fewer processes exchange fewer messages. The last flag replaces Playwright's, so it repeats Playwright's feature.
+    "--in-process-gpu",
+    "--enable-features=NetworkServiceInProcess2,CDPScreenshotNewSurface",
 )
 _ABORTED = "net::ERR_ABORTED"  # what a page has under way when it is left, be it the rest of itself, and a download
 
@@ -106,6 +109,13 @@ class Person:
     def go(self, address: str = "") -> None:
         """Open a UI page by its relative URL."""
         self.page.goto(f"{self.url}/ui/{address}")
+
+    def leave_page(self) -> None:
+        """End the live updates of the open page by opening a static file.
+
+        For about:blank, Chromium would start a new renderer process, and another one for the next page.
+        """
+        self.go("static/icon.svg")
 
     def navigate(self, section: str, tab: str = "") -> None:
         """Click an entry of the sidebar, and then a tab of that section."""

@@ -193,7 +193,7 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     yield Scene("role-reader-certificate", reader, f"certificate?{_SHOP}")
     yield Scene("role-reader-hosts", reader, "hosts")
     member = at_provider(visitors.add(stage.below), "alice")
-    member.page.goto("about:blank")  # ends live updates, which would fail when the last scenes stop nodes
+    member.leave_page()  # ends live updates, which would fail when the last scenes stop nodes
     yield Scene("role-member-home", member, "", click("#account-menu summary"))
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 

@@ -36,7 +36,7 @@ class Scene:
                 page.wait_for_load_state()
             page.locator("[aria-busy=true]").first.wait_for(state="detached")
             yield
-            page.goto("about:blank")
+            self.person.leave_page()
 
 
 @attrs.define
@@ -55,7 +55,7 @@ class Visitors:
         self._people.append(person)
         if secret:
             person.log_in(secret)
-            person.page.goto("about:blank")
+            person.leave_page()
         return person
 
     def faults(self) -> list[str]:
