@@ -9,6 +9,7 @@ all runs. `all` is `python` plus `programs`, where some tests run a second time 
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -17,8 +18,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from types import FrameType
 from typing import IO, NoReturn
 
@@ -27,10 +29,14 @@ import attrs
 
 @attrs.frozen
 class Group:
-    """The pytest arguments that select some tests, and the number of processes that share these tests."""
+    """The pytest arguments that select some tests, and the number of processes that share these tests.
+
+    Each of the additional `late_processes` starts only when another run has exited, and so adds no load.
+    """
 
     arguments: tuple[str, ...]
     processes: int = 1
+    late_processes: int = 0
 
 
 def _without(*folders: str) -> tuple[str, ...]:
@@ -39,7 +45,7 @@ def _without(*folders: str) -> tuple[str, ...]:
 
 # An integration test mostly waits. With more processes, two cores are so overloaded that leases expire, and the extra
 # elections and polling make the run longer.
-_INTEGRATION = Group(("tests/integration",), processes=3)
+_INTEGRATION = Group(("tests/integration",), processes=4, late_processes=1)
 _NODE_INTERFACES = tuple(f"tests/unit/{folder}" for folder in ("acme_server", "api"))
 _NODE_INTERNALS = tuple(f"tests/unit/{folder}" for folder in ("issuance", "ring", "services"))
 _NODE = (*_NODE_INTERFACES, *_NODE_INTERNALS)
@@ -64,12 +70,13 @@ SELECTIONS = {
         Group(_WEB),
         Group(_OTHERS),
     ),
-    # These groups need only Python, so CI starts them while it installs the programs for the other groups.
-    "python": (Group(_NODE_INTERFACES), Group(_NODE_INTERNALS), Group(_VIRTUAL, processes=2)),
+    # This group needs only Python, so CI starts it while it installs the programs for the other groups. The short unit
+    # tests come last, so that its processes finish together.
+    "python": (Group((*_VIRTUAL, *_NODE), processes=3),),
     "programs": (
         _INTEGRATION,
         Group(("tests/browser",)),
-        Group(("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL))),
+        Group(("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL)), late_processes=1),
     ),
 }
 SELECTIONS["all"] = SELECTIONS["programs"] + SELECTIONS["python"]
@@ -97,6 +104,7 @@ _ON_VAULT = (
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _SKIPPED = re.compile(r"SKIPPED \[(\d+)\]")
 _NOT_INSTALLED_PATTERN = re.compile(r"(\S+) is not installed: ([^;]+)")
+_POLL_INTERVAL_SECONDS = 0.2
 _SHUTDOWN_GRACE_SECONDS = 20.0  # for runs to stop their child processes after an interrupt
 
 
@@ -108,12 +116,6 @@ class Run:
     output_file: IO[bytes]
     vault: str = ""  # the program that it uses instead of OpenBao
     _printed_bytes: int = 0
-
-    def follow(self) -> None:
-        """Print the output as it appears, until the process exits."""
-        while self.process.poll() is None:
-            self.show()
-            time.sleep(0.2)
 
     def show(self) -> None:
         """Print the output that is new since the last call."""
@@ -145,15 +147,16 @@ def main() -> int:
     runs: list[Run] = []
     selection, *options = sys.argv[1:] or ["usual"]
     vault = shutil.which("vault") if selection in _WITH_VAULT else None
+    late_starts = [partial(start, [*_ON_VAULT, *options], vault=vault)] if vault else []
     with tempfile.TemporaryDirectory(prefix="claims-") as claims_folder:
         try:
             for group in SELECTIONS[selection]:
                 nice = group in _LOW_PRIORITY.get(selection, ())
-                runs.extend(start_group(group, options, claims_folder, nice=nice))
-            if vault:
-                runs.append(start([*_ON_VAULT, *options], vault=vault))
-            runs[0].follow()
-            statuses = [run.process.wait() for run in runs]
+                commands = list_process_arguments(group, options, claims_folder)
+                runs.extend(start(arguments, nice=nice) for arguments in commands[: group.processes])
+                late_starts.extend(partial(start, arguments, nice=nice) for arguments in commands[group.processes :])
+            wait_for_runs(runs, late_starts)
+            statuses = [run.process.returncode for run in runs]
         except KeyboardInterrupt:
             stop_runs(runs)
             statuses = [signal.SIGINT]
@@ -185,14 +188,33 @@ def report_missing(runs: list[Run]) -> bool:
     return bool(skip_counts)
 
 
-def start_group(group: Group, options: list[str], claims_folder: str, *, nice: bool) -> Iterator[Run]:
-    """Start the processes of a group. Several processes claim their tests in a new subfolder of `claims_folder`."""
+def list_process_arguments(group: Group, options: list[str], claims_folder: str) -> list[list[str]]:
+    """Return the pytest arguments of each process of a group, with the late processes last.
+
+    Several processes claim their tests in a new subfolder of `claims_folder`.
+    """
     arguments = [*group.arguments, *options]
-    if group.processes > 1:
-        arguments += ["-p", "tests.work_queue", f"--claims={tempfile.mkdtemp(dir=claims_folder)}"]
-    for number in range(group.processes):
-        is_in_second_half = group.processes > 1 and number >= group.processes / 2
-        yield start([*arguments, *(["--clusters-last"] if is_in_second_half else [])], nice=nice)
+    count = group.processes + group.late_processes
+    if count == 1:
+        return [arguments]
+    arguments += ["-p", "tests.work_queue", f"--claims={tempfile.mkdtemp(dir=claims_folder)}"]
+    second_half = range(math.ceil(group.processes / 2), group.processes)
+    return [[*arguments, "--clusters-last"] if number in second_half else arguments for number in range(count)]
+
+
+def wait_for_runs(runs: list[Run], late_starts: Sequence[Callable[[], Run]]) -> None:
+    """Show the first run's output until all runs have exited. For each run that exits, add a late run to `runs`."""
+    waiting_starts = deque(late_starts)
+    max_running = len(runs)
+    while True:
+        runs[0].show()
+        running = sum(run.process.poll() is None for run in runs)
+        if waiting_starts and running < max_running:
+            runs.append(waiting_starts.popleft()())
+        elif running:
+            time.sleep(_POLL_INTERVAL_SECONDS)
+        else:
+            return
 
 
 def start(arguments: list[str], *, nice: bool = False, vault: str = "") -> Run:

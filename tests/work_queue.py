@@ -6,7 +6,9 @@ tests that other processes have claimed. So the processes stay busy until the li
 
 from __future__ import annotations
 
+import fcntl
 import hashlib
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -14,10 +16,16 @@ import pytest
 _CLUSTER_TESTS = "tests/integration/cluster/"
 # These tests take minutes. They start first, so that no process works on alone after the others have finished.
 _SLOWEST_FIRST = (
-    "tests/integration/issuance/test_large_crl.py",
     "tests/integration/agent/test_services.py",
+    "tests/integration/cluster/test_renewal.py",
+    "tests/integration/cluster/test_stateful_set.py",
     _CLUSTER_TESTS,
     "tests/integration/agent/",
+    "tests/integration/api/test_fuzz.py",
+    "tests/integration/dev/",
+    "tests/integration/issuance/test_large_crl.py",
+    "tests/integration/storage/test_started_by_root.py",
+    "tests/integration/test_package.py",
     "tests/simulation/lifecycle/",
     "tests/simulation/test_revocation.py",
 )
@@ -29,6 +37,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--clusters-last", action="store_true", help="take the cluster tests last, so that fewer clusters run at once"
     )
     parser.addoption("--claims", type=Path, help="the folder in which the processes of a group claim their tests")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection(session: pytest.Session) -> Generator[None, object, object]:
+    """Let the first process collect alone, so that the others find the modules of a new checkout compiled."""
+    with (session.config.getoption("--claims") / "collection.lock").open("a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            fcntl.flock(lock, fcntl.LOCK_SH)  # waits until the first process has collected or exited
+        return (yield)
 
 
 def pytest_runtestloop(session: pytest.Session) -> bool | None:
