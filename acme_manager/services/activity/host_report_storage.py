@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import attrs
 import structlog
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.errors import InvalidRequest, RecordTooLarge, StorageDenied
 from acme_manager.services.activity.host_reports import (
+    REPORT_PREFIX,
     HostReport,
     HostReportRegistry,
     decode_host_report,
@@ -111,10 +112,26 @@ class HostReportPersister:
     async def remove_hosts(self, hosts: Collection[HostReport]) -> None:
         """Remove hosts until they report again. Raises the errors of `sync_to_storage`."""
         async with self._lock:
-            await map_concurrently(self._delete_stored_report, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
-            for host in hosts:
-                self.reports.remove_host(host.key)
-                self.on_host_removed(host.owner, host.report.host)
+            await map_concurrently(self._remove_host, hosts, max_concurrency=_MAX_CONCURRENT_WRITES)
+
+    async def _remove_host(self, host: HostReport) -> None:
+        """Remove a host. The access change log tells a new leader about the removal if its gossip is lost."""
+        async with AsyncExitStack() as stack:
+            with suppress(InvalidRequest):  # a host with such a name is not in storage
+                path = self._build_path(host.key)
+                await stack.enter_async_context(self.deps.access_changes.record_change(REPORT_PREFIX + host.key, path))
+            await self._delete_stored_report(host)
+            self.reports.remove_host(host.key)
+        self.on_host_removed(host.owner, host.report.host)
+
+    async def repeat_logged_removal(self, key: str) -> None:
+        """As a new leader, remove a host whose removal was logged, unless the host has reported again."""
+        if not (await self.deps.storage.get(self._build_path(key))).value:
+            self.reports.remove_host(key)
+
+    def _build_path(self, key: str) -> str:
+        owner, _, host = key.partition("/")
+        return keys.HOST.build_path(self.deps.certificate_prefix, owner, host)
 
     async def _store_reports_with_new_usage(self) -> None:
         async with self._lock:

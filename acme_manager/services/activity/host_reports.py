@@ -52,7 +52,7 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 HOSTS_WORKER = "hosts"  # reads the stored reports at the start of a term
-_PREFIX = "report/"  # followed by owner and host
+REPORT_PREFIX = "report/"  # followed by owner and host
 _MAX_HOSTS_PER_OWNER = 10_000
 _MAX_TOTAL_BYTES = 32 * 1024 * 1024  # of all reports: every node holds them in memory
 _MAX_REPORT_BYTES = 512 * 1024  # enough for the maximum number of certificates
@@ -132,7 +132,7 @@ class HostReportRegistry:
     def __init__(self, shared: SharedMap, clock: Clock) -> None:
         self._clock = clock
         self._revoked = RevokedSerials(shared, clock)
-        self._entries = SharedMapRecords(shared, _PREFIX, decode_host_report, encode_host_report)
+        self._entries = SharedMapRecords(shared, REPORT_PREFIX, decode_host_report, encode_host_report)
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
         self._host_counts: Counter[str] = Counter()
@@ -585,7 +585,7 @@ def _decrement_counts(counts: Counter[T], keys: Iterable[T]) -> None:
 
 def _check_report_size(host: HostReport) -> None:
     """Raise InvalidRequest if a report is too large."""
-    max_name_bytes = MAX_MAP_KEY_BYTES - len(f"{_PREFIX}/")
+    max_name_bytes = MAX_MAP_KEY_BYTES - len(f"{REPORT_PREFIX}/")
     if len(f"{host.owner}{host.report.host}".encode()) > max_name_bytes:
         message = f"the owner name and the host name together exceed {max_name_bytes} bytes: use a shorter host name"
         raise InvalidRequest(message, "host")

@@ -10,7 +10,7 @@ from acme_manager.services.activity.attempts import IssuanceAttemptLog, Issuance
 from acme_manager.services.activity.counters import CertificateEventCounter
 from acme_manager.services.activity.fetches import CertificateFetchLog
 from acme_manager.services.activity.host_report_storage import HostReportPersister
-from acme_manager.services.activity.host_reports import HOSTS_WORKER, HostReportRegistry
+from acme_manager.services.activity.host_reports import HOSTS_WORKER, REPORT_PREFIX, HostReportRegistry
 from acme_manager.services.activity.long_poll import CertificateLongPoll
 from acme_manager.services.activity.node_status import NodeStatusExchange
 from acme_manager.services.activity.plain_http import PlainHttpMonitor
@@ -69,6 +69,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
         discovery=discovery,
     )
 
+    deps.access_changes.record_loaders[REPORT_PREFIX] = services.host_records.repeat_logged_removal
     save_hosts = services.host_records.sync_to_storage
     save_hosts_periodically = tasks.on_leader.make_periodic_loop(_HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, save_hosts)
 

@@ -25,6 +25,11 @@ async def request_certificate(node, headers, domain):
     return await node.client.post("/api/v1/certificate", json={"issuer": ISSUER, "domain": domain}, headers=headers)
 
 
+async def report(node, headers, host, domains):
+    body = {"host": host, "certificates": [{"issuer": ISSUER, "domain": domain} for domain in domains]}
+    (await node.client.post("/api/v1/certificate/report", json=body, headers=headers)).raise_for_status()
+
+
 def test_new_objects_are_never_reported_as_missing_during_a_failover():
     async def scenario(cluster):
         leader = await cluster.wait_for_leader()
@@ -82,10 +87,6 @@ def test_certificate_is_not_reported_as_missing_while_a_new_leader_loads_certifi
 
 @pytest.mark.parametrize("all_nodes_crash", [False, True])
 def test_lock_outs_and_weekly_order_limits_count_what_was_acknowledged(all_nodes_crash):
-    async def report(node, headers, host, domains):
-        body = {"host": host, "certificates": [{"issuer": ISSUER, "domain": domain} for domain in domains]}
-        (await node.client.post("/api/v1/certificate/report", json=body, headers=headers)).raise_for_status()
-
     async def scenario(cluster):
         leader = await cluster.wait_for_leader()
         first_token = await create_certificate(leader, "web")
@@ -111,6 +112,27 @@ def test_lock_outs_and_weekly_order_limits_count_what_was_acknowledged(all_nodes
         assert [token["shared_with"] for token in plan.json()["tokens"]] == [["web2"]]
         assert [certificate["shared_with"] for certificate in plan.json()["certificates"]] == [["web2"]]
         assert (await request_certificate(leader, limited_token, "second.example.com")).status_code == 429
+
+    run_scenario(scenario, 0, print)
+
+
+def test_removed_host_stays_removed_unless_it_reports_again():
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        for host in ("removed", "returning"):
+            await report(leader, await create_token(leader, "web"), host, [])
+        await trio.sleep(REPLICATION_SECONDS)
+        with cluster.block(leader, [GOSSIP_PORT]):
+            for host in ("removed", "returning"):
+                lock_out = {"owner": "web", "host": host}
+                (await leader.client.post("/api/v1/hosts/lock-out", json=lock_out, headers=ADMIN)).raise_for_status()
+            await report(leader, await create_token(leader, "web"), "returning", [])
+            cluster.crash(leader)
+        await cluster.wait_for_leader()
+        await trio.sleep(REPLICATION_SECONDS)
+        for node in cluster.list_other_nodes(leader):
+            hosts = (await node.client.get("/api/v1/hosts", headers=ADMIN)).raise_for_status().json()
+            assert [host["name"] for host in hosts] == ["returning"]
 
     run_scenario(scenario, 0, print)
 
