@@ -287,7 +287,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         ) as ring,
         run_in_background() as issuer_nursery,
         open_leader_forwarder(
-            ring, tls, lambda: ForwardingTimeouts(response=settings.common.cert_timeout + 30)
+            ring, tls, lambda: ForwardingTimeouts(response=settings.common.cert_timeout + 30), context.pauses
         ) as forwarder,
     ):
         state = ClusterState(ring)

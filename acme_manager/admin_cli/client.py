@@ -26,7 +26,8 @@ _MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
 _MAX_ATTEMPTS = 4
 _MAX_RETRY_DELAY_SECONDS = 5
-_UNPROCESSED_PROBLEM_TYPES = frozenset({"not-leader", "no-quorum", "ring-not-ready", "busy"})  # safe to repeat
+# Such requests are safe to repeat.
+_UNPROCESSED_PROBLEM_TYPES = frozenset({"not-leader", "no-quorum", "ring-not-ready", "busy", "state-not-current"})
 
 
 class Response(NamedTuple):

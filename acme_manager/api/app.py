@@ -233,7 +233,7 @@ class ApiApplication(QuartTrio):
 
         Overriding this method is cheaper than Quart's hooks, and also covers requests whose caller disconnected.
         """
-        started_at = trio.current_time()
+        request.received_at = trio.current_time()
         request.request_id = choose_request_id(request.headers.get("X-Request-ID", ""))
         response: Response | None = None
         in_flight = self._observer.in_flight
@@ -261,7 +261,7 @@ class ApiApplication(QuartTrio):
         finally:
             in_flight.dec()
             self.request_limiter.release_slot(request)
-            self._observer.record_request(request, response, trio.current_time() - started_at)
+            self._observer.record_request(request, response, trio.current_time() - request.received_at)
             record_request_in_audit_log(
                 self._services, request, self.view_functions.get(request.endpoint or ""), response
             )

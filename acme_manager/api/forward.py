@@ -58,6 +58,7 @@ from acme_manager.errors import (
     NotAuthenticated,
     NotLeader,
     OutcomeUnknown,
+    StateNotCurrent,
     StorageUnavailable,
     Unavailable,
     WrongStorage,
@@ -66,6 +67,7 @@ from acme_manager.net.errors import find_certificate_verification_error
 from acme_manager.ports.cluster import Cluster
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.util.concurrency import run_in_background, run_in_thread_if
+from acme_manager.util.pauses import PauseDetector
 
 _log = structlog.get_logger(__name__)
 
@@ -74,6 +76,10 @@ FORWARDER_EXTENSION = "acme_manager_forwarder"
 _API_KEY_MISMATCH_MESSAGE = (
     "this node accepts the API key, but the leader '{leader}' doesn't: give all nodes the same 'api_key_hash' and "
     "'api_keys' in config.yml, which they read within 30 s"
+)
+_PAUSED_MESSAGE = (
+    "this node was paused, and the request may have waited for a long time. Nothing was changed: if the change is "
+    "still needed, repeat the request in a few seconds"
 )
 _READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
 READINESS_COMPONENT = "forwarding"  # in /ready
@@ -106,8 +112,15 @@ class ForwardingTimeouts(msgspec.Struct, frozen=True, kw_only=True):
 class LeaderForwarder:
     """Runs handlers on this node while it is the leader, and otherwise on the leader."""
 
-    def __init__(self, cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts]) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        tls: ServerTlsManager,
+        get_timeouts: Callable[[], ForwardingTimeouts],
+        pauses: PauseDetector,
+    ) -> None:
         self._cluster = cluster
+        self._pauses = pauses
         self._tls = tls
         self._get_timeouts = get_timeouts
         self._ssl_context = SwappableSslContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -126,7 +139,8 @@ class LeaderForwarder:
 
         Raises the handler's errors; NoQuorum, NotLeader, ClusterNotReady or StorageUnavailable if there is no leader;
         WrongStorage if this node can't show the result; NodeBusy if too many requests are held; OutcomeUnknown if the
-        leader received the request but did not respond; and trio.TooSlowError if the caller's deadline passes.
+        leader received the request but did not respond; StateNotCurrent if the request is older than a pause of this
+        process, and so could undo later changes; and trio.TooSlowError if the caller's deadline passes.
         """
         storage_error = self._cluster.storage.error
         if storage_error is not None:
@@ -136,7 +150,12 @@ class LeaderForwarder:
         hold_until = started_at + min(caller_timeout, self._get_timeouts().max_hold)
         retry_until = math.inf  # set when an attempt fails
         while True:
-            if await self._wait_while_leading_without_writes(is_ready_leader, hold_until, started_at + caller_timeout):
+            can_run_here = await self._wait_while_leading_without_writes(
+                is_ready_leader, hold_until, started_at + caller_timeout
+            )
+            if self._pauses.may_have_waited_through_pause(request.received_at):
+                raise StateNotCurrent(_PAUSED_MESSAGE)
+            if can_run_here:
                 request.is_served_as_leader = True
                 return await self._run_locally(handler, started_at + caller_timeout)
             if HOP_HEADER in request.headers:
@@ -443,10 +462,13 @@ def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:
 
 @asynccontextmanager
 async def open_leader_forwarder(
-    cluster: Cluster, tls: ServerTlsManager, get_timeouts: Callable[[], ForwardingTimeouts] = ForwardingTimeouts
+    cluster: Cluster,
+    tls: ServerTlsManager,
+    get_timeouts: Callable[[], ForwardingTimeouts] = ForwardingTimeouts,
+    pauses: PauseDetector | None = None,
 ) -> AsyncIterator[LeaderForwarder]:
     """Keep connections to the leader open while the block runs, and publish how this node is reached."""
-    forwarder = LeaderForwarder(cluster, tls, get_timeouts)
+    forwarder = LeaderForwarder(cluster, tls, get_timeouts, pauses or PauseDetector())
     async with (
         forwarder.transport,
         run_in_background(partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls))),

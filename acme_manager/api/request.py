@@ -51,6 +51,7 @@ class ApiRequest(TrioRequest):
     blueprints: ClassVar[list[str]] = []
 
     request_id: str = ""
+    received_at = 0.0  # Trio time
     owner: str = ""  # the token's username, once it is authenticated
     actor: str = ""  # the caller in the audit log, once known: `token <id>`, `API key`, `oidc <subject>`
     purpose: str = ""  # of the caller's token or API key

@@ -19,6 +19,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.pauses import PauseDetector
 from acme_manager.util.systemd import SystemdNotifier
 from acme_manager.workers.garbage_collection import (
     collect_when_heap_has_doubled,
@@ -107,12 +108,10 @@ _DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.
 _DELAY_WARNING_SECONDS = 1.0  # half of a renewed lease, which lasts 2 s (ring/election/leases.py)
 
 
-async def measure_event_loop_delay(histogram: Histogram) -> None:
+async def measure_event_loop_delay(histogram: Histogram, pauses: PauseDetector) -> None:
     """Sleep repeatedly, and record how late each wake-up is. Never returns."""
     while True:
-        wake_time = trio.current_time() + _SAMPLE_INTERVAL_SECONDS
-        await trio.sleep_until(wake_time)
-        delay = max(trio.current_time() - wake_time, 0.0)
+        delay = await pauses.sleep_and_measure_delay(_SAMPLE_INTERVAL_SECONDS)
         histogram.observe(delay)
         if delay >= _DELAY_WARNING_SECONDS:
             _log.warning(
@@ -132,7 +131,7 @@ def register_process_tasks(deps: NodeDeps) -> None:
         registry=context.registry,
     )
     node_tasks.add_loops(
-        partial(measure_event_loop_delay, delays),
+        partial(measure_event_loop_delay, delays, context.pauses),
         partial(freeze_gc_periodically, deps.state.loaded),
         limit_gc_pauses,
         partial(collect_when_heap_has_doubled, deps.state.loaded),

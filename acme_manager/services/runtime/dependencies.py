@@ -30,6 +30,7 @@ from acme_manager.storage.keys import RecordKind
 from acme_manager.storage.records import RecordStore
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.pauses import PauseDetector
 from acme_manager.util.systemd import SystemdNotifier
 
 T = TypeVar("T")
@@ -49,6 +50,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     hangup: WakeupEvent  # rung to check the configuration now
     issuers_changed: WakeupEvent  # rung to check the issuers now
     systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
+    pauses: PauseDetector = msgspec.field(default_factory=PauseDetector)
 
     @classmethod
     def from_config(cls, config: Config, flags: Flags, sources: ConfigSources, hangup: WakeupEvent) -> NodeContext:

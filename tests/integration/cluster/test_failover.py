@@ -38,6 +38,7 @@ from tests.parts.stock import fill, has_picture
 LEASE = 3.0  # seconds; the default
 FINALIZE = "POST /finalize-order/"
 METADATA = "/api/v1/certificate/metadata"
+LONG_PAUSE_SECONDS = 6
 
 
 async def test_failover_loses_and_repeats_nothing(tmp_path: Path) -> None:
@@ -77,6 +78,7 @@ async def once_it_slept_through_its_lease_it_answers_no_write_as_leader(cluster:
     others = cluster.others(leader)
     old_term = term_of(await new_token(leader))
     leader.program.freeze()
+    thaw_at = trio.current_time() + LONG_PAUSE_SECONDS
     answers: list[httpx.Response] = []
 
     async def ask() -> None:
@@ -86,13 +88,16 @@ async def once_it_slept_through_its_lease_it_answers_no_write_as_leader(cluster:
         for _ in range(5):  # these wait in its sockets, and are what it sees first
             nursery.start_soon(ask)
         successor = await cluster.wait_for_leader(others)
-        await new_token(successor)
+        assert term_of(await new_token(successor)) > old_term
+        await trio.sleep_until(thaw_at)
         leader.program.thaw()
-    for answer in answers:
-        assert answer.is_success or answer.status_code == 503, answer.text
-        assert not answer.is_success or term_of(answer) > old_term
-    given = {answer.json()["id"] for answer in answers if answer.is_success}
-    await eventually(partial(shows_tokens, successor, given))
+    for answer in answers:  # forwarded to the successor, these writes could undo later changes
+        assert (answer.status_code, "was paused" in answer.text) == (503, True), answer.text
+
+    async def accepts_writes_again() -> bool:
+        return (await new_token(leader)).is_success
+
+    await eventually(accepts_writes_again)
     assert await cluster.wait_for_leader() is successor
 
 

@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry, Histogram
 from structlog.testing import capture_logs
 
 from acme_manager.util.concurrency import run_in_background
+from acme_manager.util.pauses import PauseDetector
 from acme_manager.workers.process import measure_event_loop_delay
 from tests.bench import machine
 from tests.bench.event_loop import measure_event_loop_stalls
@@ -23,7 +24,7 @@ async def test_blocked_event_loop_is_measured_and_logged(autojump_clock: trio.te
         return (registry.get_sample_value("delay_count") or 0) - (within or 0)
 
     with capture_logs() as logs:
-        async with run_in_background(partial(measure_event_loop_delay, delays)):
+        async with run_in_background(partial(measure_event_loop_delay, delays, PauseDetector())):
             await trio.sleep(10.05)
             assert (slower_than("0.005"), logs) == (0, [])
             autojump_clock.jump(2.0)  # as time passes while a task computes
