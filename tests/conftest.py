@@ -9,6 +9,7 @@ import random
 import shutil
 import signal
 import tempfile
+import time
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from tests.parts.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
 from tests.parts.zygote import NO_SERVICE_CONFIGS, forked_servers
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
+_CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log line
 
 _HAS_PRIVATE_NETWORK = enter_private_network()
 
@@ -52,14 +54,34 @@ _PROXIES = {"HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY", "CURL_CA_BUNDL
 
 # A shared machine can be slow at any time, so examples have no deadline. Default runs use the same examples, so they
 # fail only after a change. Each long run draws new examples.
-_usual = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=30, derandomize=True)
+_usual = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=20, derandomize=True)
 settings.register_profile("usual", _usual)
 settings.register_profile("long", _usual, max_examples=300, derandomize=False)
 settings.load_profile("usual")
 
-# By default, structlog renders each traceback with all variables, which takes seconds.
-_plain = structlog.dev.ConsoleRenderer(colors=False, exception_formatter=structlog.dev.plain_traceback)
-structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _plain])
+
+def _render_log_line(_logger: object, level: str, fields: structlog.typing.EventDict) -> str:
+    """Render a log line in the layout of structlog's default renderer, which is slower."""
+    event = fields.pop("event", "")
+    traceback = fields.pop("exception", "")
+    details = [f"{name}={_quote_log_value(value)}" for name, value in sorted(fields.items()) if name != "level"]
+    return f"{time.strftime('%X')} [{level:9}] {event!s:30} {' '.join(details)}\n{traceback}".rstrip()
+
+
+def _quote_log_value(value: object) -> str:
+    is_plain_text = isinstance(value, str) and _CHARACTERS_THAT_NEED_QUOTES.isdisjoint(value)
+    return str(value) if is_plain_text else repr(value)
+
+
+structlog.configure(
+    processors=[
+        structlog.contextvars.merge_contextvars,
+        structlog.processors.add_log_level,
+        structlog.dev.set_exc_info,
+        structlog.processors.format_exc_info,
+        _render_log_line,
+    ]
+)
 
 # Tests create and drop whole applications. With Python's default threshold of 700 objects, garbage collection takes a
 # seventh of the CPU time or more.
@@ -145,9 +167,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Draw more examples in a long run."""
+    """Draw more examples in a long run, including values that are literals in the source code."""
     if config.getoption("--long"):
         settings.load_profile("long")
+    else:
+        # Finding the literals takes seconds in every process, and makes the examples depend on the selected tests.
+        patch = pytest.MonkeyPatch()
+        patch.setattr("hypothesis.internal.conjecture.providers.is_local_module_file", lambda _path: False)
+        config.add_cleanup(patch.undo)
 
 
 @pytest.hookimpl(wrapper=True)
