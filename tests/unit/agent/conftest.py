@@ -1,11 +1,21 @@
 from __future__ import annotations
 
+import os
+
 import pytest
 
 from acme_manager.agent.verification import services
+from acme_manager.domain import chain
 
 
 @pytest.fixture(autouse=True)
 def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the test machine's services from the agent."""
     monkeypatch.setattr(services, "find_tcp_listeners", list)
+
+
+@pytest.fixture(autouse=True)
+def cheap_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Don't wait for the disk, or for the key derivation of PKCS#12, which is slow on purpose."""
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: None)
+    monkeypatch.setattr(chain, "_PBKDF2_ROUNDS", 1000)
