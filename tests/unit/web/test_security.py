@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 from urllib.parse import urlencode
 
@@ -166,11 +166,27 @@ BOMBS = (
 )
 
 
-async def test_malformed_form_body_is_refused_without_server_error() -> None:
+@pytest.fixture
+def take_turns(pytestconfig: pytest.Config) -> Callable[[Sequence[Any]], Sequence[Any]]:
+    """A function that selects the next of some bad inputs at each call, or all of them in a long run.
+
+    The routes share the code that parses forms and parameters, so most combinations of route and input are redundant.
+    """
+    turns = itertools.count()
+
+    def select_inputs(inputs: Sequence[Any]) -> Sequence[Any]:
+        if pytestconfig.getoption("--long"):
+            return inputs
+        return [inputs[next(turns) % len(inputs)]]
+
+    return select_inputs
+
+
+async def test_malformed_form_body_is_refused_without_server_error(take_turns) -> None:
     async with open_planted() as api:
         admin, stranger = await administrator(api), Browser(api)
         for path in [path for path, _form in post_routes(api)] + ["login"]:
-            for bomb in BOMBS:
+            for bomb in BOMBS if path == "login" else take_turns(BOMBS):
                 for viewer in (admin, stranger):
                     assert 400 <= await _status(viewer, path, bomb, {}) < 500, (path, bomb[:40])
 
@@ -203,12 +219,9 @@ class ParameterRecorder:
         return names
 
 
-async def test_no_query_parameter_causes_a_server_error(
-    monkeypatch: pytest.MonkeyPatch, pytestconfig: pytest.Config
-) -> None:
-    """Most parameters occur on many pages, so a default run tries two kinds of garbage per page and parameter."""
+async def test_no_query_parameter_causes_a_server_error(monkeypatch: pytest.MonkeyPatch, take_turns) -> None:
     async with open_planted() as api:
-        admin, recorder, turn = await administrator(api), ParameterRecorder(monkeypatch), itertools.count()
+        admin, recorder = await administrator(api), ParameterRecorder(monkeypatch)
         found: dict[str, list[str]] = {}
         for path, route in get_routes(api):
             if path == "events":
@@ -218,7 +231,7 @@ async def test_no_query_parameter_causes_a_server_error(
             await admin.get(f"{path}?{urlencode(query)}")
             found[path] = recorder.taken()
             for name in sorted({*found[path], *(SINGLE_THING if route.about_one else ())}):
-                for text in GARBAGE if pytestconfig.getoption("--long") else GARBAGE[next(turn) % 3 :: 3]:
+                for text in take_turns(GARBAGE):
                     page = await admin.get(f"{path}?{urlencode(query | {name: text})}")
                     assert page.status < 500, (path, name, text[:40], page.said)
                     check_headers(page)
@@ -231,7 +244,7 @@ async def test_no_query_parameter_causes_a_server_error(
         assert (await admin.get(f"?{urlencode({'said': MIXED})}")).status == 200
 
 
-async def test_no_form_field_causes_a_server_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_form_field_causes_a_server_error(monkeypatch: pytest.MonkeyPatch, take_turns) -> None:
     async with open_planted() as api:
         admin, recorder = await administrator(api), ParameterRecorder(monkeypatch)
         token = (await admin.get()).form("logout").values["form_token"]
@@ -242,6 +255,6 @@ async def test_no_form_field_causes_a_server_error(monkeypatch: pytest.MonkeyPat
             recorder.taken()
             await admin.post(path, fields | {"typed": "", "confirm": ""})
             for name in recorder.taken():
-                for text in ("9" * 5000, MIXED):
+                for text in take_turns(("9" * 5000, MIXED)):
                     page = await admin.post(path, fields | {name: text})
                     assert page.status < 500, (path, name, text[:40], page.said)
