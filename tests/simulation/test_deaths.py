@@ -91,9 +91,9 @@ class Errand:
     revoked: int = 0  # certificates
     ends: bool = False  # whether that is the present one
     habits: CaQuirks = attrs.field(factory=CaQuirks)
+    max_default_deaths: int = 42  # without --long
 
 
-MAX_DEFAULT_DEATHS = 42  # per errand without --long; polling a slow CA has hundreds of similar instants
 ERRANDS: Mapping[str, Errand] = {
     "new": Errand(ask=lambda world: world.certificates.request(ALICE, certificate_params()), there=False, csrs=1),
     "new at a slow CA": Errand(
@@ -101,6 +101,7 @@ ERRANDS: Mapping[str, Errand] = {
         there=False,
         csrs=1,
         habits=CaQuirks(validating=300, processing=600),
+        max_default_deaths=14,  # polling a slow CA has hundreds of similar instants
     ),
     "update that revokes": Errand(
         ask=lambda world: world.certificates.update(ALICE, certificate_params(san="www.example.com", revoke=True)),
@@ -179,7 +180,7 @@ def test_started_work_is_finished_whenever_the_leader_dies(
         return trio.run(lambda: live(ERRANDS[scenario_name], fatal, others=others), clock=virtual_clock())
 
     instants = run(-1)
-    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / MAX_DEFAULT_DEATHS)
+    step = 1 if pytestconfig.getoption("--long") else math.ceil(instants / ERRANDS[scenario_name].max_default_deaths)
     for fatal in range(1, instants + 1, step):
         try:
             run(fatal)

@@ -20,7 +20,7 @@ from tests.simulation.cluster.broken_rules import (
 from tests.simulation.cluster.run import simulate
 from tests.simulation.cluster.world import Broken
 
-CHUNK = 10
+CHUNK = 5
 ENOUGH = 100  # seeds in which a broken rule must have shown itself
 
 

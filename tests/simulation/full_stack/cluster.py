@@ -40,6 +40,7 @@ from acme_manager.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
+from tests.fakes.site import build_site
 from tests.simulation.full_stack.network import (
     API_PORT,
     GOSSIP_PORT,
@@ -304,6 +305,7 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
     ca = _create_ca(cluster.create_rng("CA"))
     replacements = {
         "acme_manager.app.UdpTcpTransport": SimpleNamespace(bind=network.transport),
+        "acme_manager.app.WebApplication": build_site,
         "acme_manager.app.serve_api": partial(_serve_api, network),
         "acme_manager.app.open_acme_issuer": lambda *_: nullcontext(ca),
         "acme_manager.app.register_process_tasks": lambda _deps: None,  # these tasks tune the garbage collector

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 from unittest import mock
@@ -164,8 +164,29 @@ BROKEN: Mapping[str, tuple[str, Any, Mapping[str, Any], str]] = {
     ),
 }
 
+# Smaller fleets in which a broken rule already shows. With --long, these rules also run on the fleets above.
+_SMALLER_FLEETS = {
+    "limits are not obeyed": {
+        "certificates": 60,
+        "crowd": 60,
+        "length": 10 * DAY,
+        "share_of_ari": 0,
+        "share_of_short_lived": 0,
+    },
+    "a new leader does not read the journal": _SHORT_LIVED
+    | {"certificates": 10, "share_of_ari": 0, "length": 18 * DAY},
+}
 
-@pytest.mark.parametrize(("broken", "instead", "changes", "expected_violation"), BROKEN.values(), ids=BROKEN)
+
+def broken_rule_cases() -> Iterator[Any]:
+    for rule, (broken, instead, changes, expected_violation) in BROKEN.items():
+        if rule in _SMALLER_FLEETS:
+            yield pytest.param(broken, instead, _SMALLER_FLEETS[rule], expected_violation, id=f"{rule}, small fleet")
+        marks = pytest.mark.long if rule in _SMALLER_FLEETS else ()
+        yield pytest.param(broken, instead, changes, expected_violation, id=rule, marks=marks)
+
+
+@pytest.mark.parametrize(("broken", "instead", "changes", "expected_violation"), list(broken_rule_cases()))
 def test_simulation_detects_broken_rule(
     broken: str, instead: Any, changes: Mapping[str, Any], expected_violation: str
 ) -> None:
