@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+import pytest
 import trio
 
 from acme_manager.util.concurrency import map_concurrently
@@ -24,9 +25,13 @@ async def test_a_sealed_vault_stops_writes_and_nothing_else(tmp_path: Path) -> N
                 await scenario(cluster)
 
 
-async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_down(tmp_path: Path) -> None:
+# The leader steps down 9 to 15 s after the seal.
+@pytest.mark.parametrize("outage_seconds", [(11, 13), pytest.param((9, 11, 13, 15), marks=pytest.mark.long)], ids=str)
+async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_down(
+    tmp_path: Path, outage_seconds: tuple[int, ...]
+) -> None:
     async with open_cluster(tmp_path) as cluster:
-        for sealed_seconds in (9, 11, 13, 15):  # the leader steps down 9 to 15 s after the seal
+        for sealed_seconds in outage_seconds:
             await cluster.bao.seal()
             await trio.sleep(sealed_seconds)
             await cluster.bao.unseal()
