@@ -37,11 +37,14 @@ def _address(pid: int) -> int:
         start, end = (int(edge, 16) for edge in span.split("-"))
         if inode != "0" and int(offset, 16) <= place < int(offset, 16) + end - start:
             return start + place - int(offset, 16)
-    raise AssertionError(f"process {pid} has not mapped its program")
+    raise ProcessLookupError(f"process {pid} has not mapped its program: it is starting or exiting")
 
 
 def set_clock(pid: int, ahead: int) -> None:
-    """Offset a process's clock by the given seconds, which may be negative."""
+    """Offset a process's clock by the given seconds, which may be negative.
+
+    Raises ProcessLookupError or FileNotFoundError if the process is starting or exiting.
+    """
     address = _address(pid)
     with Path(f"/proc/{pid}/mem").open("r+b", buffering=0) as memory:
         memory.seek(address)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -74,7 +75,8 @@ async def test_a_clock_that_is_set_back_keeps_no_node_out(tmp_path: Path) -> Non
             await kill_openbao(cluster, node)
             with trio.fail_after(60):
                 while await cluster.servers(node) == {}:
-                    cluster.set_clock(node, -864_000)
+                    with suppress(ProcessLookupError, FileNotFoundError):  # the next turn finds the new process
+                        cluster.set_clock(node, -864_000)
             await cluster.until_whole()
         await until_written(cluster.nodes[0])
 
