@@ -22,6 +22,7 @@ from acme_manager.domain.approval import (
     ApprovalRequest,
     ApprovalStatus,
     parse_decision_reason,
+    parse_request_purpose,
 )
 from acme_manager.domain.audit import describe_field_changes
 from acme_manager.domain.certificate import Certificate
@@ -35,7 +36,6 @@ from acme_manager.domain.sizes import (
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.domain.token import Scope
 from acme_manager.errors import ApprovalPending, InvalidRequest, NotFound
-from acme_manager.services.access.approvals import check_purpose_length
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
@@ -146,7 +146,7 @@ async def request_approval() -> Response:
     caller = require_token(Scope.CREATE)
     params = await read_json_body(ApprovalRequestParams, strict=True)
     validate_field_sizes(params)
-    check_purpose_length(params.purpose)
+    purpose = parse_request_purpose(params.purpose)
     current_services().issuers.get(params.issuer)
     certificate = Certificate(owner=caller.username, issuer=params.issuer, domain=params.domain, san=params.san)
     current_request().audit_object = certificate.id.key
@@ -155,7 +155,7 @@ async def request_approval() -> Response:
     except ApprovalPending as pending:
         current_request().audit_pending_approval(pending)
         approvals = current_services().approvals
-        await approvals.set_purpose(certificate.owner, pending.ids, params.purpose.strip())
+        await approvals.set_purpose(certificate.owner, pending.ids, purpose)
         requests = [request for request in approvals.list_requests(certificate.owner) if request.id in pending.ids]
         return json_response([build_approval_response(request) for request in requests])
     current_request().audit_action = None  # nothing was requested

@@ -30,6 +30,7 @@ from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest, StorageUnavailable, Unavailable
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
@@ -251,7 +252,7 @@ async def verify_audit() -> Response:
 
 def _require_read_access() -> CertificateAccessFilter:
     if has_bearer_authorization():
-        return require_token().read_access
+        return require_token(Scope.READ).read_access
     require_api_key()
     return ALL_CERTIFICATES
 

@@ -11,11 +11,13 @@ from quart import Blueprint, Response
 
 from acme_manager.api.auth import describe_admin_route, require_scope, require_token_or_api_key
 from acme_manager.api.bodies import read_json_body
+from acme_manager.api.certificate_access import OwnerQuery, parse_optional_owner
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, describe_route
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
+from acme_manager.api.viewer import authenticate_api_caller
 from acme_manager.domain.bulk_operation import BulkOperation
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.request import (
@@ -86,6 +88,7 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
 @describe_route(
     {202: KeyReplacementResponse},
     body=ReplaceKeyParams,
+    query=OwnerQuery,
     security=(BEARER_SCHEME, API_KEY_SCHEME),
     problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
 )
@@ -100,11 +103,15 @@ async def replace_key() -> Response:
     """
     caller = require_token_or_api_key()
     params = await read_json_body(ReplaceKeyParams, strict=True)
-    if caller is None and not params.owner:
+    query_owner = parse_optional_owner(authenticate_api_caller()) if "owner" in current_request().args else ""
+    if query_owner and params.owner not in {"", query_owner}:
+        raise InvalidRequest("the query string and the body name different owners: remove one 'owner'", "owner")
+    owner = caller.username if caller else params.owner or query_owner
+    if not owner:
         raise InvalidRequest(
             "missing 'owner': with the admin API key, set 'owner' to the owner of the certificate", "owner"
         )
-    id = params.to_certificate_id(caller.username if caller else params.owner)
+    id = params.to_certificate_id(owner)
     current_request().audit_object = id.key
     if caller is not None:
         require_scope(caller, Scope.UPDATE)

@@ -24,11 +24,11 @@ from acme_manager.api.views.approvals import (
     list_visible_queued_requests,
     queue_request_until_approved,
 )
+from acme_manager.domain.approval import parse_request_purpose
 from acme_manager.domain.certificate import Certificate, CertificateParams
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
-from acme_manager.services.access.approvals import check_purpose_length
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 
 routes = Blueprint("queued_requests", __name__, url_prefix="/api/v1/approvals/queued")
@@ -91,8 +91,7 @@ def parse_queue_purpose() -> str | None:
     args = current_request().args
     if not parse_boolean_parameter(args, "queue"):
         return None
-    purpose = " ".join(args.get("purpose", "").split())
-    check_purpose_length(purpose)
+    purpose = parse_request_purpose(args.get("purpose", ""))
     current_services().tokens.reject_embedded_credentials(purpose, "purpose")
     return purpose
 

@@ -115,11 +115,20 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
 def parse_decision_reason(text: str) -> str:
     """Return the reason for a denial or withdrawal as one printable line. Raises InvalidRequest if it is too long."""
-    reason = " ".join(text.split())
-    if len(reason) > MAX_REASON_CHARACTERS:
-        message = f"'reason' has {len(reason)} characters; at most {MAX_REASON_CHARACTERS} are allowed"
-        raise InvalidRequest(message, "reason")
-    return "".join(filter(str.isprintable, reason))
+    return _parse_single_line(text, "reason", MAX_REASON_CHARACTERS)
+
+
+def parse_request_purpose(text: str) -> str:
+    """Return the purpose of a request as one printable line. Raises InvalidRequest if it is too long."""
+    return _parse_single_line(text, "purpose", MAX_PURPOSE_CHARACTERS)
+
+
+def _parse_single_line(text: str, field: str, max_characters: int) -> str:
+    """Remove line breaks and control characters, with which a text could forge other lines of a notification."""
+    line = " ".join(text.split())
+    if len(line) > max_characters:
+        raise InvalidRequest(f"'{field}' has {len(line)} characters; at most {max_characters} are allowed", field)
+    return "".join(filter(str.isprintable, line))
 
 
 def derive_approval_id(owner: str, issuer: str, name: str) -> str:

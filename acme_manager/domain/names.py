@@ -94,7 +94,7 @@ def clean_pasted_name(text: str) -> str:
     if is_plain_ascii_domain(text) or len(text) > MAX_NAMES_BYTES:
         return text
     text = _SAN_TYPE_PREFIX.sub("", text.strip().strip(_SURROUNDING_CHARACTERS).strip())
-    if text.startswith(SPIFFE_SCHEME):
+    if text.lower().startswith(SPIFFE_SCHEME):  # not a URL to take the host name from
         return text
     if url := _URL.fullmatch(text):
         text = url[1]
@@ -171,7 +171,7 @@ def is_plain_ascii_domain(text: str) -> bool:
 @functools.lru_cache(maxsize=8192)
 def _parse_non_plain_identifier(text: str) -> Identifier:
     """Parse a name on the slow path. Results are cached, because the names of a request are parsed repeatedly."""
-    if text.startswith(SPIFFE_SCHEME):
+    if text.lower().startswith(SPIFFE_SCHEME):
         if len(text) > _MAX_URI_CHARACTERS or not _SPIFFE_ID.fullmatch(text):
             raise ValueError(
                 f'"{truncate_text(text, _MAX_NAME_CHARACTERS)}" is not a valid SPIFFE ID, '

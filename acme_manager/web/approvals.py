@@ -19,13 +19,12 @@ from acme_manager.api.views.approvals import (
     queue_request_until_approved,
     to_approval_participant,
 )
-from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus
+from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus, parse_request_purpose
 from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
-from acme_manager.services.access.approvals import check_purpose_length
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page, render_page_or_json
@@ -139,9 +138,7 @@ async def submit_dismiss_queued_request(viewer: Viewer, form: Form) -> Response:
 
 def parse_approval_purpose(form: Form) -> str:
     """Return the purpose that a certificate form gives for an approval request. Raises InvalidRequest."""
-    purpose = " ".join(form["purpose"].split())
-    check_purpose_length(purpose)
-    return purpose
+    return parse_request_purpose(form["purpose"])
 
 
 async def queue_for_approval(

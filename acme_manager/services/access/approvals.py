@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from acme_manager.domain import formats
 from acme_manager.domain.approval import (
     ALL_ISSUERS,
-    MAX_PURPOSE_CHARACTERS,
     ApprovalParticipant,
     ApprovalRequest,
     ApprovalStatus,
@@ -32,7 +31,6 @@ from acme_manager.errors import (
     ApprovalPending,
     ApprovalRequired,
     Conflict,
-    InvalidRequest,
     NameNotAllowed,
     NotFound,
 )
@@ -381,13 +379,6 @@ class Approvals:
             contact = self._deps.state.get_team(team).contact
             described.append(f"'{team}' ({contact})" if contact else f"'{team}'")
         return f"the {'team' if len(teams) == 1 else 'teams'} {format_truncated_name_list(described)}"
-
-
-def check_purpose_length(purpose: str) -> None:
-    """Raise InvalidRequest if the purpose of an approval request is too long."""
-    if len(purpose) > MAX_PURPOSE_CHARACTERS:
-        message = f"'purpose' has {len(purpose)} characters; at most {MAX_PURPOSE_CHARACTERS} are allowed"
-        raise InvalidRequest(message, "purpose")
 
 
 def _require_deciding_teams(request: ApprovalRequest, participant: ApprovalParticipant) -> Sequence[str]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from ipaddress import IPv6Address
 
 import trio
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.keys import DEFAULT_KEY_TYPE, csrs_have_same_key, parse_csr, parse_key_type, validate_csr_names
 from acme_manager.domain.labels import parse_labels, validate_labels
 from acme_manager.domain.names import (
+    SPIFFE_SCHEME,
     Identifier,
     IdentifierType,
     derive_certificate_name,
@@ -92,6 +94,8 @@ def check_certificate_params(
     if domain is not None and not errors.has_error_for("san"):
         errors.run_and_collect(check_csr_or_key_type, params, (domain, *san), common)
         errors.run_and_collect(check_spiffe_ids, (domain, *san), stored)
+        errors.run_and_collect(check_name_spellings, (domain,), stored, "domain")
+        errors.run_and_collect(check_name_spellings, san, stored, "san")
         if params.csr and not errors.has_error_for("csr") and issuers.is_private_ca(ordering_issuer):
             errors.run_and_collect(check_csr_for_private_ca, parse_csr(params.csr).der, (domain, *san))
     errors.raise_if_any()
@@ -180,6 +184,27 @@ def check_spiffe_ids(identifiers: Iterable[Identifier], stored: Certificate | No
         "request a separate certificate for each ID",
         "san",
     )
+
+
+def check_name_spellings(identifiers: Iterable[Identifier], stored: Certificate | None, field: str) -> None:
+    """Raise InvalidRequest for a new name that is well-formed, but that CAs refuse in this spelling."""
+    held = set(stored.identifiers) if stored else set()
+    for identifier in identifiers:
+        problem = "" if identifier in held else _describe_wrong_spelling(identifier)
+        if problem:
+            raise InvalidRequest(f'invalid name "{identifier}": {problem}', field)
+
+
+def _describe_wrong_spelling(identifier: Identifier) -> str:
+    if identifier.type is IdentifierType.URI:
+        trust_domain = identifier.value.removeprefix(SPIFFE_SCHEME).partition("/")[0]
+        if "" in trust_domain.split("."):
+            return "remove the extra dot from the trust domain of the SPIFFE ID"
+    if identifier.type is IdentifierType.IP and ":" in identifier.value:
+        mapped_address = IPv6Address(identifier.value).ipv4_mapped
+        if mapped_address is not None:
+            return f"this is an IPv4-mapped IPv6 address. Request {mapped_address} instead"
+    return ""
 
 
 def check_csr_or_key_type(params: CertificateParams, identifiers: tuple[Identifier, ...], common: CommonConfig) -> None:
