@@ -205,6 +205,17 @@ class AcmeClientAccountStore:
         """Return the creation times of a token's accounts by account ID, in Unix milliseconds."""
         return self._accounts_by_token.get(token_id, {})
 
+    def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
+        """Return a token's accounts that are neither deactivated nor ended, the latest first."""
+        accounts = filter(None, map(self._shared_accounts.get, self.get_accounts_of_token(token_id)))
+        return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
+
+    def _is_active(self, account: AcmeAccount) -> bool:
+        token = self._state.tokens.get(account.token)
+        if token is None or account.was_ended_with_secret(token):
+            return False
+        return account.status is AcmeAccountStatus.VALID
+
     def get_account_owner(self, account_id: str) -> str:
         """Return the username of an account's token, or an empty string if there is none."""
         token = self._state.tokens.get(self._token_by_account.get(account_id, ""))
@@ -307,9 +318,8 @@ class AcmeClientAccountStore:
             return
         now = self._clock.now()
         # An account without a certificate stays active too: its client may order again.
-        is_active = account.status is AcmeAccountStatus.VALID and self._state.tokens.get(account.token) is not None
         ended_at = 0
-        if not is_active:
+        if not self._is_active(account):
             ended_at = account.ended_at or to_unix_milliseconds(now)
         if ended_at != account.ended_at:
             await self.update_account(account, ended_at=ended_at)

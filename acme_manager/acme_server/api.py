@@ -10,6 +10,7 @@ from quart import Blueprint, Response
 
 from acme_manager.acme_server import routes
 from acme_manager.acme_server.accounts import PendingAccount
+from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.middleware import current_acme_server
 from acme_manager.acme_server.registration import AcmeAccountActions
 from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
@@ -20,12 +21,19 @@ from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference, format_optional_time
-from acme_manager.api.views.acme_accounts import AcmeAccountUsage, list_acme_accounts_using_token
+from acme_manager.api.views.acme_accounts import (
+    AcmeAccountUsage,
+    ActiveAcmeAccount,
+    list_acme_accounts_using_token,
+    list_active_acme_accounts,
+)
+from acme_manager.domain import formats
 from acme_manager.domain.approval import parse_decision_reason
 from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.times import from_unix_milliseconds
-from acme_manager.domain.token import Token
-from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.domain.token import Token, remove_issuer_grants
+from acme_manager.errors import Conflict, InvalidRequest, NotFound
 
 key_routes = Blueprint("acme_keys", __name__, url_prefix="/api/v1/token")
 account_routes = Blueprint("acme_accounts", __name__, url_prefix="/api/v1/acme-account")
@@ -56,7 +64,7 @@ async def make_acme_key(token_id: str) -> Response:
     (`domains`). To authenticate with the token itself instead of the admin API key, use `self` as `token_id`.
 
     The credentials change when the token's secret is replaced. Registered accounts keep working until the token is
-    revoked or expires.
+    revoked or expires, or until a rotation ends them.
     """
     return json_response(await get_eab_credentials(_authorize_token_access(token_id)))
 
@@ -89,10 +97,42 @@ def _convert_account_usage(usage: AcmeAccountUsage) -> TokenAccountResponse:
     )
 
 
-async def get_eab_credentials(token: Token) -> AcmeKeyResponse:
-    """Return a token's EAB credentials and directory URLs. Raises NotFound, InvalidRequest, StorageUnavailable."""
+@key_routes.get("/<token_id>/acme-accounts/active")
+@describe_route(
+    {200: list[ActiveAcmeAccount]}, query=PageQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503)
+)
+async def list_active_token_acme_accounts(token_id: str) -> Response:
+    """List the ACME accounts that can order with a token's permissions, and who registered them.
+
+    These accounts keep working after a rotation of the token, unless the rotation ends them. To authenticate with the
+    token itself instead of the admin API key, use `self` as `token_id`.
+    """
+    return paginate_as_json(list_active_acme_accounts(_authorize_token_access(token_id)), msgspec.to_builtins)
+
+
+def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabKeyId:
+    """Return the key ID that names an SSO user who does not hold the token's secret. Raises Conflict."""
+    if recipient is None or not recipient.sso_user or recipient == token.origin:
+        return EabKeyId(token.id)
+    if current_services().tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+        return EabKeyId(token.id, recipient.sso_user, recipient.role)
+    if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
+        raise Conflict(
+            "a team member can't get the EAB credentials of this token while some nodes run an older release: create "
+            "your own token, or ask an administrator"
+        )
+    return EabKeyId(token.id)
+
+
+async def get_eab_credentials(token: Token, recipient: CredentialOrigin | None = None) -> AcmeKeyResponse:
+    """Return a token's EAB credentials and directory URLs, for its holder or for a `recipient` who manages the token.
+
+    Raises NotFound, InvalidRequest, Conflict, StorageUnavailable.
+    """
     acme = current_acme_server()
-    credentials = await acme.master_secret.get_eab_credentials(token)
+    credentials = await acme.master_secret.get_eab_credentials(token, _choose_eab_key_id(token, recipient))
+    if recipient is not None and recipient.role is CreatorRole.MEMBER:
+        token = remove_issuer_grants(token)
     if not token.has_eab_credentials:
         raise InvalidRequest(
             "EAB credentials need a token with the scope 'create': use such a token, or ask an administrator to add "
@@ -255,7 +295,9 @@ async def approve_pending_account(account_id: str, token_id: str) -> None:
     request.set_audit_detail(
         describe_field_changes(None, {**permissions, "purpose": token.purpose, "client": pending_account.client})
     )
-    await AcmeAccountActions(acme).approve_account(account_id, token)
+    await AcmeAccountActions(acme).approve_account(
+        account_id, token, request.administrator_origin.with_parent(f"token {token.id}")
+    )
 
 
 def deny_pending_account(account_id: str, reason: str) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from typing_extensions import override
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -23,6 +24,10 @@ class AcmeClientRegistry(AcmeClientQueries):
     @override
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         return self.accounts.get_accounts_of_token(token_id)
+
+    @override
+    def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
+        return {account.id: account.origin for account in self.accounts.list_active_accounts(token_id)}
 
     @override
     def get_account_owner(self, account_id: str) -> str:

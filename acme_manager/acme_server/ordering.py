@@ -48,13 +48,14 @@ from acme_manager.domain.keys import (
     validate_csr_names,
 )
 from acme_manager.domain.names import Identifier, IdentifierType, parse_identifier
+from acme_manager.domain.origin import CreatorRole
 from acme_manager.domain.rate_limits import ClientAuthSupport, get_ca_capabilities
 from acme_manager.domain.renewal_plan import MAX_LIFETIME_DAYS
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.restrictions import allows_issuer, list_disallowed_names
 from acme_manager.domain.sanitize import normalize_pasted_csr
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.domain.token import Scope, Token, parse_token_expiry
+from acme_manager.domain.token import Scope, Token, parse_token_expiry, remove_issuer_grants
 from acme_manager.domain.validation import check_csr_for_private_ca
 from acme_manager.errors import (
     AcmeManagerError,
@@ -139,7 +140,22 @@ class AcmeOrderService:
                 f"the token {account.token} of this ACME account was revoked or has expired. Get new EAB credentials"
             )
             raise AcmeProblem("unauthorized", f"{message}, then {REGISTER_AGAIN_HINT}")
-        return token
+        return None if token is None else self._limit_token_to_origin(account, token)
+
+    def _limit_token_to_origin(self, account: AcmeAccount, token: Token) -> Token:
+        """Return a token with no more rights than the account's creator has. Raises AcmeProblem if there are none."""
+        advice = f"Get new EAB credentials, then {REGISTER_AGAIN_HINT}"
+        if account.was_ended_with_secret(token):
+            raise AcmeProblem("unauthorized", f"this ACME account was ended when its token was rotated. {advice}")
+        origin = account.origin
+        if origin is None:
+            return token
+        # As long as the user's own token is in use, its accounts add no access.
+        if origin.sso_user != token.origin.sso_user and self.services.sessions.is_user_locked_out(origin.sso_user):
+            raise AcmeProblem(
+                "unauthorized", f"the user who obtained the EAB credentials of this account is locked out. {advice}"
+            )
+        return remove_issuer_grants(token) if origin.role is CreatorRole.MEMBER else token
 
     async def create_order(
         self, account: AcmeAccount, issuer: str, payload: Mapping[str, Any], *, client: str = "", address: str = ""

@@ -12,8 +12,10 @@ from acme_manager.acme_server.problems import StoredAcmeProblem
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import extract_csr_signed_content
 from acme_manager.domain.names import Identifier, parse_identifier
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.token import Token
 
 READY_ORDER_RETENTION = timedelta(days=1)  # for the client to finalize an order
 FINALIZED_ORDER_RETENTION = timedelta(days=7)
@@ -41,6 +43,12 @@ class AcmeAccount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     client: str = ""  # the User-Agent at registration
     created_at: int = 0  # Unix milliseconds
     ended_at: int = 0  # when its deactivation or the loss of its token was noticed; 0: still active
+    origin: CredentialOrigin | None = None  # who obtained the EAB credentials or approved the account; None: unknown
+    generation: int = 0  # the token's `account_generation` at the registration
+
+    def was_ended_with_secret(self, token: Token) -> bool:
+        """Return True if the account was ended when its token got a new secret."""
+        return self.generation < token.provenance.account_generation
 
 
 class AcmeOrderStatus(enum.StrEnum):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import attrs
 import msgspec
 from msgspec.structs import replace
 
 from acme_manager.acme_server.accounts import PendingAccount, build_not_approved_problem
+from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.jws import (
     canonicalize_jwk,
     compute_jwk_thumbprint,
@@ -20,6 +23,8 @@ from acme_manager.acme_server.problems import MANUAL_HINT, REGISTER_AGAIN_HINT, 
 from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.api.responses import build_struct_from_attributes
+from acme_manager.domain import formats
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.sizes import truncate_text
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
@@ -57,8 +62,8 @@ class AcmeAccountActions:
         existing = await accounts.find_by_key(request.key)
         binding = payload.get("externalAccountBinding")
         if existing is not None:
-            token = await self._verify_external_account_binding(binding, request) if binding else None
-            return await self._reregister_account(existing, token), False
+            verified_binding = await self._verify_external_account_binding(binding, request) if binding else None
+            return await self._reregister_account(existing, verified_binding), False
         if payload.get("onlyReturnExisting") is True:
             raise AcmeProblem("accountDoesNotExist", "no ACME account exists for this key: register a new account")
         account = AcmeAccount(
@@ -80,44 +85,57 @@ class AcmeAccountActions:
                 f"{MANUAL_HINT}"
             )
             raise AcmeProblem("externalAccountRequired", message)
-        return await self._create_bound_account(
-            account, await self._verify_external_account_binding(binding, request)
-        ), True
+        token, origin = await self._verify_external_account_binding(binding, request)
+        return await self._create_bound_account(account, token, origin), True
 
-    async def _reregister_account(self, account: AcmeAccount, token: Token | None) -> AcmeAccount:
-        """Return the account of a client that registers again, bound to `token` if given. Raises AcmeProblem."""
+    async def _reregister_account(
+        self, account: AcmeAccount, binding: tuple[Token, CredentialOrigin] | None
+    ) -> AcmeAccount:
+        """Return the account of a client that registers again, with the new binding if given. Raises AcmeProblem."""
         if account.status is not AcmeAccountStatus.VALID:
             raise build_account_deactivated_problem()
-        if token is not None and not account.token:
-            return await self.approve_account(account.id, token)
+        if binding is not None and not account.token:
+            return await self.approve_account(account.id, *binding)
         if isinstance(account, PendingAccount) and account.refused_at:
             raise build_not_approved_problem(account)
-        if token is None or token.id == account.token:
+        if binding is None:
             return account
-        if token.username != account.owner:
+        token, origin = binding
+        binding_fields = self._build_binding_fields(token, origin)
+        if replace(account, **binding_fields) == account:
+            return account
+        if token.id != account.token and token.username != account.owner:
             raise AcmeProblem(
                 "unauthorized",
                 f"the EAB credentials belong to a different owner than this existing account: {REGISTER_AGAIN_HINT}",
             )
-        return await self.server.accounts.update_account(account, token=token.id, ended_at=0)  # the token was replaced
+        return await self.server.accounts.update_account(account, **binding_fields, ended_at=0)
 
-    async def approve_account(self, account_id: str, token: Token) -> AcmeAccount:
+    def _build_binding_fields(self, token: Token, origin: CredentialOrigin) -> dict[str, Any]:
+        """Return the fields that bind an account to a token, as far as every node keeps them."""
+        if not self.server.tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+            return {"token": token.id}
+        return {"token": token.id, "origin": origin, "generation": token.provenance.account_generation}
+
+    async def approve_account(self, account_id: str, token: Token, origin: CredentialOrigin) -> AcmeAccount:
         """Give a pending account a token's permissions. Raises NotFound, AcmeProblem, RateLimited, StaleVersion."""
         pending = self.server.accounts.pending
         bound_account = await self._create_bound_account(
-            build_struct_from_attributes(AcmeAccount, pending.require_account(account_id)), token
+            build_struct_from_attributes(AcmeAccount, pending.require_account(account_id)), token, origin
         )
         pending.remove(account_id)
         return bound_account
 
-    async def _create_bound_account(self, account: AcmeAccount, token: Token) -> AcmeAccount:
-        bound_account = replace(account, token=token.id, owner=token.username)
+    async def _create_bound_account(self, account: AcmeAccount, token: Token, origin: CredentialOrigin) -> AcmeAccount:
+        bound_account = replace(account, **self._build_binding_fields(token, origin), owner=token.username)
         self.server.order_service.require_authorized_token(bound_account)
         await self.server.accounts.create_account(bound_account)
         return bound_account
 
-    async def _verify_external_account_binding(self, binding: object, request: VerifiedAcmeRequest) -> Token:
-        """Return the token whose EAB credentials signed the account key (RFC 8555 section 7.3.4).
+    async def _verify_external_account_binding(
+        self, binding: object, request: VerifiedAcmeRequest
+    ) -> tuple[Token, CredentialOrigin]:
+        """Return the token and the origin of the EAB credentials that signed the account key (RFC 8555 section 7.3.4).
 
         Raises AcmeProblem.
         """
@@ -126,9 +144,10 @@ class AcmeAccountActions:
             raise AcmeProblem(
                 "malformed", "the 'url' of the external account binding must be the same as the 'url' of the request"
             )
+        key_id = EabKeyId.parse(envelope.get_header_string("kid"))
         try:
-            token = self.server.order_service.services.tokens.get_token(envelope.get_header_string("kid"))
-            credentials = await self.server.master_secret.get_eab_credentials(token)
+            token = self.server.tokens.get_token(key_id.token_id)
+            credentials = await self.server.master_secret.get_eab_credentials(token, key_id)
         except (TokenNotFound, InvalidRequest) as error:
             raise AcmeProblem("unauthorized", _INVALID_EAB_MESSAGE) from error
         payload = parse_jws_payload(verify_eab_mac(envelope, credentials.secret, _INVALID_EAB_MESSAGE))
@@ -136,7 +155,7 @@ class AcmeAccountActions:
             raise AcmeProblem(
                 "malformed", "the external account binding must contain the same account key that signs the request"
             )
-        return token
+        return token, key_id.get_account_origin(token)
 
     async def update_account(self, request: VerifiedAcmeRequest) -> AcmeAccount:
         """Change the contacts of an account, or deactivate it. Raises AcmeProblem."""

@@ -24,6 +24,7 @@ from hypercorn.typing import ASGIFramework
 
 from acme_manager.acme_server.accounts import PENDING_ACCOUNT_PREFIX
 from acme_manager.acme_server.clients import AcmeClientRegistry
+from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.jws import ReplayNonceManager, decode_base64url, jwk_to_der
 from acme_manager.acme_server.lineage import (
     CertificateNameResolver,
@@ -123,10 +124,10 @@ class AcmeMasterSecret:
         _, nonce_manager = await self._load_secret_and_nonces()
         return nonce_manager
 
-    async def get_eab_credentials(self, token: Token) -> EabCredentials:
+    async def get_eab_credentials(self, token: Token, key_id: EabKeyId) -> EabCredentials:
         """Return a token's EAB credentials. Raises InvalidRequest, StorageUnavailable, StorageDenied."""
         master_secret, _ = await self._load_secret_and_nonces()
-        return derive_eab_credentials(master_secret, token)
+        return derive_eab_credentials(master_secret, token, key_id.text)
 
     async def _load_secret_and_nonces(self) -> tuple[bytes, ReplayNonceManager]:
         if self._cached is None:
@@ -158,7 +159,7 @@ def derive_key(master_secret: bytes, purpose: str) -> bytes:
     return HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=purpose.encode()).derive(master_secret)
 
 
-def derive_eab_credentials(master_secret: bytes, token: Token) -> EabCredentials:
+def derive_eab_credentials(master_secret: bytes, token: Token, key_id: str) -> EabCredentials:
     """Derive a token's EAB credentials, which change when the token gets a new secret. Raises InvalidRequest.
 
     A token without a list of allowed names has none: each holder could get a certificate for any of the organization's
@@ -175,10 +176,10 @@ def derive_eab_credentials(master_secret: bytes, token: Token) -> EabCredentials
             "this token's ID has characters that ACME clients can't use as an EAB key ID: create a new token", "id"
         )
     for attempt in count():
-        key = derive_key(master_secret, f"eab {token.id} {token.token_hash} {attempt}")
+        key = derive_key(master_secret, f"eab {key_id} {token.token_hash} {attempt}")
         hmac_key = encode_base64url(key)
         if not hmac_key.startswith("-"):  # certbot would take the key for an option
-            return EabCredentials(token.id, hmac_key)
+            return EabCredentials(key_id, hmac_key)
     raise AssertionError
 
 

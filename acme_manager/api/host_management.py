@@ -37,7 +37,12 @@ from acme_manager.api.schemas import (
 )
 from acme_manager.api.tokens import revoke_tokens_with_audit
 from acme_manager.api.viewer import Viewer, require_viewer
-from acme_manager.api.views.enrollment import create_enrollment, list_host_setup_statuses
+from acme_manager.api.views.enrollment import (
+    cancel_install_command,
+    create_enrollment,
+    list_host_setup_statuses,
+    list_open_install_commands,
+)
 from acme_manager.api.views.hosts import (
     build_upgrade_advice,
     dismiss_offline_hosts,
@@ -45,10 +50,11 @@ from acme_manager.api.views.hosts import (
     request_redeployment,
 )
 from acme_manager.domain.host_report import UnmanagedCertificate
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.request import RenewParams
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import NotFound
-from acme_manager.services.access.enrollment import get_token_host_name
+from acme_manager.services.access.install_commands import OpenInstallCommand
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState, HostStatus
 
@@ -257,7 +263,7 @@ async def list_unreported_hosts() -> Response:
     """
     return paginate_as_json(
         current_services().host_codes.find_tokens_without_reports(current_services().reports),
-        lambda token: UnreportedHostResponse(owner=token.username, name=get_token_host_name(token), token_id=token.id),
+        lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
     )
 
 
@@ -304,6 +310,42 @@ async def create_enrollment_token() -> Response:
         expires_at=format_rfc3339(enrollment.expires),
     )
     return json_response(body, 201)
+
+
+class OpenEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """An install command that can still be used. `certificate_id` is the certificate whose key the command installs."""
+
+    id: str
+    owner: str
+    certificate_id: str
+    origin: CredentialOrigin
+    expires_at: str
+
+
+@enrollment_routes.get("")
+@describe_route({200: list[OpenEnrollmentResponse]}, query=PageQuery, security=API_KEY_SCHEME, problems=(400, 401, 503))
+async def list_open_enrollments() -> Response:
+    """List the install commands that have not been used, cancelled or expired, without their enrollment tokens."""
+
+    def to_response(command: OpenInstallCommand) -> OpenEnrollmentResponse:
+        return OpenEnrollmentResponse(
+            id=command.id,
+            owner=command.certificate.owner,
+            certificate_id=command.certificate.key,
+            origin=command.origin,
+            expires_at=format_rfc3339(command.expires_at),
+        )
+
+    return paginate_as_json(await list_open_install_commands(Viewer.from_api_key(require_api_key())), to_response)
+
+
+@enrollment_routes.delete("/<id>")
+@runs_on_leader("host.cancel_invitation")
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504))
+async def cancel_enrollment(id: str) -> Response:
+    """Cancel an install command, so that no host can use it."""
+    await cancel_install_command(Viewer.from_api_key(require_api_key()), id)
+    return Response(b"", 204)
 
 
 @enrollment_routes.get("/progress")

@@ -349,6 +349,8 @@ async def take_invitation(id: str) -> Response:
     the new node. An invitation works once, and expires after one hour.
     """
     invitation = await find_invitation(id)
+    if invitation.is_for_host:  # its ID is not secret
+        raise NotFound("this code is an enrollment token for a host: run 'acme-manager-server invite' to add a node")
     request = current_request()
     request.actor = INVITATION_ACTOR
     request.purpose = f"node {invitation.node}" if invitation.node else ""
@@ -358,7 +360,9 @@ async def take_invitation(id: str) -> Response:
 
 
 @invitation_routes.post("/host")
-@describe_route({200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 404, 409, 429))
+@describe_route(
+    {200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 403, 404, 409, 429)
+)
 @runs_on_leader("host.join")
 async def admit_host() -> Response:
     """Enroll a host.

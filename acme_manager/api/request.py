@@ -15,6 +15,7 @@ from werkzeug.local import LocalProxy
 from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.crl_location import CRL_PATH
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.throttle import normalize_client_address
 from acme_manager.domain.token import Token, decode_bearer_token
 from acme_manager.errors import ApprovalPending, NotAuthenticated, Unavailable
@@ -77,6 +78,11 @@ class ApiRequest(TrioRequest):
     def actor_display_name(self) -> str:
         """The sender's name for people. `actor` alone is the same for all administrators with an API key."""
         return format_actor_name(self.actor, self.purpose)
+
+    @property
+    def administrator_origin(self) -> CredentialOrigin:
+        """The origin of a credential that is created on a route for administrators."""
+        return CredentialOrigin.for_administrator(self.actor, self.purpose)
 
     def has_scope_extension(self, extension: str) -> bool:
         """Return whether the listener has set this extension in the request's ASGI scope."""

@@ -19,6 +19,7 @@ from acme_manager.api.auth import (
 )
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
+from acme_manager.api.listing import parse_boolean_parameter
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.api.paging import PageQuery, SearchParameter, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
@@ -26,7 +27,9 @@ from acme_manager.api.responses import build_struct_from_attributes, json_respon
 from acme_manager.api.views.tokens import token_matches_search
 from acme_manager.domain import formats
 from acme_manager.domain.audit import describe_field_changes
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.request import RenewalParams, TokenParams
+from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.search import parse_search_terms
 from acme_manager.domain.token import Scope, Token, estimate_renewal_period, token_to_json
 from acme_manager.errors import EditConflict
@@ -52,6 +55,8 @@ class _TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     renewal_period: str = ""  # not `renewable_for`: scripts send a response back with PUT, which would then apply it
     renewable_until: str = ""
     created_by: str = ""
+    origin: CredentialOrigin | None = None
+    granted_issuers: list[str] = []
     lookalikes: list[str] = []
 
 
@@ -67,6 +72,8 @@ class TokenResponse(_TokenResponseFields, frozen=True, kw_only=True):
     - `lookalikes`: other owners whose names differ only in spaces, case or Unicode normalization.
     - `created_by`: who obtained the secret, by creating, replacing or rotating the token, or by creating a host's
       install command.
+    - `origin`: in which role and for which team the creator acted.
+    - `granted_issuers`: the `issuers` that an administrator has chosen. Only these can grant a restricted issuer.
     """
 
     tokenHash: str = ""  # noqa: N815 the JSON field's name
@@ -95,7 +102,10 @@ class TokenListQuery(PageQuery, frozen=True, kw_only=True):
 
 
 class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An API token with its secret: send the value of `token` in the header `Authorization: Bearer …`."""
+    """An API token with its secret: send the value of `token` in the header `Authorization: Bearer …`.
+
+    `unknown_issuers` is a warning: these entries of `issuers` match no issuer of this server.
+    """
 
     duration: str
     expires: str
@@ -113,6 +123,33 @@ class TokenWithSecretResponse(msgspec.Struct, frozen=True, kw_only=True, omit_de
     certificates: list[str] = []
     renewable_until: str = ""
     token_name: str = ""
+    unknown_issuers: list[str] = []
+
+
+class NewSecretQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of a request that gives a token a new secret."""
+
+    end_acme_accounts: Annotated[
+        bool, msgspec.Meta(description="Also end the ACME accounts that are registered for the token")
+    ] = False
+
+
+def _should_end_acme_accounts() -> bool:
+    return parse_boolean_parameter(current_request().args, "end_acme_accounts")
+
+
+def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> RouteHandler:
+    """Wrap a handler to check, before forwarding, that the leader won't ignore `end_acme_accounts`."""
+
+    @functools.wraps(handler)
+    async def handle_if_supported(**arguments: Any) -> Response:
+        if "end_acme_accounts" in current_request().args:
+            require_api_key()
+            if _should_end_acme_accounts():
+                current_services().tokens.require_support_for_ending_accounts()
+        return await handler(**arguments)
+
+    return handle_if_supported
 
 
 def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHandler:
@@ -142,7 +179,7 @@ async def create_token() -> Response:
     retrieved again.
     """
     token, bearer = await current_services().tokens.create_token(
-        await read_json_body(TokenParams), by=current_request().actor_display_name
+        await read_json_body(TokenParams), origin=current_request().administrator_origin
     )
     audit_token_change(token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer), 201), token)
@@ -150,8 +187,14 @@ async def create_token() -> Response:
 
 @routes.put("")
 @_require_cluster_support_for_token_fields
+@_require_cluster_support_for_ending_accounts
 @runs_on_leader("token.replace")
-@describe_admin_route({200: TokenWithSecretResponse}, body=TokenParams, problems=(*WRITE_PROBLEMS, 404, 409, 412, 500))
+@describe_admin_route(
+    {200: TokenWithSecretResponse},
+    body=TokenParams,
+    query=NewSecretQuery,
+    problems=(*WRITE_PROBLEMS, 404, 409, 412, 500),
+)
 async def replace_token() -> Response:
     """Update an API token and replace its secret.
 
@@ -170,27 +213,38 @@ async def replace_token() -> Response:
         params,
         sent_fields=await read_sent_field_names(),
         expected_version=_check_if_match_token_version(params.id),
-        by=current_request().actor_display_name,
+        origin=current_request().administrator_origin,
+        end_acme_accounts=_should_end_acme_accounts(),
     )
     audit_token_change(token, old_token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
 
 
 @routes.post("/<token_id>/rotate")
+@_require_cluster_support_for_ending_accounts
 @runs_on_leader("token.rotate")
-@describe_admin_route({200: TokenWithSecretResponse}, problems=(401, 403, 404, 409, 412, 500, 503, 504))
+@describe_admin_route(
+    {200: TokenWithSecretResponse}, query=NewSecretQuery, problems=(400, 401, 403, 404, 409, 412, 500, 503, 504)
+)
 async def rotate_token(token_id: str) -> Response:
     """Rotate the secret of an API token.
 
     `token` in the response is the new value to send. The old secret stops working immediately. Scopes, restrictions,
     purpose, rate limits and the expiry date stay the same. Returns 409 for an expired token. With `If-Match`, the
     request fails with 412 unless the token still has that `ETag`.
+
+    ACME accounts that are registered for the token keep working, unless you send `end_acme_accounts=true`.
     """
     request = current_request()
     request.audit_object = token_id
+    old_token = current_services().tokens.get_token(token_id)
     token, bearer = await current_services().tokens.rotate_secret(
-        token_id, expected_version=_check_if_match_token_version(token_id), by=request.actor_display_name
+        token_id,
+        expected_version=_check_if_match_token_version(token_id),
+        origin=request.administrator_origin,
+        end_acme_accounts=_should_end_acme_accounts(),
     )
+    audit_ended_acme_accounts(token, old_token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)
 
 
@@ -329,6 +383,15 @@ def audit_token_change(token: Token, old_token: Token | None = None) -> None:
         describe_field_changes(get_token_audit_fields(old_token) if old_token else None, get_token_audit_fields(token))
         or secret_status
     )
+    if old_token is not None:
+        audit_ended_acme_accounts(token, old_token)
+
+
+def audit_ended_acme_accounts(token: Token, old_token: Token) -> None:
+    """Add to the request's audit entry that a token's ACME accounts were ended, if they were."""
+    if token.provenance.account_generation != old_token.provenance.account_generation:
+        request = current_request()
+        request.audit_detail = "; ".join(filter(None, (request.audit_detail, "ACME accounts ended")))
 
 
 def add_token_owner_to_audit_entry(token: Token) -> None:
@@ -387,17 +450,32 @@ def _add_token_etag(response: Response, token: Token) -> Response:
     return response
 
 
+def list_unknown_issuers(token: Token) -> list[str]:
+    """Return the entries of a token's `issuers` that match no configured issuer, and are probably misspelled."""
+    configured = current_services().settings.issuers
+    return [pattern for pattern in token.issuers if not any(allows_issuer((pattern,), name) for name in configured)]
+
+
 def _build_token_with_secret_response(token: Token, bearer: str) -> TokenWithSecretResponse:
     until = token.renewal and token.renewal.until
     return build_struct_from_attributes(
-        TokenWithSecretResponse, token, token=bearer, tokenHash=token.token_hash, renewable_until=until
+        TokenWithSecretResponse,
+        token,
+        token=bearer,
+        tokenHash=token.token_hash,
+        renewable_until=until,
+        unknown_issuers=list_unknown_issuers(token),
     )
 
 
 def _token_to_api_json(token: Token) -> dict[str, Any]:
     """Return a token's record without the data from which its next secrets are derived."""
     record = token_to_json(token)
+    record.pop("provenance", None)
+    if token.provenance.granted_issuers:
+        record["granted_issuers"] = list(token.provenance.granted_issuers)
     if token.creator:
+        record["origin"] = msgspec.to_builtins(token.origin)
         record["created_by"] = token.creator
     renewal = record.pop("renewal", {})
     renewal_period = estimate_renewal_period(token)
@@ -408,7 +486,7 @@ def _token_to_api_json(token: Token) -> dict[str, Any]:
 
 def token_to_json_without_hash(token: Token, *, public: bool = False) -> dict[str, Any]:
     """Return a token's record without its hash. With `public`, also omit the fields that name people."""
-    hidden = {"tokenHash", "purpose", "token_name", "created_by"} if public else {"tokenHash"}
+    hidden = {"tokenHash", "purpose", "token_name", "created_by", "origin"} if public else {"tokenHash"}
     return {name: value for name, value in _token_to_api_json(token).items() if name not in hidden}
 
 

@@ -16,6 +16,7 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificate import INTERNAL_TOKEN_HASH, CertificateId
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.session import LoginMethod, LoginSession
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import AdministratorsOnly, CertificateNotFound, MissingScope, NotAuthenticated, ReadOnlyRole
@@ -39,6 +40,7 @@ class Viewer:
     session: LoginSession | None = None  # None for anonymous viewers, and for API clients that send a token or key
     purpose: str = ""  # of the viewer's token or API key
     token: Token | None = attrs.field(default=None, repr=False)  # the token that an owner logged in with, if any
+    api_key: ApiKey | None = attrs.field(default=None, repr=False)  # the API key that an API client has sent
     form_token: str = attrs.field(default="", repr=False)
     others: Collection[str] = ()  # the owners that the viewer can switch to
     names: tuple[str, ...] = ()  # name patterns that limit a viewer who has no token
@@ -48,7 +50,11 @@ class Viewer:
     def from_api_key(cls, api_key: ApiKey) -> Viewer:
         """Return the administrator who has an API key, or the auditor who has a read-only key."""
         return cls(
-            name="administrator", admin=not api_key.read_only, auditor=api_key.read_only, purpose=api_key.purpose
+            name="administrator",
+            admin=not api_key.read_only,
+            auditor=api_key.read_only,
+            purpose=api_key.purpose,
+            api_key=api_key,
         )
 
     @classmethod
@@ -62,6 +68,13 @@ class Viewer:
         if self.token is not None:
             return f"token {self.token.id}"
         return f"oidc {self.name}" if self.session and self.session.proof is LoginMethod.OIDC else "API key"
+
+    @property
+    def origin(self) -> CredentialOrigin:
+        """The origin of the credentials that the viewer creates as an administrator or as a team member."""
+        if self.admin:
+            return CredentialOrigin.for_administrator(self.actor, self.purpose)
+        return CredentialOrigin.for_member(self.name, self.owner)
 
     @property
     def oversees(self) -> bool:

@@ -397,6 +397,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Locked a host out", "owner and name of the host", "the reason, and what is revoked"
     ),
     "host.invite": AuditActionDescription("Created an enrollment token", "the certificate to install"),
+    "host.cancel_invitation": AuditActionDescription(
+        "Cancelled an install command", "the certificate to install", "who created the command"
+    ),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
     "receiver.change": AuditActionDescription(
         "Added or edited a receiver", "name of the receiver", "`created` or `edited`, and the changed fields"

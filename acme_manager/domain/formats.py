@@ -53,6 +53,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 18 | notification receivers can be in storage; older nodes would not notify them |
 | 19 | leaders log changes of tokens, teams, approvals and ACME accounts for the next leader; older leaders would not |
 | 19 | followers ask the leader for its newest stamp; older leaders would not answer |
+| 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
 """
 
 from __future__ import annotations
@@ -88,7 +89,8 @@ TOKEN_NAMES = 18
 STORED_RECEIVERS = 18
 ACCESS_CHANGE_LOG = 19
 STAMP_REQUESTS = 19
-NEWEST = 19
+CREDENTIAL_ORIGINS = 20
+NEWEST = 20
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -13,7 +13,7 @@ from acme_manager.domain.names import Identifier
 from acme_manager.domain.patterns import escape_glob_pattern, list_unmatched_names, matches_any_pattern
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import Scope, Token, get_creating_team_member
+from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import NameNotAllowed
 
 _MAX_COMPARED_NAMES = 100  # when looking for a similar name to suggest
@@ -54,12 +54,12 @@ def check_token_restrictions(token: Token, issuer: str, identifiers: Iterable[Id
 def has_issuer_grant(token: Token, team: Team, issuer: str) -> bool:
     """Return True if an administrator has named an issuer for a token, or for the team of the token's owner.
 
-    Administrators and the server itself need no grant. A token that a team member made can't grant anything, because
-    members would otherwise authorize themselves.
+    Administrators and the server itself need no grant. An issuer that a team member has listed in a token is no
+    grant, because members would otherwise authorize themselves.
     """
     if token.token_hash == INTERNAL_TOKEN_HASH or lists_issuer_literally(team.issuers, issuer):
         return True
-    return lists_issuer_literally(token.issuers, issuer) and not get_creating_team_member(token)
+    return lists_issuer_literally(token.provenance.granted_issuers, issuer)
 
 
 def lists_issuer_literally(patterns: Iterable[str], issuer: str) -> bool:

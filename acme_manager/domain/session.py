@@ -128,6 +128,12 @@ def compute_truncated_sha256(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
+def build_api_key_login(key_hash: str, now: datetime) -> LoginSession:
+    """Return a session that stands for an admin API key, so that the key can be checked again later."""
+    ground = compute_truncated_sha256(key_hash)
+    return LoginSession(id="-", proof=LoginMethod.API_KEY, ground=ground, name="administrator", ends=now, admin=True)
+
+
 def compute_session_expiry(started_at: datetime, lifetime_seconds: float, token: Token | None = None) -> datetime:
     """Return when a session ends: after its lifetime, or with its token. Raises ValueError for an invalid expiry."""
     end = started_at.replace(microsecond=0) + timedelta(seconds=lifetime_seconds)

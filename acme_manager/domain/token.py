@@ -18,10 +18,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import attrs
+import msgspec
 
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.encoding import encode_base64url
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.domain.times import (
     format_go_time,
@@ -34,6 +36,8 @@ from acme_manager.errors import NotAuthenticated
 
 NEVER_EXPIRES = "Never"
 _CREATOR_PREFIX = "made by "
+HOST_PURPOSE_PREFIX = "host "
+"""The start of a host token's purpose. The host name follows."""
 EXPIRY_NOTICE = timedelta(days=14)
 _MIN_LIFETIME_FOR_NOTICE = timedelta(days=3)
 
@@ -75,6 +79,19 @@ class TokenRenewalState:
     period: str = ""  # `renewable_for` as it was requested; empty in records of earlier releases
 
 
+class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Who obtained a token's secret, and what follows from that. Requests can't set these fields.
+
+    `granted_issuers` are those of the token's `issuers` that an administrator has chosen. `host` is the host that the
+    token was created for. ACME accounts of an earlier `account_generation` have ended.
+    """
+
+    origin: CredentialOrigin
+    granted_issuers: tuple[str, ...] = ()
+    host: str = ""
+    account_generation: int = 0
+
+
 @attrs.frozen(kw_only=True)
 class Token:
     """A stored API token. `expires` is a time in Go's text format, or `Never`; `duration` is stored as requested.
@@ -91,6 +108,8 @@ class Token:
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.
+
+    `stored_provenance` is None in records from before format 20. Such a record is migrated at its next change.
     """
 
     id: str
@@ -111,12 +130,27 @@ class Token:
     certificates: tuple[str, ...] = ()
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
+    stored_provenance: TokenProvenance | None = None
+
+    @property
+    def provenance(self) -> TokenProvenance:
+        """The token's origin and grants."""
+        return self.stored_provenance or _infer_legacy_provenance(self)
+
+    @property
+    def origin(self) -> CredentialOrigin:
+        """Who obtained the secret."""
+        return self.provenance.origin
 
     @property
     def creator(self) -> str:
-        """Who obtained the secret; empty if unknown. Older records name only team members, in the purpose."""
-        member = get_creating_team_member(self)
-        return self.created_by or (f"oidc {member}" if member else "")
+        """Who obtained the secret, as in the audit log; empty if unknown."""
+        return self.origin.creator
+
+    @property
+    def host(self) -> str:
+        """The name of the host that the token was created for; empty if it is not a host token."""
+        return self.stored_provenance.host if self.stored_provenance else parse_host_purpose(self.purpose)
 
     @property
     def actor_label(self) -> str:
@@ -173,9 +207,31 @@ def append_creator_to_purpose(purpose: str, member: str) -> str:
     return f"{text}, {suffix}" if text else suffix
 
 
-def get_creating_team_member(token: Token) -> str:
-    """Return the team member who created a token, and so knows its secret; empty if unknown."""
-    return token.purpose.rpartition(_CREATOR_PREFIX)[2] if _CREATOR_PREFIX in token.purpose else ""
+def parse_member_purpose(purpose: str) -> str:
+    """Return the team member that a purpose names; empty if it names none."""
+    return purpose.rpartition(_CREATOR_PREFIX)[2] if _CREATOR_PREFIX in purpose else ""
+
+
+def parse_host_purpose(purpose: str) -> str:
+    """Return the host that a purpose names; empty if it names none."""
+    return purpose.removeprefix(HOST_PURPOSE_PREFIX) if purpose.startswith(HOST_PURPOSE_PREFIX) else ""
+
+
+def _infer_legacy_provenance(token: Token) -> TokenProvenance:
+    """Read a record from before format 20, which marks the tokens of members and of hosts only in the purpose."""
+    member = parse_member_purpose(token.purpose)
+    if not member:
+        origin = CredentialOrigin.for_administrator(token.created_by)
+        return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=token.host)
+    origin = CredentialOrigin.for_member(member, token.username)
+    if token.created_by not in {"", origin.creator}:  # an administrator has rotated the member's token
+        origin = CredentialOrigin.for_administrator(token.created_by)
+    return TokenProvenance(origin=origin, host=token.host)
+
+
+def remove_issuer_grants(token: Token) -> Token:
+    """Return a token as it applies to a credential that a team member has derived from it."""
+    return attrs.evolve(token, stored_provenance=msgspec.structs.replace(token.provenance, granted_issuers=()))
 
 
 def hash_secret(secret: str) -> str:
@@ -297,7 +353,7 @@ def format_token_expiry(until: datetime | None) -> str:
     return NEVER_EXPIRES if until is None else format_go_time(until)
 
 
-_JSON_NAMES = {"token_hash": "tokenHash"}
+_JSON_NAMES = {"token_hash": "tokenHash", "stored_provenance": "provenance"}
 
 
 def token_to_json(token: Token) -> dict[str, Any]:
@@ -307,6 +363,8 @@ def token_to_json(token: Token) -> dict[str, Any]:
         for field in attrs.fields(Token)
         if field.name != "id"
     }
+    if token.stored_provenance is not None:
+        values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.stored_provenance))  # without tuples
     if token.renewal is not None:
         values["renewal"] = {name: value for name, value in attrs.asdict(token.renewal).items() if value}
     return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if value}
@@ -348,6 +406,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         expires=str(record.get("expires") or NEVER_EXPIRES),
         limits_reading=record.get("limits_reading") is True,
         renewal=renewal,
+        stored_provenance=msgspec.convert(record.get("provenance"), TokenProvenance | None),
         **values,
     )
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Protocol
+
+from acme_manager.domain.origin import CredentialOrigin
 
 
 class AcmeClientQueries(Protocol):
@@ -11,6 +13,9 @@ class AcmeClientQueries(Protocol):
 
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         """Return the IDs of the accounts that are bound to a token. The accounts expire with the token."""
+
+    def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
+        """Return the origin of each account of a token that has not ended, by ID. None stands for unknown."""
 
     def get_account_owner(self, account_id: str) -> str:
         """Return the owner of an account, or an empty string if the account has none."""

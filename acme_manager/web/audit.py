@@ -17,6 +17,7 @@ from acme_manager.api.audit import (
     build_audit_page_response,
     parse_audit_search,
 )
+from acme_manager.api.auth import require_scope
 from acme_manager.api.downloads import get_csv_byte_order_mark
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
@@ -80,12 +81,20 @@ class AuditObject(msgspec.Struct, frozen=True):
     restore_link: str = ""
 
 
+async def _require_audit_reader() -> Viewer:
+    """Return the viewer. Raises NotAuthenticated, and MissingScope for a token without the scope `read`."""
+    viewer = await get_current_viewer()
+    viewer.require_login()
+    if viewer.token is not None:
+        require_scope(viewer.token, Scope.READ)
+    return viewer
+
+
 @routes.get("/audit")
 async def show_audit_log_page() -> Response:
     """Show the latest entries, or those that match the filters."""
-    viewer = await get_current_viewer()
+    viewer = await _require_audit_reader()
     args = current_request().args
-    viewer.require_login()
     error = None
     try:
         query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
@@ -116,8 +125,7 @@ async def show_audit_log_page() -> Response:
 @routes.get("/audit-csv")
 async def export_audit_csv() -> Response:
     """Return all matching entries as CSV. The last row lets auditors verify later that the log is unchanged."""
-    viewer = await get_current_viewer()
-    viewer.require_login()
+    viewer = await _require_audit_reader()
     query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
     trailer = list[AuditRecord]()
     if viewer.oversees:

@@ -18,6 +18,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Changed": "change",
     "Cleared": "clear",
     "Closed": "close",
+    "Cancelled": "cancel",
     "Created": "create",
     "Created or edited": "create or edit",
     "Deleted": "delete",

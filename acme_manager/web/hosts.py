@@ -29,7 +29,12 @@ from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_json_list
 from acme_manager.api.tokens import revoke_tokens_with_audit
 from acme_manager.api.viewer import Viewer
-from acme_manager.api.views.enrollment import create_enrollment, list_host_setup_statuses
+from acme_manager.api.views.enrollment import (
+    cancel_install_command,
+    create_enrollment,
+    list_host_setup_statuses,
+    list_open_install_commands,
+)
 from acme_manager.api.views.hosts import (
     build_upgrade_advice,
     dismiss_offline_hosts,
@@ -44,7 +49,6 @@ from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER, build
 from acme_manager.domain.titles import format_certificate_title, reveal_hidden_whitespace
 from acme_manager.domain.token import Token
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.enrollment import get_token_host_name
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
@@ -135,7 +139,7 @@ def _find_unreported_machines(viewer: Viewer, search_words: SearchTerms) -> Sequ
     matching = (
         token
         for token in tokens
-        if matches_search_terms(search_words, normalize_for_search(f"{get_token_host_name(token)} {token.username}"))
+        if matches_search_terms(search_words, normalize_for_search(f"{token.host} {token.username}"))
     )
     return [EnrolledMachine(token) for token in islice(matching, PAGE_SIZE)]
 
@@ -163,9 +167,7 @@ class EnrolledMachine:
     def __init__(self, token: Token) -> None:
         self.token = token
         actor = f"token {token.id}"
-        self.certificates = (
-            current_services().certificates.list(token.write_access) if get_token_host_name(token) else ()
-        )
+        self.certificates = current_services().certificates.list(token.write_access) if token.host else ()
         token_fetches = [
             fetch
             for certificate in self.certificates
@@ -188,7 +190,7 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
     return await render_page(
         "hosts/remove.html",
         viewer,
-        host=host or get_token_host_name(tokens[0]),
+        host=host or tokens[0].host,
         owner=tokens[0].username,
         token_id=token_id,
         machines=[EnrolledMachine(token) for token in tokens],
@@ -242,6 +244,21 @@ async def submit_generate_install_command() -> Response:
     return await _render_add_host_page(
         viewer, enrollment.certificate, enrollment.command, enrollment.expires, enrollment_id=enrollment.code.host_id
     )
+
+
+@routes.get("/install-commands")
+async def show_install_commands_page() -> Response:
+    """List the install commands that can still be used."""
+    viewer = await get_current_viewer()
+    commands = await list_open_install_commands(viewer)
+    return await render_page("hosts/install_commands.html", viewer, **paginate(commands))
+
+
+@form_handler(routes, "install-command-cancel", "host.cancel_invitation")
+async def submit_cancel_install_command(viewer: Viewer, form: Form) -> Response:
+    """Cancel an install command."""
+    await cancel_install_command(viewer, form["id"])
+    return redirect_to("install-commands", flash="install-command-cancelled")
 
 
 def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:

@@ -37,6 +37,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "requested": "The certificate has been requested. You can follow the progress below.",
     "dismissed": "The alert has been dismissed. You can request the certificate again at any time.",
     "queued-request-removed": "The certificate request has been removed. Its approval requests are unchanged.",
+    "install-command-cancelled": "The install command was cancelled.",
     "dismissed-host": "Removed from the list. A host is listed again as soon as its agent sends another report.",
     "redelivering": "The agent will redeploy the certificates within a minute, and then report the result.",
     "host-removed": (

@@ -12,7 +12,7 @@ from quart import Blueprint, Response
 
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
-from acme_manager.api.tokens import filter_tokens_by_creator, token_to_json_without_hash
+from acme_manager.api.tokens import filter_tokens_by_creator, list_unknown_issuers, token_to_json_without_hash
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.tokens import token_matches_search
 from acme_manager.domain import formats
@@ -22,7 +22,6 @@ from acme_manager.domain.times import parse_timestamp
 from acme_manager.domain.titles import reveal_hidden_whitespace
 from acme_manager.domain.token import NEVER_EXPIRES, Token, parse_token_expiry
 from acme_manager.errors import TokenNotFound
-from acme_manager.services.access.enrollment import get_token_host_name
 from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.page import paginate, render_page, render_page_or_json, wants_json
 from acme_manager.web.viewer import get_current_viewer
@@ -118,7 +117,11 @@ async def show_token_page() -> Response:
         raise TokenNotFound(token_id)
     row = _build_token_row(token, current_services().clock.now())
     return await render_page_or_json(
-        "tokens/detail.html", viewer, token_to_json_without_hash(token, public=False), row=row
+        "tokens/detail.html",
+        viewer,
+        token_to_json_without_hash(token, public=False),
+        row=row,
+        unknown_issuers=list_unknown_issuers(token),
     )
 
 
@@ -148,7 +151,7 @@ async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], se
     words = parse_search_terms(filters["q"])
     matching = list[Token]()
     async for token in CooperativeIterator(filter_tokens_by_creator(tokens, filters["created_by"])):
-        token_type = "host" if get_token_host_name(token) else "api"
+        token_type = "host" if token.host else "api"
         if (
             filters["owner"] in {"", token.username}
             and filters["type"] in {"", token_type}

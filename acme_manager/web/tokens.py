@@ -15,9 +15,11 @@ from acme_manager.api.endpoint import current_server_endpoint
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.tokens import (
     add_token_owner_to_audit_entry,
+    audit_ended_acme_accounts,
     audit_token_change,
 )
 from acme_manager.api.viewer import Viewer
+from acme_manager.api.views.acme_accounts import list_active_acme_accounts
 from acme_manager.api.views.certificates import find_visible_certificate
 from acme_manager.domain import formats
 from acme_manager.domain.access import CertificateAccessFilter
@@ -32,9 +34,10 @@ from acme_manager.domain.token import (
     compute_latest_token_expiry,
     parse_token_expiry,
     parse_token_lifetime,
+    remove_issuer_grants,
 )
 from acme_manager.errors import InvalidRequest, TokenNotFound
-from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS, get_token_host_name
+from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
 from acme_manager.web.forms import Form, form_handler, form_page
@@ -79,7 +82,7 @@ async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
     token, bearer = await current_services().tokens.create_token(
-        _enforce_team_token_rules(viewer, _parse_token_form(viewer, form)), by=current_request().actor_display_name
+        _enforce_team_token_rules(viewer, _parse_token_form(viewer, form)), origin=viewer.origin
     )
     audit_token_change(token)
     return await _render_new_secret_page(
@@ -129,7 +132,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
     params = _enforce_team_token_rules(viewer, _parse_token_form(viewer, form))
     token, bearer = await current_services().tokens.replace_token(
-        params, sent_fields=submitted_fields, expected_version=form["known"], by=current_request().actor_display_name
+        params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
     )
     audit_token_change(token, old_token)
     return (
@@ -147,8 +150,21 @@ async def show_rotate_token_form(viewer: Viewer, form: Form, error: BaseExceptio
         token=token,
         token_version=compute_token_version(token),
         hosts=current_services().host_access.list_hosts_using_token(token),
+        accounts=list_active_acme_accounts(token),
+        lost_issuers=() if viewer.admin else _list_issuers_granted_only_to_token(token),
         failure=error,
     )
+
+
+def _list_issuers_granted_only_to_token(token: Token) -> list[str]:
+    """Return the restricted issuers that a token can no longer use once a team member has its secret."""
+    authorization = current_services().authorization
+    return [
+        issuer
+        for issuer in current_services().issuers.names()
+        if authorization.may_use_issuer(token, issuer)
+        and not authorization.may_use_issuer(remove_issuer_grants(token), issuer)
+    ]
 
 
 @show_rotate_token_form.on_submit("token.rotate")
@@ -164,12 +180,17 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
             )
         current_services().tokens.check_lifetime(old_token)
         if not (
-            get_token_host_name(old_token) and old_token.scope == (Scope.READ,)
-        ):  # a host is found by the purpose of its token
+            old_token.host and old_token.scope == (Scope.READ,)
+        ):  # before format 20, only the purpose names the host
             purpose = append_creator_to_purpose(purpose, viewer.name)
     token, bearer = await current_services().tokens.rotate_secret(
-        old_token.id, expected_version=form["known"], by=current_request().actor_display_name, purpose=purpose
+        old_token.id,
+        expected_version=form["known"],
+        origin=viewer.origin,
+        purpose=purpose,
+        end_acme_accounts=form.is_checked("end_acme_accounts"),
     )
+    audit_ended_acme_accounts(token, old_token)
     return await _render_new_secret_page(viewer, token, bearer)
 
 
@@ -203,7 +224,7 @@ async def submit_allow_token_renewal(viewer: Viewer, form: Form) -> Response:
 async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token is revoked. A host's token redirects to the page that removes the host."""
     token = _get_managed_token(viewer, form)
-    if error is None and get_token_host_name(token):
+    if error is None and token.host:
         return redirect_to("host-remove", id=token.id)
     version = compute_secret_version(token)
     hosts = current_services().host_access.list_hosts_using_token(token)

@@ -146,6 +146,30 @@ def add_host(session: Session, /, unattended: bool, **selection: Any) -> None:
     session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
 
 
+@group.command("install-commands", examples="acme-manager host install-commands")
+@limit_option
+@click.pass_obj
+def list_install_commands(session: Session, limit: int | None) -> None:
+    """List the install commands that can still be used."""
+    columns: Columns = {
+        "ID": "id",
+        "Certificate": "certificate_id",
+        "Created by": lambda command: command["origin"]["creator"],
+        "Expires": lambda command: format_relative_time(command["expires_at"]),
+    }
+    commands = session.admin_client.get_all("/enrollments", limit=limit)
+    session.print_list(commands, columns, empty="No open install commands.")
+
+
+@group.command("cancel-install", examples="acme-manager host cancel-install 0f3c9a7be2d84c1596a0b7d4e8f21c35")
+@click.argument("command_id", metavar="ID")
+@click.pass_obj
+def cancel_install_command(session: Session, command_id: str) -> None:
+    """Cancel an install command. 'acme-manager host install-commands' shows the IDs."""
+    session.admin_client.delete(build_path("enrollments", command_id))
+    session.print_result({"id": command_id}, "Cancelled the install command.")
+
+
 @group.command("redeploy", examples="acme-manager host redeploy web-3")
 @_host_argument
 @click.pass_obj

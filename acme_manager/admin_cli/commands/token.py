@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
-from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json, print_line, print_note
@@ -147,7 +149,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Renewable until", format_time(token.get("renewable_until"))),
             ("Rate limit window", token.get("rate_limit_window")),
             ("Orders per window", token.get("rate_limit_max_requests")),
-            ("Created by", token.get("created_by")),
+            ("Created by", token.get("created_by", "unknown")),
         ]
     )
 
@@ -182,19 +184,48 @@ def create_token(session: Session, /, duration: str, output: str, **settings: An
 )
 @_token_argument
 @click.option("--duration", metavar="DURATION", help="A new lifetime from now, or 'never'. By default, expiry stays.")
+@click.option("--end-acme-accounts", is_flag=True, help="Also end the token's ACME accounts. Use this after a leak.")
 @_secret_output_option
 @yes_option
 @click.pass_obj
-def rotate_token(session: Session, reference: str, duration: str | None, output: str, yes: bool) -> None:
+def rotate_token(
+    session: Session, /, reference: str, duration: str | None, end_acme_accounts: bool, output: str, yes: bool
+) -> None:
     """Give a token a new secret. Its scope and restrictions stay the same."""
     client = session.admin_client
     token = find_token(client, reference)
-    changes = None if duration is None else {"id": token["id"], "duration": _encode_duration(duration)}
-    confirm(f"Rotate {_describe_token(token)}? The old secret stops working immediately.", yes=yes)
-    if changes is None:
-        _issue_secret(session, lambda: client.post(build_path("token", token["id"], "rotate")), output, "Rotated")
+    if duration is None:
+        send = partial(client.request, "POST", build_path("token", token["id"], "rotate"))
     else:
-        _issue_secret(session, lambda: client.put("/token", changes), output, "Rotated")
+        send = partial(
+            client.request, "PUT", "/token", body={"id": token["id"], "duration": _encode_duration(duration)}
+        )
+    _print_acme_accounts(client, token, are_ending=end_acme_accounts)
+    confirm(f"Rotate {_describe_token(token)}? The old secret stops working immediately.", yes=yes)
+    _issue_secret(session, lambda: send(query={"end_acme_accounts": end_acme_accounts}).json(), output, "Rotated")
+
+
+def _print_acme_accounts(client: ApiClient, token: JsonObject, *, are_ending: bool) -> None:
+    """Say what a rotation does to a token's ACME accounts. Raises CliError if the server can't end them."""
+    try:
+        accounts = client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
+    except ApiError as error:
+        if are_ending or error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
+            raise
+        return
+    if not accounts:
+        return
+    creators = dict.fromkeys((account["origin"] or {}).get("creator", "an unknown person") for account in accounts)
+    outcome = "They stop working." if are_ending else "They keep working, unless you add --end-acme-accounts."
+    print_note(f"ACME accounts of this token: {len(accounts)}, registered by {', '.join(creators)}. {outcome}")
+
+
+def _warn_about_unknown_issuers(token: JsonObject) -> None:
+    if token.get("unknown_issuers"):
+        print_note(
+            f"Warning: the server has no issuer that matches {', '.join(token['unknown_issuers'])}. "
+            "Run 'acme-manager issuer list' to see the issuers."
+        )
 
 
 def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str, verb: str) -> None:
@@ -210,6 +241,7 @@ def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str,
                 error.advice = f"The new secret is lost. To get another, run: acme-manager token rotate {token['id']}"
                 raise
     token.pop("tokenHash", None)
+    _warn_about_unknown_issuers(token)
     if session.json:
         print_json(token)
         return
@@ -249,7 +281,7 @@ def update_token(
         raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
     token = find_token(client, reference)
     if changes:
-        client.put("/token", {**changes, "id": token["id"], "keep_secret": True})
+        _warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
     if renewable_for is not None:
         client.put(build_path("token", token["id"], "renewal"), {"renewable_for": renewable_for})
     if restrict_reading:

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from operator import attrgetter
 
+import msgspec
+
 from acme_manager.api.request import current_services
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import Token
 
 _issued_at = attrgetter("issued_at")
@@ -37,3 +40,21 @@ def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
         for account_id, account_certificates in certificates_by_account.items()
     ]
     return sorted(usages, key=lambda usage: _issued_at(usage.certificates[0]), reverse=True)
+
+
+class ActiveAcmeAccount(msgspec.Struct, frozen=True, kw_only=True):
+    """An ACME account that can order with a token's permissions. `origin` is null if it is unknown."""
+
+    account: str
+    origin: CredentialOrigin | None
+
+    @property
+    def creator_label(self) -> str:
+        """Who obtained the account's EAB credentials, for display."""
+        return self.origin.creator if self.origin and self.origin.creator else "an unknown person"
+
+
+def list_active_acme_accounts(token: Token) -> Sequence[ActiveAcmeAccount]:
+    """Return a token's accounts that have not ended, also those without a certificate, latest first."""
+    origins = current_services().acme_clients.get_active_account_origins(token.id)
+    return [ActiveAcmeAccount(account=account_id, origin=origin) for account_id, origin in origins.items()]

@@ -17,9 +17,12 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.session import build_api_key_login
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
-from acme_manager.services.access.enrollment import get_token_host_name, is_report_from_host_token
+from acme_manager.errors import NotFound
+from acme_manager.services.access.enrollment import is_report_from_host_token
+from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
 
 _MAX_SETUP_STATUSES = 10
@@ -61,10 +64,38 @@ async def create_enrollment(viewer: Viewer, certificate_id: CertificateId) -> En
     certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
     current_request().audit_object = certificate.key
     current_services().authorization.authorize_certificate(viewer.get_acting_token(certificate.owner), certificate)
-    code, expires = await current_services().host_codes.create_enrollment_code(
-        certificate, actor=viewer.actor, actor_purpose=viewer.purpose
-    )
+    login = viewer.session
+    if viewer.api_key is not None:
+        login = build_api_key_login(viewer.api_key.hash, current_services().clock.now())
+    creator = InstallCommandCreator(actor=viewer.actor, actor_purpose=viewer.purpose, login=login)
+    code, expires = await current_services().host_codes.create_enrollment_code(certificate, creator)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code), expires=expires)
+
+
+async def list_open_install_commands(viewer: Viewer) -> list[OpenInstallCommand]:
+    """Return the open install commands that the viewer may see. Raises AdministratorsOnly and storage errors."""
+    if not viewer.oversees:
+        viewer.require_token_manager(viewer.owner)
+    await current_services().freshness.catch_up_with_storage()  # any node may have created a command
+    commands = await current_services().host_codes.commands.list_open_commands()
+    return [command for command in commands if viewer.can_see_owner(command.certificate.owner)]
+
+
+async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
+    """Cancel an install command. Raises AdministratorsOnly, NotFound, Conflict and storage errors."""
+    viewer.require_token_manager(viewer.owner)
+    commands = await list_open_install_commands(viewer)
+    command = next((command for command in commands if command.id == command_id), None)
+    if command is None or not viewer.can_manage_tokens(command.certificate.owner):
+        raise NotFound(
+            "there is no open install command with this ID. If the command was used, and you don't know the host, "
+            "lock out the host on the Hosts page"
+        )
+    request = current_request()
+    request.owner = command.certificate.owner
+    request.audit_object = command.certificate.key
+    request.audit_detail = f"created by {command.origin.creator}"
+    await current_services().invitations.cancel_invitation(command.id, request.actor_display_name)
 
 
 async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
@@ -84,14 +115,12 @@ def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupSta
     reports = current_services().reports.hosts_with_certificate(certificate.id)
     for token in current_services().tokens.list_tokens():
         is_enrolled_for_certificate = (
-            get_token_host_name(token)
-            and token.username == certificate.owner
-            and token.write_access.covers(certificate)
+            token.host and token.username == certificate.owner and token.write_access.covers(certificate)
         )
         if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
             advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
             state = "agent installed, fetching the certificate"
-            yield HostSetupStatus(host=get_token_host_name(token), severity=Severity.BUSY, state=state, advice=advice)
+            yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
         status = _describe_host_setup(report.report.host, installed, certificate)

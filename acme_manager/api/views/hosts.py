@@ -15,7 +15,6 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.build import is_older_version
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import InvalidRequest, NotFound
-from acme_manager.services.access.enrollment import get_token_host_name
 
 
 class AgentUpgradeAdvice(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +94,7 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
     tokens = []
     if token_id:
         token = current_services().tokens.get_token(token_id)
-        if get_token_host_name(token):
+        if token.host:
             tokens.append(token)
     for report in current_services().reports.reports_of_host(owner, host):
         tokens += current_services().host_codes.find_host_tokens(report)

@@ -22,9 +22,9 @@ from acme_manager.domain.approval import (
 )
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import collect_certificate_names
+from acme_manager.domain.origin import CreatorRole
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import get_creating_team_member
 from acme_manager.errors import (
     REQUEST_APPROVAL_HINT,
     AccessDenied,
@@ -158,7 +158,9 @@ class Approvals:
 
     def is_applicant(self, participant: ApprovalParticipant, request: ApprovalRequest) -> bool:
         """Return True if the participant asked for this approval, in person or with a token that they created."""
-        return not set(self._get_caller_identities(participant.name)).isdisjoint(request.applicants)
+        token = self._deps.state.tokens.get(participant.name)
+        identities = {participant.name, token.creator} if token and token.creator else {participant.name}
+        return not identities.isdisjoint(request.applicants)
 
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
         """Add a purpose to pending requests that have none, and store them."""
@@ -334,7 +336,7 @@ class Approvals:
                 requested_at=to_unix_milliseconds(self._deps.clock.now()),
             )
         # A token of the requester can't approve anyway, so only the person behind a further token is recorded.
-        person = self._get_caller_identities(requested_by)[-1]
+        person = self._get_requesting_person(requested_by)
         applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
@@ -360,11 +362,10 @@ class Approvals:
         self.changed.notify()
         return decided
 
-    def _get_caller_identities(self, caller_id: str) -> Sequence[str]:
-        """Return a caller's ID and, for a token that a team member created, that person."""
+    def _get_requesting_person(self, caller_id: str) -> str:
+        """Return the member who holds the caller's token, or else the caller. Administrators hand their tokens on."""
         token = self._deps.state.tokens.get(caller_id)
-        creator = get_creating_team_member(token) if token is not None else ""
-        return [caller_id, f"oidc {creator}"] if creator else [caller_id]
+        return token.creator if token is not None and token.origin.role is CreatorRole.MEMBER else caller_id
 
     def _get_display_name(self, caller_id: str) -> str:
         token = self._deps.state.tokens.get(caller_id)

@@ -21,15 +21,17 @@ from msgspec.structs import replace
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.keys import csrs_have_same_key
 from acme_manager.domain.names import Identifier
+from acme_manager.domain.origin import CreatorRole
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.restrictions import (
     allows_issuer,
     check_token_restrictions,
     has_issuer_grant,
     list_disallowed_names,
+    lists_issuer_literally,
 )
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import Token, get_creating_team_member
+from acme_manager.domain.token import Token
 from acme_manager.errors import NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.runtime.dependencies import NodeDeps
@@ -140,7 +142,9 @@ class CertificateAuthorizer:
         if config is None or not config.restricted or has_issuer_grant(caller, team, issuer):
             return
         grantees = f"the team '{owner}'"
-        if self.deps.state.tokens.get(caller.id) is not None and not get_creating_team_member(caller):
+        is_stored = self.deps.state.tokens.get(caller.id) is not None
+        is_administrators_token = is_stored and caller.origin.role is CreatorRole.ADMINISTRATOR
+        if is_administrators_token and not lists_issuer_literally(caller.issuers, issuer):
             grantees = f"the token {caller.id}, or of {grantees}"
         raise NameNotAllowed(
             f"the issuer '{issuer}' is restricted: ask an administrator to add '{issuer}' to the allowed issuers of "

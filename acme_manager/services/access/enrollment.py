@@ -17,11 +17,10 @@ import structlog
 from msgspec.structs import replace
 
 from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
-from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.certificate import SERVER_OWNER, Certificate, certificate_from_json
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import Scope, Token
+from acme_manager.domain.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.errors import (
     AcmeManagerError,
     Conflict,
@@ -32,12 +31,12 @@ from acme_manager.errors import (
     TokenNotFound,
     Unavailable,
 )
+from acme_manager.services.access.install_commands import InstallCommandCreator, InstallCommands, get_invitation_origin
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.tokens import Tokens, build_token_patterns
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
-from acme_manager.services.state.token_index import HOST_PURPOSE_PREFIX
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -55,16 +54,14 @@ class HostEnrollment:
     """Creates enrollment codes for administrators, and redeems them for `acme-manager-client setup`."""
 
     invitations: InvitationStore
+    commands: InstallCommands
     tokens: Tokens
     state: ClusterState
 
     async def create_enrollment_code(
-        self, certificate: Certificate, *, actor: str = "", actor_purpose: str = ""
+        self, certificate: Certificate, creator: InstallCommandCreator
     ) -> tuple[InvitationCode, datetime]:
-        """Return a new enrollment code and its expiry time. Raises InvalidRequest and storage errors.
-
-        `actor` and `actor_purpose` are as in the audit log, and become the creator of the host's token.
-        """
+        """Return a new enrollment code and its expiry time. Raises InvalidRequest and storage errors."""
         if certificate.owner == SERVER_OWNER:
             raise InvalidRequest(
                 f"the certificate '{certificate.key}' belongs to this server, and its private key is never sent to a "
@@ -78,7 +75,7 @@ class HostEnrollment:
             )
         code = InvitationCode.generate()
         expires = await self.invitations.create_invitation(
-            code.host_id, certificate.key, actor=actor, actor_purpose=actor_purpose
+            code.host_id, certificate.key, creator_fields=creator.to_record_fields()
         )
         return code, expires
 
@@ -102,11 +99,14 @@ class HostEnrollment:
         return sum(map(access.covers, without_key))
 
     def get_invited_certificate(self, invitation: Invitation) -> Certificate:
-        """Return the certificate that a code is for. Raises Conflict if the code was used, and NotFound."""
+        """Return the certificate that a code is for. Raises Conflict if the code was used, AccessDenied, NotFound."""
         try:
             key = invitation.sealed_payload
         except Conflict as error:
+            if invitation.is_cancelled:
+                raise
             raise Conflict(f"{error}. {_LEAKED_CODE_ADVICE}") from None
+        self.commands.require_authorized_creator(invitation)
         certificate = self.state.certificates.get(key)
         if certificate is None:
             raise NotFound(
@@ -134,7 +134,8 @@ class HostEnrollment:
             token, bearer = await self.tokens.create_token(
                 self.tokens.apply_default_lifetime(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
                 (certificate.key,),
-                by=format_actor_name(invitation.actor, invitation.actor_purpose),
+                origin=get_invitation_origin(invitation).with_parent(f"install command {invitation.id}"),
+                host=host,
             )
             try:
                 await self.invitations.redeem_invitation(
@@ -152,7 +153,7 @@ class HostEnrollment:
             )
         can_read = Scope.READ in current_token.scope
         if not (can_read and current_token.read_access.covers(certificate)) and not (
-            can_read and current_token.purpose == purpose
+            can_read and current_token.host == host
         ):
             raise Conflict(
                 f"the token of this host's agent ({current_token.id}) may not read this certificate. Ask an "
@@ -197,7 +198,7 @@ class HostEnrollment:
         unreported_ids = self.state.token_index.host_token_ids - reports.sender_ids
         unreported = list[Token]()
         for token in filter(None, map(self.state.tokens.get, sorted(unreported_ids))):
-            host = get_token_host_name(token)
+            host = token.host
             # Earlier releases did not record the senders of reports.
             if host and all(report.senders for report in reports.reports_of_host(token.username, host)):
                 unreported.append(token)
@@ -210,13 +211,8 @@ def _server_has_private_key(certificate: Certificate) -> bool:
 
 
 def build_host_token_purpose(host: str) -> str:
-    """Return the purpose of a host's token, which identifies the host later."""
+    """Return the purpose of a host's token."""
     return f"{HOST_PURPOSE_PREFIX}{host}"
-
-
-def get_token_host_name(token: Token) -> str:
-    """Return the name of the host that a token was created for, or "" if it is not a host token."""
-    return token.purpose.removeprefix(HOST_PURPOSE_PREFIX) if token.purpose.startswith(HOST_PURPOSE_PREFIX) else ""
 
 
 def is_report_from_host_token(report: HostReport, token: Token) -> bool:
@@ -224,7 +220,7 @@ def is_report_from_host_token(report: HostReport, token: Token) -> bool:
 
     Until the report's senders are known, the host name decides.
     """
-    host = get_token_host_name(token)
+    host = token.host
     is_sender = token.id in report.senders if report.senders else report.report.host == host
     return bool(host) and report.owner == token.username and is_sender
 
@@ -311,6 +307,4 @@ class HostTokenBinder:
 def _is_unbound_host_token(token: Token) -> bool:
     """Return True for an enrolled host's token that has literal names, no wildcard patterns and no certificates."""
     patterns = "".join(token.domains).replace("[*]", "")
-    return bool(get_token_host_name(token) and token.domains and not token.certificates) and not set(patterns) & set(
-        "*?["
-    )
+    return bool(token.host and token.domains and not token.certificates) and not set(patterns) & set("*?[")

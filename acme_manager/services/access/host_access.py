@@ -9,7 +9,7 @@ import attrs
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.token import Scope, Token, has_token_expired
 from acme_manager.errors import NotFound
-from acme_manager.services.access.enrollment import HostEnrollment, get_token_host_name
+from acme_manager.services.access.enrollment import HostEnrollment
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -89,9 +89,7 @@ class HostAccessInspector:
         tokens = self.list_valid_tokens(report)
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
         for host_token in tokens:
-            if get_token_host_name(
-                host_token.token
-            ):  # includes certificates that a compromised host omits from its report
+            if host_token.token.host:  # includes certificates that a compromised host omits from its report
                 keys.update(host_token.token.certificates)
         existing = [certificate for certificate in map(self.deps.state.certificates.get, sorted(keys)) if certificate]
         certificates = [

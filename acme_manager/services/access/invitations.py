@@ -8,7 +8,7 @@ The server knows neither the invitation code nor the encryption key, only the ID
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -24,11 +24,13 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import Storage
 from acme_manager.storage import keys
 from acme_manager.util.cache import ExpiringCache
+from acme_manager.util.concurrency import map_concurrently
 
 INVITATION_LIFETIME = timedelta(hours=1)
 # The cache of invitation IDs that were not found.
 _MISSING_ID_CACHE_SECONDS = 60.0
 _MAX_CACHED_MISSING_IDS = 1000
+_MAX_CONCURRENT_READS = 8
 _INVITATION_ID_PATTERN = re.compile(r"[0-9a-f]{32}")
 
 
@@ -38,6 +40,11 @@ class Invitation(msgspec.Struct, frozen=True):
     key: str
     version: int
     record: Mapping[str, str]
+
+    @property
+    def id(self) -> str:
+        """The ID, which is derived from the code."""
+        return self.key.rpartition("/")[2]
 
     @property
     def node(self) -> str:
@@ -55,13 +62,25 @@ class Invitation(msgspec.Struct, frozen=True):
         return self.record.get("actor_purpose", "")
 
     @property
+    def is_for_host(self) -> bool:
+        """Whether the invitation is an install command, and not the invitation of a node."""
+        return bool(self.actor)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the invitation was cancelled. Earlier releases take such an invitation for a used one."""
+        return "cancelled" in self.record
+
+    @property
     def is_used(self) -> bool:
-        """Whether the invitation was redeemed."""
+        """Whether the invitation was redeemed or cancelled."""
         return "sealed" not in self.record
 
     @property
     def sealed_payload(self) -> str:
         """The payload for the invited node or host. Raises Conflict if the invitation was used."""
+        if self.is_cancelled:
+            raise Conflict(f"the install command was cancelled at {self.record['taken']}: create a new install command")
         if self.is_used:
             raise Conflict(
                 f"the code was already used at {self.record['taken']}, from {self.record['by']}. A code "
@@ -86,7 +105,7 @@ class InvitationStore:
     )
 
     async def create_invitation(
-        self, invitation_id: str, sealed: str, *, node: str = "", actor: str = "", actor_purpose: str = ""
+        self, invitation_id: str, sealed: str, *, node: str = "", creator_fields: Mapping[str, str] | None = None
     ) -> datetime:
         """Store an invitation for a node's address, and return its expiry time. Also removes expired invitations."""
         for key in await self.storage.list(keys.INVITATION.build_path(self.prefix)):
@@ -95,8 +114,7 @@ class InvitationStore:
                 await self.storage.purge(key)
         expires = self.clock.now() + INVITATION_LIFETIME
         record = {"owner": RECORD_OWNER, "expires": format_rfc3339(expires), "sealed": sealed, "node": node}
-        if actor:
-            record |= {"actor": actor, "actor_purpose": actor_purpose}
+        record.update(creator_fields or {})
         await self.storage.put(keys.INVITATION.build_path(self.prefix, invitation_id), record, expected=0)
         return expires
 
@@ -123,6 +141,37 @@ class InvitationStore:
             )
         return Invitation(key, stored.version, record)
 
+    async def list_unused_invitations(self) -> Sequence[Invitation]:
+        """Return the invitations that can still be redeemed. Raises storage errors."""
+        paths = await self.storage.list(keys.INVITATION.build_path(self.prefix))
+        secrets = await map_concurrently(self.storage.get, paths, max_concurrency=_MAX_CONCURRENT_READS)
+        invitations = (
+            Invitation(path, secret.version, secret.value)
+            for path, secret in zip(paths, secrets, strict=True)
+            if secret.value and self._is_unexpired(secret.value)
+        )
+        return [invitation for invitation in invitations if not invitation.is_used]
+
+    async def cancel_invitation(self, invitation_id: str, by: str) -> None:
+        """Make an invitation unusable. Raises NotFound, Conflict if it was already used, and storage errors."""
+        while True:
+            invitation = await self.get_invitation(invitation_id)
+            if invitation.is_cancelled:
+                return
+            if invitation.is_used:
+                raise Conflict(
+                    f"the install command can't be cancelled, because it was used at {invitation.record['taken']}, "
+                    f"from {invitation.record['by']}. If you don't know that host, lock it out on the Hosts page"
+                )
+            with suppress(StaleVersion):  # a host has just used the invitation, or has reported an error
+                record = self._build_used_record(invitation, by) | {"cancelled": "true"}
+                await self.storage.put(invitation.key, record, expected=invitation.version)
+                return
+
+    def _build_used_record(self, invitation: Invitation, by: str) -> dict[str, str]:
+        record = {name: value for name, value in invitation.record.items() if name != "sealed"}
+        return record | {"taken": format_rfc3339(self.clock.now()), "by": by}
+
     async def annotate_invitation(self, invitation: Invitation, fields: Mapping[str, str]) -> None:
         """Add fields to an invitation, for its creator to read. Raises StaleVersion if it has just been used."""
         await self.storage.put(invitation.key, {**invitation.record, **fields}, expected=invitation.version)
@@ -130,10 +179,8 @@ class InvitationStore:
     async def redeem_invitation(self, invitation: Invitation, by: str) -> str:
         """Mark an invitation as used, and return its payload. Raises Conflict if already used, and storage errors."""
         sealed = invitation.sealed_payload
-        redeemed_record = {name: value for name, value in invitation.record.items() if name != "sealed"}
-        redeemed_record |= {"taken": format_rfc3339(self.clock.now()), "by": by}
         try:
-            await self.storage.put(invitation.key, redeemed_record, expected=invitation.version)
+            await self.storage.put(invitation.key, self._build_used_record(invitation, by), expected=invitation.version)
         except StaleVersion:
             raise Conflict(
                 "another machine has just used this code, which works only once. If you don't know that "

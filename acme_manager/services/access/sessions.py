@@ -143,7 +143,7 @@ class WebSessions:
             raise NotAuthenticated(
                 "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
             )
-        if self._is_user_locked_out(name):
+        if self.is_user_locked_out(name):
             raise LoginDenied(
                 f"the user '{name}' is locked out: ask an administrator to remove the user from ui.oidc.locked_users"
             )
@@ -305,7 +305,7 @@ class WebSessions:
                     # once the state is loaded, this means that the team's groups have changed
                     self._state.require_loaded()
                     return None
-                return None if self._is_user_locked_out(session.name) else self._serialize_oidc_settings()
+                return None if self.is_user_locked_out(session.name) else self._serialize_oidc_settings()
             case LoginMethod.TOKEN:
                 token = self.get_login_token(session)
                 if token is None or token.is_report_only:
@@ -318,7 +318,7 @@ class WebSessions:
         valid_keys = self._settings.valid_api_keys(self._clock.now()) if session.proof is LoginMethod.API_KEY else ()
         return next((key for key in valid_keys if compute_truncated_sha256(key.hash) == session.ground), None)
 
-    def _is_user_locked_out(self, name: str) -> bool:
+    def is_user_locked_out(self, name: str) -> bool:
         """Return True if an SSO user is locked out. The comparison ignores case."""
         oidc = self._settings.config.ui.oidc
         return oidc is not None and name.casefold() in map(str.casefold, oidc.locked_users)

@@ -9,17 +9,19 @@ import attrs
 from acme_manager.domain.token import Token
 from acme_manager.errors import TokenNotFound
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class TeamDeletion:
-    """Removes a team with its approvals and, on request, its tokens. Certificates stay, and are renewed."""
+    """Removes a team with its approvals and, on request, its tokens and install commands. Certificates stay."""
 
     teams: TeamStore
     tokens: Tokens
     approvals: Approvals
+    install_commands: InstallCommands
 
     def list_team_tokens(self, owner: str) -> Sequence[Token]:
         """Return the tokens that would lose the team's limits, including those of hosts and ACME clients."""
@@ -32,6 +34,7 @@ class TeamDeletion:
         """
         self.teams.get_team(owner)
         if revoke_tokens:
+            await self.install_commands.cancel_commands_of_owner(owner, "the deletion of its team")
             await self._revoke_tokens(owner, on_revoked)
         await self.approvals.remove_owner_requests(owner)
         await self.teams.remove_team(owner)

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Collection
 
 import attrs
+from msgspec.structs import replace
 
+from acme_manager.domain.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.times import parse_prometheus_duration
 from acme_manager.domain.token import (
     Token,
+    TokenProvenance,
     append_creator_to_purpose,
     estimate_renewal_period,
-    get_creating_team_member,
     get_requested_renewal_period,
+    parse_host_purpose,
+    parse_member_purpose,
 )
 
 ALL_TOKEN_FIELDS = frozenset(field.name for field in attrs.fields(TokenParams))
@@ -33,10 +37,28 @@ def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token
 def keep_creating_member(purpose: str, token: Token) -> str:
     """Return the new purpose of a token that keeps its secret, still naming a team member who knows the secret.
 
-    Without the member, the token could use restricted issuers. A new description must not change permissions.
+    The audit log shows the purpose. Before format 20, the purpose also keeps the token from using restricted issuers.
     """
-    member = get_creating_team_member(token)
+    is_members_token = token.stored_provenance is None or token.origin.role is CreatorRole.MEMBER
+    member = parse_member_purpose(token.purpose) if is_members_token else ""
     return append_creator_to_purpose(purpose, member) if member else purpose
+
+
+def derive_provenance(token: Token, old: Token | None, origin: CredentialOrigin) -> TokenProvenance:
+    """Return the provenance of a new or changed token whose secret belongs to `origin`.
+
+    An administrator grants the issuers that they add. An issuer that a member has listed stays without a grant, even
+    after an administrator has rotated the token, because the new secret usually goes back to the member.
+    """
+    if old is None:
+        is_administrator = origin.role is CreatorRole.ADMINISTRATOR
+        previous = TokenProvenance(origin=origin, host=parse_host_purpose(token.purpose) if is_administrator else "")
+        ungranted = set[str]()
+    else:
+        previous = old.provenance
+        ungranted = {issuer.lower() for issuer in old.issuers if issuer not in previous.granted_issuers}
+    granted = tuple(issuer for issuer in token.issuers if issuer.lower() not in ungranted)
+    return replace(previous, origin=origin, granted_issuers=granted if origin.role is CreatorRole.ADMINISTRATOR else ())
 
 
 def list_changed_token_fields(token: Token, params: TokenParams) -> list[str]:

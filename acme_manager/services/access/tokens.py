@@ -13,11 +13,13 @@ from typing import Any
 import attrs
 import structlog
 import trio
+from msgspec.structs import replace
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
@@ -44,7 +46,12 @@ from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, Toke
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
-from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, fill_omitted_fields, keep_creating_member
+from acme_manager.services.access.token_updates import (
+    ALL_TOKEN_FIELDS,
+    derive_provenance,
+    fill_omitted_fields,
+    keep_creating_member,
+)
 from acme_manager.services.access.token_validation import (
     TokenValidity,
     check_token_params,
@@ -71,7 +78,6 @@ _SECRET_BOUND_FIELDS = (
     "duration",
     "updated_at",
     "renewal",
-    "created_by",
 )  # unchanged with `keep_secret`
 
 
@@ -103,11 +109,17 @@ class Tokens:
             yield
 
     async def create_token(
-        self, params: TokenParams, certificates: tuple[str, ...] = (), *, by: str = ""
+        self,
+        params: TokenParams,
+        certificates: tuple[str, ...] = (),
+        *,
+        origin: CredentialOrigin = UNKNOWN_ADMINISTRATOR,
+        host: str = "",
     ) -> tuple[Token, str]:
         """Create a token, and return it with its bearer value, which can't be retrieved again.
 
-        If `certificates` has keys, the token can access exactly these certificates. `by` is recorded as the creator.
+        If `certificates` has keys, the token can access exactly these certificates. `origin` says who obtains the
+        secret. `host` is the host that is being enrolled.
 
         Raises InvalidRequest, Conflict if the name is in use or older nodes can't store a field, and the errors of
         `TokenWriter.write_with_new_secret`.
@@ -115,7 +127,9 @@ class Tokens:
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
         async with self.lock_token(token_id):
-            return await self._validate_and_store_token(token_id, params, None, certificates=certificates, by=by)
+            return await self._validate_and_store_token(
+                attrs.evolve(params, id=token_id), None, certificates=certificates, origin=origin, host=host
+            )
 
     async def replace_token(
         self,
@@ -123,13 +137,14 @@ class Tokens:
         *,
         sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
         expected_version: str = "",
-        by: str = "",
+        origin: CredentialOrigin = UNKNOWN_ADMINISTRATOR,
+        end_acme_accounts: bool = False,
     ) -> tuple[Token, str]:
         """Give a token new rights and a new secret, and return it with its bearer value (empty with `keep_secret`).
 
         Fields of `params` that are not in `sent_fields` keep their current values. Without `duration`, so does the
         expiry date. `expected_version` is the result of `compute_secret_version` or `compute_token_version` that the
-        caller last saw.
+        caller last saw. With `end_acme_accounts`, the accounts that are registered for the token stop working.
 
         Raises TokenNotFound, InvalidRequest, Conflict if the token has been changed meanwhile or would stay expired,
         and the errors of `TokenWriter.write_with_new_secret`.
@@ -139,14 +154,27 @@ class Tokens:
             old, version = await self._read_for_update(params.id)
             self._require_unchanged(params.id, expected_version)
             params = fill_omitted_fields(params, sent_fields, old)
-            return await self._validate_and_store_token(old.id, params, old, version, sent_fields=sent_fields, by=by)
+            return await self._validate_and_store_token(
+                params,
+                old,
+                version,
+                sent_fields=sent_fields,
+                origin=origin,
+                end_acme_accounts=end_acme_accounts,
+            )
 
     async def rotate_secret(
-        self, token_id: str, *, expected_version: str = "", by: str = "", purpose: str = ""
+        self,
+        token_id: str,
+        *,
+        expected_version: str = "",
+        origin: CredentialOrigin = UNKNOWN_ADMINISTRATOR,
+        purpose: str = "",
+        end_acme_accounts: bool = False,
     ) -> tuple[Token, str]:
         """Give a token a new secret, and return it with its bearer value. Its rights and expiry date stay the same.
 
-        `expected_version` and `by` are as for `replace_token`. A `purpose` replaces the current purpose.
+        A `purpose` replaces the current purpose. The other arguments are as for `replace_token`.
 
         Raises TokenNotFound, Conflict if the token has expired or been changed meanwhile, and the errors of
         `TokenWriter.write_with_new_secret`.
@@ -161,9 +189,9 @@ class Tokens:
                 copy_token_validity(old, old),
                 token_hash=hash_secret(secret),
                 updated_at=to_unix_milliseconds(self._clock.now()),
-                created_by=self._get_storable_creator(by),
                 purpose=purpose or old.purpose,
             )
+            token = self._record_origin(token, old, origin, end_acme_accounts=end_acme_accounts)
             await self._writer.write_with_new_secret(token, old, version)
             return token, encode_bearer_token(token_id, secret)
 
@@ -190,9 +218,31 @@ class Tokens:
                 "again, select Replace on the Tokens page, or send PUT /api/v1/token with a new 'duration'"
             )
 
-    def _get_storable_creator(self, name: str) -> str:
-        """Return the value for `created_by`: empty until every node keeps that field."""
-        return name if self.cluster_supports_format(formats.TOKEN_CREATORS) else ""
+    def _record_origin(
+        self, token: Token, old: Token | None, origin: CredentialOrigin, *, host: str = "", end_acme_accounts: bool
+    ) -> Token:
+        """Return a token with its origin, as far as every node keeps these fields. Raises Conflict."""
+        if self.cluster_supports_format(formats.TOKEN_CREATORS):
+            token = attrs.evolve(token, created_by=origin.creator)
+        if end_acme_accounts:
+            self.require_support_for_ending_accounts()
+        if not self.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+            return token
+        provenance = derive_provenance(token, old, origin)
+        provenance = replace(
+            provenance,
+            host=host or provenance.host,
+            account_generation=provenance.account_generation + int(end_acme_accounts),
+        )
+        return attrs.evolve(token, stored_provenance=provenance)
+
+    def require_support_for_ending_accounts(self) -> None:
+        """Raise Conflict unless every node refuses the ACME accounts that have been ended."""
+        if not self.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
+            raise Conflict(
+                "a token's ACME accounts can't be ended while some nodes run an older release: upgrade all nodes "
+                "first, or revoke the token"
+            )
 
     async def restrict_read_access(self, token_id: str) -> None:
         """Let a token see only certificates that it can change. Raises TokenNotFound, StorageUnavailable."""
@@ -291,7 +341,10 @@ class Tokens:
             raise TokenNotFound(token_id)
         if not is_same_token(published, stored):
             self._state.tokens.publish(token_id, stored)
-        return self.get_token(token_id), version
+        token = self.get_token(token_id)
+        if self.cluster_supports_format(formats.CREDENTIAL_ORIGINS):  # migrates a record before its purpose can change
+            token = attrs.evolve(token, stored_provenance=token.provenance)
+        return token, version
 
     async def matches_storage(self, token_id: str) -> bool:
         """Return True if this node has a token, and storage has the same. Raises StorageUnavailable, StorageDenied."""
@@ -471,14 +524,15 @@ class Tokens:
 
     async def _validate_and_store_token(
         self,
-        token_id: str,
         params: TokenParams,
         old: Token | None,
         old_version: int = 0,
         *,
         certificates: tuple[str, ...] = (),
         sent_fields: Collection[str] = ALL_TOKEN_FIELDS,
-        by: str,
+        origin: CredentialOrigin,
+        host: str = "",
+        end_acme_accounts: bool = False,
     ) -> tuple[Token, str]:
         params = normalize_token_params(params)
         validity = await self.validate_params(params, old)
@@ -487,7 +541,7 @@ class Tokens:
         now = self._clock.now()
         secret = generate_token_secret()
         token = Token(
-            id=token_id,
+            id=params.id,
             token_hash=hash_secret(secret),
             username=params.username,
             scope=tuple(Scope(scope) for scope in params.scope),
@@ -500,7 +554,6 @@ class Tokens:
             issuers=params.issuers,
             purpose=params.purpose,
             certificates=certificates,
-            created_by=self._get_storable_creator(by),
             token_name=params.token_name,
         )
         if token.write_access.is_restricted:  # an old agent would take hidden certificates for deleted ones
@@ -509,14 +562,16 @@ class Tokens:
         if params.keep_secret and old is not None:
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
             token = attrs.evolve(token, purpose=keep_creating_member(token.purpose, old))
+            token = self._record_origin(token, old, old.origin, end_acme_accounts=end_acme_accounts)
             async with self._names.reserve_name(token, old):
                 await self._writer.update_keeping_secret(token, old_version)
             return token, ""
         renewable_until = None if validity.renewable is None else now + validity.renewable
         token = self._apply_validity(token, old, sent_fields, renewable_until, params.renewable_for)
+        token = self._record_origin(token, old, origin, host=host, end_acme_accounts=end_acme_accounts)
         async with self._names.reserve_name(token, old):
             await self._writer.write_with_new_secret(token, old, old_version)
-        return token, encode_bearer_token(token_id, secret)
+        return token, encode_bearer_token(token.id, secret)
 
     def _apply_validity(
         self,

@@ -11,6 +11,7 @@ from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.services.access.freshness import AccessFreshness
+from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.invitations import InvitationStore
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
@@ -75,10 +76,11 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     tasks.loaders.append(approvals.load_requests)
     deps.persist_decisions(LEGACY_APPROVAL_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
+    install_commands = InstallCommands(invitations=invitations, sessions=sessions)
     return AccessServices(
         owners=owners,
         approvals=approvals,
-        team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals),
+        team_deletion=TeamDeletion(teams=teams, tokens=tokens, approvals=approvals, install_commands=install_commands),
         teams=teams,
         tokens=tokens,
         freshness=freshness,
@@ -86,6 +88,6 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
         sessions=sessions,
         oidc=OidcClientCache(clock),
         invitations=invitations,
-        host_enrollment=HostEnrollment(invitations=invitations, tokens=tokens, state=state),
+        host_enrollment=HostEnrollment(invitations=invitations, commands=install_commands, tokens=tokens, state=state),
         host_token_binder=host_token_binder,
     )

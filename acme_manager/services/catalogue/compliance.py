@@ -26,6 +26,7 @@ from acme_manager.domain.chain import describe_chain
 from acme_manager.domain.discovery import DiscoveredCertificate, DiscoveryStatus
 from acme_manager.domain.renewal_plan import get_validity_period, parse_renewal_window, pick_renewal_time
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.domain.token import HOST_PURPOSE_PREFIX
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
@@ -36,7 +37,6 @@ from acme_manager.services.catalogue.weaknesses import is_included_in_reports
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.token_index import HOST_PURPOSE_PREFIX
 from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, unwrap_single_exception
 
 _DAY = timedelta(days=1)

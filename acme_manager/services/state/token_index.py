@@ -12,9 +12,6 @@ from acme_manager.domain.token import Scope, Token, parse_token_expiry
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.sorted_groups import SortedGroups
 
-HOST_PURPOSE_PREFIX = "host "
-"""The prefix of a host token's purpose. The host name follows."""
-
 
 class _IndexedToken(msgspec.Struct, frozen=True):
     """A token with its parsed expiry times."""
@@ -77,7 +74,7 @@ class TokenIndex:
         if token is not None:
             new = _IndexedToken(token_id, token, parse_token_expiry(token.expires), _compute_final_expiry(token))
             self._indexed[token_id] = new
-            if token.purpose.startswith(HOST_PURPOSE_PREFIX):
+            if token.host:
                 self._host_token_ids.add(token_id)
             if Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope):
                 self._requesting_token_ids.add(token_id)

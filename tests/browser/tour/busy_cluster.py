@@ -111,6 +111,7 @@ def _host_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     yield Scene("host-add", admin, "host-add")
     install = f"host-add?certificate={'/'.join(SHOP.values())}"
     yield Scene("host-install-command", admin, install, submit("Get the install command"))
+    yield Scene("install-commands", admin, "install-commands")
     yield Scene("host-lock-out", admin, f"host-lock-out?{_HOST}")
     yield Scene("host-lock-out-error", admin, f"host-lock-out?{_HOST}", submit("Lock out host"), status=400)
     yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")

@@ -44,6 +44,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /hosts-redeliver": ["POST /hosts/{owner}/{name}/redeploy"],
     "GET /host-add": ["GET /enrollments/progress"],
     "POST /host-add": ["POST /enrollments"],
+    "GET /install-commands": ["GET /enrollments"],
+    "POST /install-command-cancel": ["DELETE /enrollments/{id}"],
     "POST /host-remove": ["DELETE /hosts/{owner}/{name}", "DELETE /token/{token_id}"],
     "POST /host-lock-out": ["POST /hosts/lock-out"],
     # Discovery
@@ -85,6 +87,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "GET /token": ["GET /token/{token_id}"],
     "POST /token-create": ["POST /token"],
     "POST /token-replace": ["PUT /token"],
+    "GET /token-rotate": ["GET /token/{token_id}/acme-accounts/active"],
     "POST /token-rotate": ["POST /token/{token_id}/rotate"],
     "POST /token-limit": ["POST /token/{token_id}/restrict-reading"],
     "POST /token-renewal": ["PUT /token/{token_id}/renewal"],

@@ -208,6 +208,13 @@ HOST_API = (
     Route("GET /api/v1/hosts/unreported", OVERSEERS),
     Route("GET /api/v1/hosts/upgrade", API_CALLERS),
     Route("POST /api/v1/enrollments", ADMINISTRATOR, query=SHOP, json=CERTIFICATE),
+    Route("GET /api/v1/enrollments", OVERSEERS, given=scene.given_install_code, shows=DOMAIN),
+    Route(
+        "DELETE /api/v1/enrollments/<id>",
+        ADMINISTRATOR,
+        path="/api/v1/enrollments/{command}",
+        given=scene.given_install_code,
+    ),
     Route("GET /api/v1/enrollments/progress", OVERSEERS, query=OF_SHOP, shows=HOST),
     Route("POST /api/v1/hosts/lock-out", ADMINISTRATOR, json=HOST_OF_SHOP),
     Route("GET /install/<code>", EVERYBODY, path="/install/{code}", given=scene.given_install_code),
@@ -249,6 +256,13 @@ ACCESS_API = (
         path="/api/v1/token/{acme_token}/acme-accounts",
         given=scene.given_acme_certificate,
         shows=ACME_DOMAIN,
+    ),
+    Route(
+        "GET /api/v1/token/<token_id>/acme-accounts/active",
+        OVERSEERS,
+        path="/api/v1/token/{acme_token}/acme-accounts/active",
+        given=scene.given_acme_certificate,
+        shows="origin",
     ),
     Route(
         "POST /api/v1/token/<token_id>/restrict-reading",
@@ -524,6 +538,8 @@ HOST_PAGES = (
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
+    Route("GET /ui/install-commands", MANAGERS | Principal.AUDITOR, given=scene.given_install_code, shows=DOMAIN),
+    Route("POST /ui/install-command-cancel", MANAGERS, form={"id": "{command}"}, given=scene.given_install_code),
     Route("GET /ui/host-lock-out", MANAGERS, query=HOST_OF_SHOP),
     Route(
         "POST /ui/host-lock-out",

@@ -19,6 +19,7 @@ from urllib.parse import urlencode
 import attrs
 import trio.testing
 
+from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.config.model import ApiKey, Flags, NotificationReceiver, SecretSource
 from acme_manager.config.ui import OidcConfig, UiConfig
 from acme_manager.domain.bulk_operation import BulkOperationKind
@@ -33,6 +34,7 @@ from acme_manager.domain.team import Team
 from acme_manager.domain.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
 from acme_manager.errors import IssuanceFailed
 from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.access.tokens import compute_secret_version
 from acme_manager.services.activity.host_reports import HOSTS_WORKER
 from acme_manager.services.notifications.stored_receiver import StoredReceiver
@@ -133,7 +135,8 @@ class Scene:
         return self._acme_clients[principal]
 
     async def _eab(self, principal: Principal) -> dict[str, str]:
-        key = await self.acme_test_server.acme.master_secret.get_eab_credentials(self.tokens[principal])
+        token = self.tokens[principal]
+        key = await self.acme_test_server.acme.master_secret.get_eab_credentials(token, EabKeyId(token.id))
         return {"kid": key.kid, "hmac_key": key.hmac_key}
 
     async def log_in(self, principal: Principal) -> tuple[str, str]:
@@ -261,7 +264,9 @@ async def _populate(scene: Scene) -> None:
     )
     scene.certificate = stored.certificate
 
-    code, _ = await services.host_codes.create_enrollment_code(scene.certificate, actor="API key")
+    code, _ = await services.host_codes.create_enrollment_code(
+        scene.certificate, InstallCommandCreator(actor="API key")
+    )
     invitation = await services.invitations.get_invitation(code.host_id)
     host_token, bearer = await services.host_codes.enroll_host(invitation, HOST, None, by="the test")
     scene.tokens[Principal.HOST_TOKEN], scene.bearers[Principal.HOST_TOKEN] = host_token, bearer
@@ -360,8 +365,11 @@ async def given_legacy_token(scene: Scene) -> None:
 
 
 async def given_install_code(scene: Scene) -> None:
-    code, _ = await scene.services.host_codes.create_enrollment_code(scene.certificate, actor="API key")
+    code, _ = await scene.services.host_codes.create_enrollment_code(
+        scene.certificate, InstallCommandCreator(actor="API key")
+    )
     scene.values["code"] = code.text
+    scene.values["command"] = code.host_id
 
 
 async def given_node_invitation(scene: Scene) -> None:

@@ -12,7 +12,7 @@ from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import Scope, Token, encode_bearer_token, hash_secret, token_from_json
 from acme_manager.errors import InvalidRequest, StorageDenied, StorageUnavailable
-from acme_manager.services.access.enrollment import get_token_host_name
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.certificates.test_actions import csr_for
@@ -23,7 +23,7 @@ HOST = "/api/v1/invitation/host"
 
 async def create_enrollment_code(api: Api, domain: str = "example.com") -> str:
     (certificate,) = [candidate for _, candidate in api.world.state.certificates.items() if candidate.domain == domain]
-    code, _ = await api.services.host_codes.create_enrollment_code(certificate)
+    code, _ = await api.services.host_codes.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
     return code.text
 
 
@@ -34,7 +34,7 @@ async def join(api: Api, code: str, host: str = "web-1", bearer: str = "") -> An
 
 
 def tokens_of(api: Api, host: str) -> list[Token]:
-    return [token for token in api.services.tokens.list_tokens() if get_token_host_name(token) == host]
+    return [token for token in api.services.tokens.list_tokens() if token.host == host]
 
 
 async def list_visible_domains(api: Api, bearer: str) -> set[str]:
@@ -159,7 +159,7 @@ async def test_enrollment_is_rejected_for_deleted_certificate_or_host_held_key()
         await api.world.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
         own = api.services.certificates.get_metadata(metadata.id, ALL_CERTIFICATES)
         with pytest.raises(InvalidRequest, match="does not have this certificate's private key"):
-            await api.services.host_codes.create_enrollment_code(own)
+            await api.services.host_codes.create_enrollment_code(own, InstallCommandCreator(actor="API key"))
 
 
 async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
@@ -244,6 +244,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         assert await at.bind_legacy_tokens() == {"tokens": 0}
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}
         stored = (await api.world.storage.get("tokens/alice/t-1")).value
+        assert stored.pop("provenance")["host"] == record["purpose"].removeprefix("host ")
         assert stored == record | {"certificates": ["alice/test/*.example.com", "alice/test/shop.example.com"]}
         await edit(api, "*.example.com", san="more.example.com", **wildcard)
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}

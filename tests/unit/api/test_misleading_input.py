@@ -42,7 +42,7 @@ async def test_purpose_of_an_approval_request_is_one_printable_line():
         assert purposes == ["Checkout. Details: elsewhere"] * 2
 
 
-@pytest.mark.parametrize("path", ["/api/v1/audit", "/api/v1/audit/export"])
+@pytest.mark.parametrize("path", ["/api/v1/audit", "/api/v1/audit/export", "/ui/audit", "/ui/audit-csv"])
 async def test_audit_log_needs_the_scope_read(path):
     async with open_api() as api:
         assert (await api.client.get(path, headers=api.token(Scope.CREATE))).status_code == 403

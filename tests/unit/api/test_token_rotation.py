@@ -6,6 +6,7 @@ import attrs
 import pytest
 
 from acme_manager.domain import formats
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import NEVER_EXPIRES, Scope, token_to_storage_record
 from tests.fakes.storage import MemoryStorage
 from tests.unit.api.test_audit import audited, entries
@@ -28,7 +29,7 @@ RESTRICTED = token_params(
 def rights(token):
     """Return everything about a token that does not belong to its secret."""
     fields = attrs.asdict(token, recurse=False)
-    for name in ("token_hash", "updated_at", "created_by"):
+    for name in ("token_hash", "updated_at", "created_by", "stored_provenance"):
         del fields[name]
     return fields | {"renewal": token.renewal and token.renewal.until}
 
@@ -93,7 +94,9 @@ async def test_put_changes_only_the_fields_that_are_sent(sent, changed):
 
 async def test_rotation_is_audited_and_honours_if_match():
     async with open_api() as api, audited(api):
-        token, bearer = await api.services.tokens.create_token(RESTRICTED, by="oidc anna")
+        token, bearer = await api.services.tokens.create_token(
+            RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
+        )
         stale = await api.client.post(f"{PATH}/{token.id}/rotate", headers=ADMIN | {"If-Match": '"other"'})
         assert (stale.status_code, await works(api, bearer)) == (412, True)
         for name, count in (("ANNA", 1), ("ben", 0)):
@@ -106,7 +109,9 @@ async def test_rotation_is_audited_and_honours_if_match():
 async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
     async with open_api() as api:
         monkeypatch.setattr(api.world.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
-        token, _ = await api.services.tokens.create_token(RESTRICTED, by="oidc anna")
+        token, _ = await api.services.tokens.create_token(
+            RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
+        )
         assert (await rotate(api, token)).status_code == 200
         assert "created_by" not in token_to_storage_record(token) | token_to_storage_record(
             api.services.tokens.get_token(token.id)

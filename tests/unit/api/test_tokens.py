@@ -35,6 +35,7 @@ async def test_token_is_created_used_replaced_and_revoked() -> None:
             "username": "bob",
             "expires": "Never",
             "created_by": "API key",
+            "origin": {"role": "administrator", "creator": "API key"},
             "updated_at": (await own.get_json())["updated_at"],
         }
         by_id = await client.get(f"{PATH}/{record['id']}", headers=ADMIN)

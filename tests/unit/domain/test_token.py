@@ -22,7 +22,6 @@ from acme_manager.domain.token import (
     estimate_secret_creation_time,
     format_token_expiry,
     generate_token_secret,
-    get_creating_team_member,
     has_token_expired,
     hash_secret,
     is_credential_expiring_soon,
@@ -307,10 +306,10 @@ def test_any_scope_implies_report_scope_only() -> None:
 
 
 def test_token_purpose_names_its_creator() -> None:
-    assert get_creating_team_member(token(purpose=append_creator_to_purpose("laptop", "Anna"))) == "Anna"
+    assert token(purpose=append_creator_to_purpose("laptop", "Anna")).origin.sso_user == "Anna"
     assert append_creator_to_purpose("laptop, made by Anna", "Ben") == "laptop, made by Ben"
     assert token(purpose="laptop, made by Anna").creator == "oidc Anna"
-    assert get_creating_team_member(token(purpose="laptop")) == ""
+    assert token(purpose="laptop").origin.sso_user == ""
 
 
 def test_token_expiry_is_parsed_and_compared() -> None:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import attrs
 import pytest
 
+from acme_manager.acme_server.eab_key_id import EabKeyId
 from acme_manager.acme_server.server import AcmeServer
 from acme_manager.domain.client_guides import load_acme_client_guides
 from acme_manager.domain.request import TokenParams
@@ -41,7 +42,7 @@ async def test_admin_gets_eab_credentials_and_client_commands_with_one_click() -
         form = listed.form("acme-key")  # the only form: an unrestricted token has no EAB credentials
         page = await admin.submit(form)
         assert page.status == 200
-        key = await acme.master_secret.get_eab_credentials(token)
+        key = await acme.master_secret.get_eab_credentials(token, EabKeyId(token.id))
         copied = copyable_texts(page)
         assert copied[:3] == [DIRECTORY, key.kid, key.hmac_key]
         certbot = next(text for text in copied if text.startswith("certbot"))

@@ -16,6 +16,7 @@ from acme_manager.domain.certificate import API_CERTIFICATE_NAME, SERVER_OWNER, 
 from acme_manager.domain.chain import ChainCertificate
 from acme_manager.domain.service_snippets import AGENT_CERTIFICATE_FOLDER
 from acme_manager.domain.token import Scope
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from acme_manager.services.certificates.actions import SERVER_CALLER
 from acme_manager.web.guides import SetupGuide, build_installation_guides
 from tests.parts.program import find_program
@@ -142,7 +143,9 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert f"curl --cert {AGENT_CERTIFICATE_FOLDER}test/example.com.fullchain.pem" in recipes
         assert "proxy_ssl_certificate_key" in recipes
         assert "listen 443" not in recipes
-        code, _ = await api.services.host_codes.create_enrollment_code(certificate)
+        code, _ = await api.services.host_codes.create_enrollment_code(
+            certificate, InstallCommandCreator(actor="API key")
+        )
         assert "web_server=none\n" in await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)
 
         leaf = replace(leaf, usages=("server auth", "client auth"))

@@ -20,6 +20,7 @@ from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.server_identity import ServerIdentity
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, MovableClock, certificate_params
 from tests.unit.web.browser import Page, administrator, owner
@@ -133,7 +134,8 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
         tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
         assert tls.identity
         code, _ = await api.services.host_codes.create_enrollment_code(
-            api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)[0]
+            api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)[0],
+            InstallCommandCreator(actor="API key"),
         )
         for scheme, headers, text in (
             ("https", {}, f"pin={tls.identity.pin}\n"),
@@ -164,7 +166,9 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
 
         page, _ = await page_with_install_command(api)
         assert "No hosts yet" in page.id("setup-progress").text
-        code, _ = await api.services.host_codes.create_enrollment_code(installable)
+        code, _ = await api.services.host_codes.create_enrollment_code(
+            installable, InstallCommandCreator(actor="API key")
+        )
         await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "new"})
         reports("good", ServedCertificateProbe(ok=True))
         reports("bad", ServedCertificateProbe(why="a:443: connection refused"))

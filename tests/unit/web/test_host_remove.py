@@ -7,6 +7,7 @@ from typing import Any
 from acme_manager.domain.access import ALL_CERTIFICATES
 from acme_manager.domain.host_report import AgentHostReport
 from acme_manager.domain.token import Scope
+from acme_manager.services.access.install_commands import InstallCommandCreator
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
@@ -20,7 +21,7 @@ async def enroll_machine(api: Api, domain: str, host: str, *, reports: bool = Tr
         for record in api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 9)
         if record.domain == domain
     ]
-    code, _ = await api.services.host_codes.create_enrollment_code(found)
+    code, _ = await api.services.host_codes.create_enrollment_code(found, InstallCommandCreator(actor="API key"))
     joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": host})
     headers = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
     await api.client.get(f"/api/v1/certificate/test/{domain}", headers=headers)
@@ -111,7 +112,9 @@ async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.world.certificates.request(ALICE, certificate_params())
         (installable,) = api.services.host_codes.list_installable_certificates(ALL_CERTIFICATES, 1)
-        code, _ = await api.services.host_codes.create_enrollment_code(installable)
+        code, _ = await api.services.host_codes.create_enrollment_code(
+            installable, InstallCommandCreator(actor="API key")
+        )
         joined = await api.client.post("/api/v1/invitation/host", json={"code": code.text, "host": "stranger"})
         stranger = {"Authorization": f"Bearer {(await joined.get_json())['token']}"}
         script = await (await api.client.get(f"/install/{code.text}")).get_data(as_text=True)

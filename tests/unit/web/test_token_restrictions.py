@@ -3,6 +3,7 @@
 import re
 
 from acme_manager.domain import formats
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import Scope
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN, open_api
@@ -29,7 +30,9 @@ async def enroll(desk, host):
 
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
-        await site.api.services.tokens.create_token(token_params(username="shop"), by="oidc bob")
+        await site.api.services.tokens.create_token(
+            token_params(username="shop"), origin=CredentialOrigin.for_member("bob", "shop")
+        )
         token = await enroll(site, "laptop")
         assert (token.purpose, token.created_by) == ("host laptop", "oidc alice")
         logged = {(entry["action"], entry.get("actor"), entry.get("object")) for entry in await entries(site.api)}

@@ -229,7 +229,9 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         assert "can now read only" in (await admin.follow(done)).said
         assert "token-limit" not in (await admin.get("tokens")).body
         await api.world.reconciler.resync()
-        assert api.services.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
+        assert api.services.tokens.get_token("old") == attrs.evolve(
+            old, limits_reading=True, stored_provenance=old.provenance
+        )
 
 
 async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:

@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from acme_manager.domain import formats
+from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.request import TokenParams
-from acme_manager.domain.token import estimate_renewal_period, get_creating_team_member, token_from_json
+from acme_manager.domain.token import estimate_renewal_period, token_from_json
 from acme_manager.errors import Conflict, InvalidRequest
 from tests.unit.services.world import open_world, token_params
 
@@ -75,10 +76,13 @@ async def test_name_of_a_stored_but_unpublished_token_is_in_use():
 @pytest.mark.parametrize("name", ["ci", ""])
 async def test_new_purpose_still_names_the_member_who_knows_the_secret(name):
     async with open_world() as world:
-        token, _ = await world.tokens.create_token(token_params(token_name=name, purpose="CI, made by anna"))
+        token, _ = await world.tokens.create_token(
+            token_params(token_name=name, purpose="CI, made by anna"),
+            origin=CredentialOrigin.for_member("anna", "alice"),
+        )
         params = TokenParams(id=token.id, purpose="Deployments", keep_secret=True)
         changed, _ = await world.tokens.replace_token(params, sent_fields={"purpose"})
-        assert get_creating_team_member(changed) == "anna"
+        assert (changed.purpose, changed.origin.sso_user) == ("Deployments, made by anna", "anna")
 
 
 async def test_invalid_names_are_refused():
