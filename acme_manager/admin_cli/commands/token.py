@@ -216,7 +216,9 @@ def _print_acme_accounts(client: ApiClient, token: JsonObject, *, are_ending: bo
     if not accounts:
         return
     creators = dict.fromkeys((account["origin"] or {}).get("creator", "an unknown person") for account in accounts)
-    outcome = "They stop working." if are_ending else "They keep working, unless you add --end-acme-accounts."
+    outcome = "They keep working, except those of locked users. To end all of them, add --end-acme-accounts."
+    if are_ending:
+        outcome = "They stop working."
     print_note(f"ACME accounts of this token: {len(accounts)}, registered by {', '.join(creators)}. {outcome}")
 
 
