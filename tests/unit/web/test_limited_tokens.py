@@ -98,6 +98,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
         token = (await alice.get()).form("logout").values["form_token"]
+        await api.services.host_records.sync_to_storage()
         before = snapshot(api)
         for path, route in get_routes(api):
             if route.query and not path.startswith("login"):
@@ -126,7 +127,8 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                 told = {name: value for name, value in response.headers.items() if name.lower() not in own}
                 answers.append((response.status_code, told, text.replace(response.headers["X-Request-Id"], "")))
             assert answers[0] == answers[1], (method, path)
-        await api.services.host_records.remove_hosts(api.services.reports.reports_of_host("alice", NOTHING["host"]))
+        api.services.reports.remove_host(f"alice/{NOTHING['host']}")
+        await api.services.host_records.sync_to_storage()
         after = snapshot(api)
         assert {key for key in before | after if before.get(key) != after.get(key)} == set()
 
