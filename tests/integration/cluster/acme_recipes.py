@@ -234,14 +234,19 @@ class Recipes:
 
     async def _is_there(self, host: Host, name: str, *, renewals: int = 0) -> bool:
         """Return True if the host and the inventory have the same certificate, and the inventory names its client."""
-        listed = (await self.api.get("/api/v1/certificate/metadata")).raise_for_status().json() or []
+        listing = await self.api.get("/api/v1/certificate/metadata")
+        if listing.status_code == httpx.codes.SERVICE_UNAVAILABLE:  # a busy machine can cause a new election
+            return False
+        listed = listing.raise_for_status().json() or []
         mine = next((certificate for certificate in listed if certificate["domain"] == name), None)
         if mine is None or mine.get("renewal_count", 0) < renewals:
             return False
         assert mine["acme_client"], mine
         address = f"/api/v1/certificate/{mine['issuer']}/{name}"
-        response = (await self.api.get(address, params={"name": mine["name"]})).raise_for_status()
-        return host.has(response.json()["cert"])
+        response = await self.api.get(address, params={"name": mine["name"]})
+        if response.status_code == httpx.codes.SERVICE_UNAVAILABLE:
+            return False
+        return host.has(response.raise_for_status().json()["cert"])
 
     async def _want_another(self, name: str) -> None:
         """Make the next order issue a new certificate, although it comes within an hour and with the same key."""
