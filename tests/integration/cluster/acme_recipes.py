@@ -197,7 +197,9 @@ class Recipes:
         return "; ".join(str(NotInstalled(program)) for program in missing)
 
     async def _follow(self, client: AcmeClientGuide, program: str) -> None:
-        name, host = f"{program}.example.test", Host.make(self.folder / program, self.root)
+        name = f"{program}.example.test"
+        # Copying takes seconds, in which the proxy in front of storage has to keep running.
+        host = await trio.to_thread.run_sync(Host.make, self.folder / program, self.root)
         values = {value: self.key[value] for value in ("directory", "kid", "hmac_key")}
         async with AsyncExitStack() as stack:
             port = 0

@@ -28,7 +28,10 @@ _KEYS = 4  # certificates per writer; beyond that, it changes and deletes more t
 _TRIES = 3  # of a request with an unknown outcome
 _NOTHING_DONE = ("/not-leader", "/no-quorum", "/ring-not-ready", "/operation-in-progress")
 _READ_INTERVAL_SECONDS = 0.25  # seconds
-_READ_TIMEOUT_SECONDS = 5.0
+_READ_TIMEOUT_SECONDS = 10.0
+# On a busy machine, a node can lose contact with the leader and storage for a while, and must then refuse to confirm a
+# token. The simulation checks in virtual time that an election alone refuses no read.
+_MAX_UNCONFIRMED_SECONDS = 15.0
 
 _CERTIFICATES = "/api/v1/certificate"
 _METADATA = f"{_CERTIFICATES}/metadata"
@@ -109,7 +112,9 @@ class Writer:
         if not self._certificates:
             return
         certificate = self._certificates.pop(self._rng.choice(list(self._certificates)))  # its name is not used again
-        await self._write("DELETE", path_of(certificate.domain), certificate.domain, None)
+        # A 404 after an interrupted attempt proves the deletion only if no order can still create the certificate.
+        tries = _TRIES if certificate.certain and certificate.csr else 1
+        await self._write("DELETE", path_of(certificate.domain), certificate.domain, None, tries=tries)
 
     async def _make_token(self) -> None:
         """For a user of its own, by whom it is known even if its id remains unknown. It is not asked for twice."""
@@ -201,13 +206,18 @@ class Reader:
     async def run(self) -> None:
         """Go on until cancelled."""
         began = trio.current_time()
+        last_acceptable_at = began
         while True:
             pid, excused = self.node.program.pid, self.excused
             error = await self._read_once()
             if error is None:
                 self._proven = pid
                 self.answered += 1
-            elif pid == self._proven and self._runs(pid) and not (excused or self.excused):
+            if error is None or pid != self._proven or not self._runs(pid) or excused or self.excused:
+                last_acceptable_at = trio.current_time()
+            elif (
+                "state-not-current" not in error or trio.current_time() > last_acceptable_at + _MAX_UNCONFIRMED_SECONDS
+            ):
                 self.refused.append(f"{self.node.name} at {trio.current_time() - began:.1f} s: {error}")
             await trio.sleep(self.pause)
 

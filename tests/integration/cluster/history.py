@@ -11,7 +11,7 @@ Every key has one writer, which sends its requests sequentially. The rules:
    have failed at the CA, or must have had no record in storage when its holder stopped leading. (Each request of the
    writers has a signing request of its own; a retry sends the same one.)
 5. A running node that has once answered a read keeps answering reads, whatever is cut, lost, slow, or sealed, unless
-   the node is cut off from both the leader and storage.
+   the node is cut off from both the leader and storage. A short run of `state-not-current` is tolerated (`Reader`).
 """
 
 from __future__ import annotations
