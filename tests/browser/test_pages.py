@@ -213,8 +213,8 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
 def test_every_page_is_covered(furniture: SampleData) -> None:
     checked = {address.partition("?")[0] for address in admin_page_urls(furniture).values()}
     private_ca = {"private-ca", "private-ca-revoke", "root-add", "root-retire"}  # see test_private_ca.py
-    elsewhere = {"login", "certificate-pkcs12", "cluster-forget", "acme-client-refuse", "token-limit"}  # tour
-    assert list_page_paths() - checked == {*elsewhere, *private_ca}
+    in_tour = {"login", "certificate-pkcs12", "cluster-forget", "acme-client-refuse", "token-limit", "install-commands"}
+    assert list_page_paths() - checked == {*in_tour, *private_ca}
 
 
 def test_phone_layout_has_collapsible_menu_and_card_tables(new_person: NewPerson, furniture: SampleData) -> None:
