@@ -182,6 +182,7 @@ async def test_backup_and_restore_work_with_one_node_while_all_servers_are_down(
         for node in cluster.nodes[:-1]:
             node.program.start()
         await cluster.until_whole()
+        await cluster.nodes[0].answering()
         assert token in await tokens_shown_by(cluster.nodes[0])
 
 

@@ -117,6 +117,7 @@ async def test_one_node_recovers_data_after_all_addresses_changed(tmp_path: Path
             node.program.start()
             await until_written(first)
         await cluster.until_whole()
+        await first.answering()
         assert token in await tokens_shown_by(first)
 
 
