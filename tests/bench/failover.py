@@ -30,7 +30,8 @@ from tests.parts.openbao import TOKENS
 from tests.parts.stock import Record, store
 
 _LEASE = RingConfig().lease
-_REJOIN_TIMEOUT_SECONDS = 60.0  # seconds until all three are voters again
+_REJOIN_TIMEOUT_SECONDS = 180.0  # until all three are voters again, and have loaded the tokens
+_READY_POLL_SECONDS = 0.5
 _WRITE_TIMEOUT_SECONDS = 30.0  # until a write succeeds
 _EXIT_TIMEOUT_SECONDS = 20.0  # a node that has not exited by then is killed
 _PAUSE = 0.02  # between two attempts to write
@@ -123,8 +124,17 @@ async def _whole(cluster: Cluster, rng: random.Random) -> Node:
     """Wait until all are voters that may vote, then for any moment between two renewals; returns the leader."""
     with _within(_REJOIN_TIMEOUT_SECONDS, "the three nodes are not one cluster again"):
         await _formed(cluster)
+        for node in cluster.nodes:
+            await _wait_until_loaded(node)
         await trio.sleep(_LEASE + rng.random() * _LEASE / 3)  # a new node grants no vote for one lease
         return await _formed(cluster)
+
+
+async def _wait_until_loaded(node: Node) -> None:
+    """Wait for `/ready`. After a cold start, reading thousands of tokens takes longer than tests allow for a start."""
+    async with node.anonymous() as client:
+        while not (await client.get("/ready")).is_success:  # noqa: ASYNC110 the node is observed from outside
+            await trio.sleep(_READY_POLL_SECONDS)
 
 
 async def _formed(cluster: Cluster) -> Node:
