@@ -65,7 +65,7 @@ SELECTIONS = {
     "quick": (Group((*_SERVICES, *_SLOW)), Group(("tests/unit", *_without(*_SERVICES), *_SLOW))),
     "usual": (
         Group(("tests/integration/api", *_NODE_INTERFACES)),
-        Group(_NODE_INTERNALS),
+        Group(_NODE_INTERNALS, processes=2),  # the longest group, which would otherwise finish alone
         Group(_AGENT),
         Group(_WEB),
         Group(_OTHERS),
