@@ -22,12 +22,13 @@ from acme_manager.acme_server.records import AcmeAccount, AcmeAccountStatus
 from acme_manager.domain.throttle import get_client_network_key
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.errors import NotFound, RateLimited, StaleVersion, StorageUnavailable, Unavailable
+from acme_manager.ports.acme_clients import AcmeAccountSummary
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import SharedMap
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import LazyCertificateIndex, SharedMapRecords
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import PeriodicYielder, map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, map_concurrently
 
 PENDING_ACCOUNT_PREFIX = "acme-pending/"  # followed by the account's ID
 _ACCOUNT_PREFIX = "acme-account/"
@@ -209,6 +210,23 @@ class AcmeClientAccountStore:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
         accounts = filter(None, map(self._shared_accounts.get, self.get_accounts_of_token(token_id)))
         return sorted(filter(self._is_active, accounts), key=lambda account: -account.created_at)
+
+    async def summarize_accounts(self) -> list[AcmeAccountSummary]:
+        """Return all accounts in the shared map, with their certificates."""
+        index = self._certificates_by_account
+        await index.ensure_built()
+        return [
+            AcmeAccountSummary(
+                id=account.id,
+                token_id=account.token,
+                owner=account.owner,
+                origin=account.origin,
+                client=account.client,
+                is_active=self._is_active(account),
+                certificates=[certificate.key for certificate in index.find_prepared(account.id)],
+            )
+            async for _, account in CooperativeIterator(self._shared_accounts.items())
+        ]
 
     def _is_active(self, account: AcmeAccount) -> bool:
         token = self._state.tokens.get(account.token)

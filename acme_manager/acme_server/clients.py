@@ -2,24 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
 
 from typing_extensions import override
 
 from acme_manager.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.acme_server.orders import AcmeOrderTable
+from acme_manager.acme_server.records import AcmeAccountStatus
 from acme_manager.domain.origin import CredentialOrigin
-from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientAdministration
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 
-class AcmeClientRegistry(AcmeClientQueries):
+class AcmeClientRegistry(AcmeClientAdministration):
     """The account and order tables. They need no service, so they are created before the services that query them."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._settings = deps.context.settings
         self.accounts = AcmeClientAccountStore(deps)
         self.orders = AcmeOrderTable(deps.ring, deps.state, deps.clock)
+
+    @override
+    async def list_accounts(self) -> Sequence[AcmeAccountSummary]:
+        return await self.accounts.summarize_accounts()
+
+    @override
+    async def deactivate_account(self, account_id: str) -> None:
+        await self._update_account(account_id, status=AcmeAccountStatus.DEACTIVATED)
+
+    @override
+    async def set_account_origin(self, account_id: str, origin: CredentialOrigin) -> None:
+        await self._update_account(account_id, origin=origin)
+
+    async def _update_account(self, account_id: str, **changes: Any) -> None:
+        account = await self.accounts.find_by_id(account_id)
+        if account is not None:
+            await self.accounts.update_account(account, **changes)
 
     @override
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:

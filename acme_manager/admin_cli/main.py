@@ -31,6 +31,7 @@ _COMMAND_LOCATIONS = {
     "dns": "commands.dns:group",
     "token": "commands.token:group",
     "team": "commands.team:group",
+    "user": "commands.user:group",
     "approval": "commands.approval:group",
     "acme-client": "commands.acme_client:group",
     "receiver": "commands.receiver:group",

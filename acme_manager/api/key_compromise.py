@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Literal
 
@@ -28,7 +29,7 @@ from acme_manager.domain.request import (
     parse_revocation_reason,
 )
 from acme_manager.domain.token import Scope
-from acme_manager.errors import Conflict, InvalidRequest
+from acme_manager.errors import CertificateNotFound, Conflict, InvalidRequest
 from acme_manager.services.access.host_access import LockOutPlan
 from acme_manager.services.bulk_operations.preview import KeyReaderToken, check_tokens_to_revoke
 
@@ -64,24 +65,27 @@ class LockedOutCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that the lock-out of a host revokes. `shared_with` lists other hosts that use it.
 
     With the `action` `revoke`, the certificate is also deleted. With `replace`, the other hosts first get a new
-    certificate with a new key.
+    certificate with a new key. `deleted` is true for a certificate that was deleted earlier, and is still valid.
     """
 
     key: str
     serial: str
     action: Literal["revoke", "replace"]
+    deleted: bool
     shared_with: list[str]
 
 
 class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The tokens and certificates that the lock-out of a host revokes.
 
-    `operations` are the IDs of the bulk operations that revoke the certificates.
+    `operations` are the IDs of the bulk operations that revoke the certificates. `not_revoked` has the keys of other
+    valid certificates that the tokens have requested, and that no host reports.
     """
 
     tokens: list[LockedOutToken]
     certificates: list[LockedOutCertificate]
     operations: list[str]
+    not_revoked: list[str]
 
 
 @routes.post("/certificate/replace-key")
@@ -151,10 +155,10 @@ async def lock_out_host() -> Response:
     request.audit_object = f"{params.owner}/{params.host}"
     reason = parse_permanent_revocation_reason(params.reason)
     await wait_for_lock_out_data()
-    plan = current_services().host_access.plan_lock_out(params.owner, params.host)
+    plan = await current_services().host_access.plan_lock_out(params.owner, params.host)
     if params.preview:
         request.audit_action = None
-        return json_response(_build_lock_out_response(plan, ()))
+        return json_response(await _build_lock_out_response(plan, ()))
     if plan.hosts_sharing_tokens and not params.revoke_shared_tokens:
         raise Conflict(
             f"nothing was revoked: '{params.host}' shares its token with "
@@ -162,7 +166,8 @@ async def lock_out_host() -> Response:
             "'revoke_shared_tokens': true to revoke the token anyway, then give a new token to the other hosts that "
             "used it"
         )
-    return json_response(_build_lock_out_response(plan, await execute_host_lock_out(plan, reason)), 202)
+    operations = await execute_host_lock_out(plan, reason)
+    return json_response(await _build_lock_out_response(plan, operations), 202)
 
 
 def parse_permanent_revocation_reason(text: str) -> RevocationReason:
@@ -223,13 +228,17 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
             "with, and revoke that token on the Tokens page. Then revoke the host's certificates"
         )
     await revoke_tokens_with_audit([used.token for used in plan.tokens], dismiss_hosts=False)
-    revoked = [used.certificate for used in plan.certificates if not used.needs_key_replacement]
+    revoked = [used.certificate for used in plan.certificates if not (used.needs_key_replacement or used.is_deleted)]
     replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
     operations = []
     if revoked:
         operations.append(await emergencies.revoke_certificates(revoked, reason, request.actor_display_name))
     if replaced:
         operations.append(await emergencies.replace_keys(replaced, reason, request.actor_display_name))
+    for used in plan.certificates:
+        if used.is_deleted:  # bulk operations select only existing certificates
+            with suppress(CertificateNotFound):  # revoked by another request
+                await current_services().removal.delete(used.certificate.id, revoke=True, reason=reason)
     await current_services().host_records.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"
@@ -238,7 +247,7 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
     return operations
 
 
-def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkOperation]) -> HostLockOutResponse:
+async def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkOperation]) -> HostLockOutResponse:
     tokens = [
         LockedOutToken(id=used.token.id, purpose=used.token.purpose, shared_with=list(used.shared_with))
         for used in plan.tokens
@@ -248,10 +257,15 @@ def _build_lock_out_response(plan: LockOutPlan, operations: Sequence[BulkOperati
             key=used.certificate.key,
             serial=used.certificate.serial,
             action="replace" if used.needs_key_replacement else "revoke",
+            deleted=used.is_deleted,
             shared_with=list(used.shared_with),
         )
         for used in plan.certificates
     ]
+    not_revoked = await current_services().host_access.list_other_requested_certificates(plan)
     return HostLockOutResponse(
-        tokens=tokens, certificates=certificates, operations=[operation.id for operation in operations]
+        tokens=tokens,
+        certificates=certificates,
+        operations=[operation.id for operation in operations],
+        not_revoked=[certificate.key for certificate in not_revoked],
     )

@@ -65,11 +65,13 @@ class RestoreRevocationsResponse(msgspec.Struct, frozen=True, kw_only=True):
 class RetireRootParams:
     """The root certificate to retire, by its SHA-256 `fingerprint`.
 
-    Set `force` to retire the root even if certificates that chain to it are still in use.
+    Set `force` to retire the root even if certificates that chain to it are still in use. Set `lost` for a root that
+    agents still trust, but that the server no longer has, for example after a restore.
     """
 
     fingerprint: str = ""
     force: bool = False
+    lost: bool = False
 
 
 class RootCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -213,6 +215,10 @@ async def retire_root_with_audit(issuer: str, params: RetireRootParams) -> None:
     """Retire a root for an administrator, with an entry in the audit log."""
     request = current_request()
     request.audit_object = issuer
+    if params.lost:
+        fingerprint = await current_services().private_cas.retire_lost_root(issuer, params.fingerprint)
+        request.set_audit_detail(f"lost root {fingerprint}")
+        return
     root = await current_services().private_cas.retire_root(issuer, params.fingerprint, force=params.force)
     request.set_audit_detail(f"{root.name} {root.fingerprint}")
 

@@ -22,10 +22,11 @@ from acme_manager.cli.server_user import (
 )
 from acme_manager.cli.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.config.load import ConfigSources
-from acme_manager.config.model import Config, Flags
-from acme_manager.errors import ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
+from acme_manager.config.model import Config, Flags, VaultConfig
+from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
+from acme_manager.services.access.restore_review import record_restore
 from acme_manager.services.audit.outbox import (
     AuditedCommand,
     audit_command,
@@ -53,6 +54,7 @@ from acme_manager.util.pki_files import MAX_FILE_BYTES, PkiFile, PkiObjectKind, 
 
 PROGRAM = "acme-manager-server storage"
 _LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS = 60.0
+_STORAGE_START_TIMEOUT_SECONDS = 20.0
 
 
 def main(words: Sequence[str]) -> int:
@@ -123,7 +125,7 @@ async def _run_storage_command(action: str, arguments: list[str], flags: Flags) 
                 print(f"{file} written and verified. {advice}", file=choose_message_stream(file))
             case "restore":
                 async with audit_command(config.vault, _build_restore_audit_command(Path(arguments[0]))):
-                    await _restore_into_running_cluster(node, admin_client, Path(arguments[0]))
+                    await _restore_into_running_cluster(node, admin_client, config.vault, Path(arguments[0]))
     return 0
 
 
@@ -133,7 +135,9 @@ def _build_storage_down_error(path: Path) -> Conflict | NotFound:
     return NotFound(f"no server is running on the storage in {path}: start the server first")
 
 
-async def _restore_into_running_cluster(node: StorageNode, admin_client: BaoAdminClient, snapshot_file: Path) -> None:
+async def _restore_into_running_cluster(
+    node: StorageNode, admin_client: BaoAdminClient, vault: VaultConfig, snapshot_file: Path
+) -> None:
     """Save the current data to a new snapshot, then restore `snapshot_file` on all nodes."""
     previous_cluster_id = (await admin_client.fetch_health()).cluster_id
     safety_snapshot = node.folder.path / format_snapshot_file_name(SystemClock().now())
@@ -147,10 +151,29 @@ async def _restore_into_running_cluster(node: StorageNode, admin_client: BaoAdmi
                 break
             await trio.sleep(0.5)
         if (await admin_client.fetch_health()).cluster_id != previous_cluster_id:
+            await _open_restore_review(vault)
             print(
                 "The snapshot is from another cluster, so a full restart is required: stop the server on all nodes, "
                 "and only then start it again on each node"
             )
+
+
+async def _open_restore_review(vault: VaultConfig) -> None:
+    """Record a restore that no running node can notice. Storage needs a moment to start after a restore."""
+    last_error = "storage did not answer"
+    with trio.move_on_after(_STORAGE_START_TIMEOUT_SECONDS):
+        while True:
+            try:
+                async with open_vault(vault, CollectorRegistry()) as storage:
+                    await record_restore(storage, vault.certificate_prefix, SystemClock().now())
+                    return
+            except AcmeManagerError as error:
+                last_error = str(error)
+            await trio.sleep(0.5)
+    print(
+        f"Warning: the server will not ask for a review of this restore ({last_error}). Tokens that were revoked after "
+        "the snapshot are valid again: revoke them again"
+    )
 
 
 def _build_restore_audit_command(snapshot_file: Path) -> AuditedCommand:
@@ -164,6 +187,7 @@ async def _restore_before_first_start(node: StorageNode, config: Config, flags: 
         audit_command(config.vault, _build_restore_audit_command(snapshot_file)),
     ):
         await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
+        await _open_restore_review(config.vault)
     print(
         "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
         "empty storage directories"

@@ -290,6 +290,7 @@ _OPERATION = "ID of the bulk operation"
 _ACCOUNT = "ID of the account"
 _APPROVAL = "the requesting owner and the name"
 _DECISION_DETAIL = "the issuer, the previous status and the reason"
+_OFFBOARDING = "who was offboarded"
 _SELECTION = "the action and the number of certificates"
 
 AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
@@ -330,8 +331,13 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Changed the renewal period of a token", _TOKEN, "the changed fields"
     ),
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
+    "token.hand_over": AuditActionDescription("Handed over a token", _TOKEN, _OFFBOARDING),
     "token.expire": AuditActionDescription("Removed an expired token", _TOKEN),
     "token.acme_key": AuditActionDescription("Viewed EAB credentials", _TOKEN),
+    "user.offboard": AuditActionDescription(
+        "Offboarded a user", "name of the user or API key", "the number of credentials that ended or were handed over"
+    ),
+    "user.readmit": AuditActionDescription("Readmitted a user", "name of the user"),
     "team.change": AuditActionDescription(
         "Created or edited a team", _OWNER, "`created` or `edited`, and the changed fields"
     ),
@@ -353,6 +359,8 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "acme_account.clear": AuditActionDescription(
         "Cleared the list of pending ACME clients", "", "the number of clients"
     ),
+    "acme_account.deactivate": AuditActionDescription("Deactivated an ACME account", _ACCOUNT, _OFFBOARDING),
+    "acme_account.hand_over": AuditActionDescription("Handed over an ACME account", _ACCOUNT, _OFFBOARDING),
     "acme_account.update": AuditActionDescription("Changed an ACME account", _ACCOUNT),
     "acme_account.change_key": AuditActionDescription("Changed the key of an ACME account", _ACCOUNT),
     "acme_order.create": AuditActionDescription("Created an ACME order", _CERTIFICATE),
@@ -369,6 +377,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "storage.ca": AuditActionDescription("Changed the private CA", "the file"),
     "storage.snapshot": AuditActionDescription("Saved a snapshot of the storage", "the file"),
     "storage.restore": AuditActionDescription("Restored the storage", "the file", "when the backup was made"),
+    "storage.review": AuditActionDescription(
+        "Completed the review of a restore", detail="the certificates that were on hold"
+    ),
     "storage.create": AuditActionDescription(
         "Created the storage without all members", detail="the members that were missing"
     ),

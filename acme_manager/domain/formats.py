@@ -54,6 +54,7 @@ written; `Cluster.format` returns it. Older versions stay readable forever.
 | 19 | leaders log changes of tokens, teams, approvals and ACME accounts for the next leader; older leaders would not |
 | 19 | followers ask the leader for its newest stamp; older leaders would not answer |
 | 20 | tokens and ACME accounts record their origin, and tokens their grants; older leaders would drop these fields |
+| 21 | SSO users can be offboarded; older nodes would let them log in |
 """
 
 from __future__ import annotations
@@ -90,7 +91,8 @@ STORED_RECEIVERS = 18
 ACCESS_CHANGE_LOG = 19
 STAMP_REQUESTS = 19
 CREDENTIAL_ORIGINS = 20
-NEWEST = 20
+OFFBOARDED_USERS = 21
+NEWEST = 21
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.

@@ -23,7 +23,7 @@ import msgspec
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import INTERNAL_TOKEN_HASH
 from acme_manager.domain.encoding import encode_base64url
-from acme_manager.domain.origin import CredentialOrigin
+from acme_manager.domain.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.domain.times import (
     format_go_time,
@@ -153,6 +153,11 @@ class Token:
         return self.stored_provenance.host if self.stored_provenance else parse_host_purpose(self.purpose)
 
     @property
+    def was_issued_to_host(self) -> bool:
+        """Whether the secret went directly to a host that ran an install command, and was shown to nobody."""
+        return self.origin.parent.startswith(INSTALL_COMMAND_PARENT)
+
+    @property
     def actor_label(self) -> str:
         """The text that identifies the token in the audit log and in approvals; empty if it has only an ID."""
         return self.purpose or self.token_name
@@ -202,9 +207,14 @@ class Token:
 
 def append_creator_to_purpose(purpose: str, member: str) -> str:
     """Return a purpose that ends with the team member who obtained the secret, instead of any earlier member."""
-    text = purpose.partition(_CREATOR_PREFIX)[0].strip().removesuffix(",")
+    text = remove_creator_from_purpose(purpose)
     suffix = f"{_CREATOR_PREFIX}{member}"
     return f"{text}, {suffix}" if text else suffix
+
+
+def remove_creator_from_purpose(purpose: str) -> str:
+    """Return a purpose without the team member that `append_creator_to_purpose` has added."""
+    return purpose.partition(_CREATOR_PREFIX)[0].strip().removesuffix(",")
 
 
 def parse_member_purpose(purpose: str) -> str:
@@ -222,6 +232,8 @@ def _infer_legacy_provenance(token: Token) -> TokenProvenance:
     member = parse_member_purpose(token.purpose)
     if not member:
         origin = CredentialOrigin.for_administrator(token.created_by)
+        if token.host and token.certificates:
+            origin = origin.with_parent(INSTALL_COMMAND_PARENT)
         return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=token.host)
     origin = CredentialOrigin.for_member(member, token.username)
     if token.created_by not in {"", origin.creator}:  # an administrator has rotated the member's token

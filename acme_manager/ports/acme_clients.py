@@ -2,14 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
+
+import msgspec
 
 from acme_manager.domain.origin import CredentialOrigin
 
 
+class AcmeAccountSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """An ACME client's account, with its certificates' keys. `client` is the User-Agent at the registration."""
+
+    id: str
+    token_id: str
+    owner: str
+    origin: CredentialOrigin | None
+    client: str
+    is_active: bool
+    certificates: Sequence[str]
+
+
 class AcmeClientQueries(Protocol):
     """Read-only queries about the accounts and orders of ACME clients."""
+
+    async def list_accounts(self) -> Sequence[AcmeAccountSummary]:
+        """Return all accounts that have or had a token."""
 
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         """Return the IDs of the accounts that are bound to a token. The accounts expire with the token."""
@@ -25,3 +42,13 @@ class AcmeClientQueries(Protocol):
 
     def count_accounts_awaiting_approval(self) -> int:
         """Return how many accounts wait for an administrator's approval; 0 if the ACME server is disabled."""
+
+
+class AcmeClientAdministration(AcmeClientQueries, Protocol):
+    """Also changes accounts. Only the leader can do that. These methods raise the errors of storage."""
+
+    async def deactivate_account(self, account_id: str) -> None:
+        """End an account permanently."""
+
+    async def set_account_origin(self, account_id: str, origin: CredentialOrigin) -> None:
+        """Record another origin for an account."""

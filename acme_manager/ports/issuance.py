@@ -14,6 +14,7 @@ import msgspec
 
 from acme_manager.domain.names import Identifier
 from acme_manager.domain.order import CaOrder
+from acme_manager.domain.retired_root import RetiredRoot
 from acme_manager.ports.challenges import Challenge, ChallengeRecord
 
 
@@ -86,11 +87,13 @@ class IssuerMetadata(msgspec.Struct, frozen=True, kw_only=True):
 class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The trust bundle of a private CA, in PEM: its root certificates (`roots`) and its CRLs (`revoked`).
 
-    The CRLs expire after 14 days, so fetch them daily.
+    The CRLs expire after 14 days, so fetch them daily. `retired_roots` are the roots that must not be trusted again,
+    even if a server that was restored from a backup offers them.
     """
 
     roots: str
     revoked: str  # one CRL for each CA certificate
+    retired_roots: tuple[RetiredRoot, ...] = ()
 
 
 class Issuer(Protocol):

@@ -13,7 +13,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.domain.throttle import FailedAuthenticationThrottle
 from acme_manager.errors import OutcomeUnknown, StaleVersion, Unavailable
 from acme_manager.oidc.providers import OidcClientCache
-from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.ports.acme_clients import AcmeClientAdministration, AcmeClientQueries
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.cluster import Cluster, ClusterPort
 from acme_manager.ports.storage import Storage
@@ -23,7 +23,9 @@ from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBin
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.offboarding import Offboarding
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
@@ -83,6 +85,7 @@ from acme_manager.services.orders.wiring import build_issuance_service
 from acme_manager.services.preflight.check import PreflightChecker
 from acme_manager.services.preflight.wiring import build_preflight_checker
 from acme_manager.services.private_ca.administration import PrivateCaService
+from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.renewal.renewals import RenewalScheduler
 from acme_manager.services.renewal.wiring import build_renewal_services
@@ -122,6 +125,8 @@ class Services:
     invitations: InvitationStore  # of nodes
     host_codes: HostEnrollment
     host_tokens: HostTokenBinder
+    offboarding: Offboarding
+    restore_reviews: RestoreReviews
 
     # activity/
     progress: IssuanceStepPublisher
@@ -255,7 +260,7 @@ async def _store_shared_changes(deps: NodeDeps, approvals: Approvals) -> None:
 def make_services(
     deps: NodeDeps,
     challenges: BuiltinHttpSolver,
-    acme_clients: AcmeClientQueries,
+    acme_clients: AcmeClientAdministration,
     *,
     storage_health: HealthCheck,
     storage_denial: LatestDenial = lambda: None,
@@ -265,7 +270,7 @@ def make_services(
     activity = make_activity_services(deps)
     audit = make_audit_log(deps, acme_clients)
     limits = build_limit_services(deps, activity.progress)
-    access = build_access_services(deps, audit)
+    access = build_access_services(deps, audit, activity, acme_clients)
     revocations = build_revocation_service(deps, activity.progress)
     issuing = build_issuance_service(
         deps,
@@ -282,7 +287,7 @@ def make_services(
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit
     )
-    leader = make_leader_services(deps, issuing, lifecycle, operations, access.tokens, access.teams)
+    leader = make_leader_services(deps, issuing, lifecycle, operations, access)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
     health = make_health_services(
         deps, issuing.store, activity, storage_health, storage_denial, leader.rollbacks.health_results
@@ -313,6 +318,8 @@ def make_services(
         invitations=access.invitations,
         host_codes=access.host_enrollment,
         host_tokens=access.host_token_binder,
+        offboarding=access.offboarding,
+        restore_reviews=access.restore_reviews,
         progress=activity.progress,
         attempts=activity.attempts,
         counters=activity.counters,
@@ -363,7 +370,9 @@ def make_services(
         ),
         operations=operations,
         emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
-        host_access=HostAccessInspector(deps=deps, reports=activity.reports, enrollment=access.host_enrollment),
+        host_access=HostAccessInspector(
+            deps=deps, reports=activity.reports, enrollment=access.host_enrollment, revocations=revocations, audit=audit
+        ),
         quick_changes=BulkMetadataChanges(
             deps=deps,
             issuing=issuing,
@@ -379,6 +388,9 @@ def make_services(
             store=issuing.store,
             take_over=issuing.take_over,
             revocations=revocations,
+            recovered_revocations=RecoveredRevocationHandler(
+                deps=deps, take_over=issuing.take_over, revocations=revocations, restore_reviews=access.restore_reviews
+            ),
             check_managed_certificates=renewal.check_crls.notify,
         ),
         notifier=make_notifier_and_dispatcher(deps, alerting.alerts, renewal.plans, audit, receivers),

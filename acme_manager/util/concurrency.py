@@ -102,6 +102,12 @@ class KeyedLocks:
         async with lock:
             yield
 
+    async def wait_for_current_holders(self) -> None:
+        """Return once all tasks that hold or wait for a lock now have released it."""
+        for lock in list(self._locks.values()):
+            async with lock:
+                pass
+
 
 class WakeupEvent:
     """An auto-reset event that wakes a single loop.

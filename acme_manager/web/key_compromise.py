@@ -73,9 +73,15 @@ async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
 @form_page(routes, "host-lock-out")
 async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the tokens and certificates that a lock-out revokes, and the other hosts that it affects."""
-    plan = _plan_host_lock_out(viewer, form)
+    plan = await _plan_host_lock_out(viewer, form)
     return await render_page(
-        "hosts/lock_out.html", viewer, plan=plan, plan_digest=_hash_lock_out_plan(plan), form=form, failure=error
+        "hosts/lock_out.html",
+        viewer,
+        plan=plan,
+        plan_digest=_hash_lock_out_plan(plan),
+        not_revoked=await current_services().host_access.list_other_requested_certificates(plan),
+        form=form,
+        failure=error,
     )
 
 
@@ -83,7 +89,7 @@ async def show_lock_out_host_form(viewer: Viewer, form: Form, error: BaseExcepti
 async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
     """Revoke the host's tokens and certificates."""
     await wait_for_lock_out_data()
-    plan = _plan_host_lock_out(viewer, form)
+    plan = await _plan_host_lock_out(viewer, form)
     reason = parse_permanent_revocation_reason(form["reason"])
     if form["known"] != _hash_lock_out_plan(plan):
         raise Conflict(
@@ -100,7 +106,7 @@ async def submit_lock_out_host(viewer: Viewer, form: Form) -> Response:
     return redirect_to("hosts", flash="locked-out")
 
 
-def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:
+async def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:
     """Return the plan for the form's host. Raises NotFound, also for another owner's, and AdministratorsOnly."""
     owner = form.sent.get("owner", "")
     host = form.sent.get("host", "")
@@ -111,7 +117,7 @@ def _plan_host_lock_out(viewer: Viewer, form: Form) -> LockOutPlan:
             f"host '{host}' does not exist, or you lack permission to revoke its access: "
             "check its name and owner on the Hosts page"
         )
-    return current_services().host_access.plan_lock_out(owner, host)
+    return await current_services().host_access.plan_lock_out(owner, host)
 
 
 def _hash_lock_out_plan(plan: LockOutPlan) -> str:

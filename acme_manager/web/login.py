@@ -344,6 +344,7 @@ async def _complete_oidc_login() -> Response:
             code, attempt.verifier, _build_oidc_redirect_uri(), attempt.nonce
         )
         name = identity.username or identity.subject
+        await current_services().sessions.prepare_oidc_login(name)
         session = current_services().sessions.log_in_with_oidc(
             name, current_services().teams.get_login_rights(identity, config)
         )

@@ -32,6 +32,8 @@ HELP_PAGES: Mapping[str, str] = {
     "teams": "manual/access/teams.html",
     "approvals": "manual/access/approvals.html",
     "tokens": "manual/access/tokens.html",
+    "offboarding": "manual/access/offboarding.html",
+    "restore-review": "manual/operations/disaster-recovery.html#review-the-restore",
     "acme-clients": "manual/deployment/acme-server.html",
     "audit": "manual/operations/audit-log.html",
     "readiness": "manual/operations/compliance-report.html",
@@ -141,6 +143,7 @@ _SECTIONS = (
         [
             MenuEntry("teams", "Teams", "settings owners groups limits quota protected names"),
             MenuEntry("tokens", "Tokens", "settings api access keys"),
+            MenuEntry("offboarding", "Offboarding", "settings users leavers offboard access review"),
             MenuEntry(
                 "notifications", "Notifications", "settings messages email alerts channels receivers slack webhook"
             ),
@@ -167,6 +170,7 @@ def list_navigation_sections(viewer: Viewer) -> Sequence[NavigationSection]:
         "teams": viewer.oversees or viewer.leads,
         "tokens": viewer.sees_all or viewer.leads,
         "acme-clients": _can_review_acme_clients(viewer),
+        "offboarding": viewer.oversees,
         "notifications": viewer.oversees,
         "cluster": viewer.sees_all,
     }

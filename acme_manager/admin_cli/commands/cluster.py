@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import build_path
+from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
 from acme_manager.admin_cli.commands.status import describe_cluster_health
 from acme_manager.admin_cli.output import (
     Colored,
+    Columns,
     confirm,
     print_fields,
     print_json,
+    print_line,
     print_note,
     print_section,
     show_progress,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time_with_distance
+from acme_manager.admin_cli.text import format_count, format_time, format_time_with_distance
 
 _STORAGE_SCAN_TIMEOUT_SECONDS = 300.0
 _NODE_COLUMNS = {
@@ -112,3 +114,43 @@ def preview_cleanup(session: Session) -> None:
     print_section("Actions", preview["actions"], columns)
     if not preview["complete"]:
         print_note("The list of actions is truncated. The totals are complete.")
+
+
+@group.command(
+    "review-restore",
+    examples="""
+    acme-manager cluster review-restore
+    acme-manager cluster review-restore --complete
+    """,
+)
+@click.option("--complete", is_flag=True, help="End the alert, and let the certificates on hold be replaced.")
+@yes_option
+@click.pass_obj
+def review_restore(session: Session, complete: bool, yes: bool) -> None:
+    """List the tokens that a restore may have made valid again."""
+    review = session.admin_client.get("/restore-review")
+    if not complete:
+        session.print_details(review, _print_restore_review)
+        return
+    tokens = format_count(len(review["tokens"]), "token")
+    held = format_count(len(review["held_certificates"]), "certificate")
+    confirm(f"Complete the review? That keeps {tokens} from before the restore valid, and releases {held}.", yes=yes)
+    session.admin_client.post("/restore-review/complete")
+    session.print_result(review, "Completed the review of the restore.")
+
+
+def _print_restore_review(review: JsonObject) -> None:
+    print_line(f"Storage was restored at {format_time(review['restored_at'])}.")
+    columns: Columns = {
+        "ID": "id",
+        "Owner": "owner",
+        "Description": "label",
+        "Created by": "created_by",
+        "Used since": lambda token: "yes" if token["used_since"] else "no",
+        "ACME accounts": "acme_accounts",
+        "Certificates on hold": "held_certificates",
+    }
+    print_section("Valid tokens from before the restore", review["tokens"], columns)
+    held_certificates = [{"id": certificate_id} for certificate_id in review["held_certificates"]]
+    print_section("On hold, because they were revoked after the backup", held_certificates, {"Certificate": "id"})
+    print_note("Repeat the revocations, lock-outs and offboardings since the backup. Then add --complete.")

@@ -265,5 +265,12 @@ def _describe_lock_out(plan: JsonObject) -> str:
     steps = [(f"Revoke the token {token['id']}", token["shared_with"]) for token in plan["tokens"]]
     for certificate in plan["certificates"]:
         action = "Replace the key of" if certificate["action"] == "replace" else "Revoke and delete"
+        if certificate.get("deleted"):
+            action = "Revoke the deleted certificate"
         steps.append((f"{action} {certificate['key']}", certificate["shared_with"]))
-    return "\n".join(f"{step}, which {', '.join(hosts)} also use" if hosts else step for step, hosts in steps)
+    lines = [f"{step}, which {', '.join(hosts)} also use" if hosts else step for step, hosts in steps]
+    lines += [
+        f"Not revoked: {key}, which the host's token has requested, but no host reports"
+        for key in plan.get("not_revoked", ())
+    ]
+    return "\n".join(lines)

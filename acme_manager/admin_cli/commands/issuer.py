@@ -192,11 +192,14 @@ def add_root(session: Session, name: str, yes: bool) -> None:
 @_issuer_argument
 @click.argument("fingerprint")
 @click.option("--force", is_flag=True, help="Retire the root even if certificates under it are in use.")
+@click.option("--lost", is_flag=True, help="Retire a root that agents still trust, but that a restore has lost.")
 @yes_option
 @click.pass_obj
-def retire_root(session: Session, name: str, fingerprint: str, force: bool, yes: bool) -> None:
+def retire_root(session: Session, /, name: str, fingerprint: str, force: bool, lost: bool, yes: bool) -> None:
     """Retire a root of a private CA, so that hosts refuse all certificates under that root."""
     confirm(f"Retire the root {fingerprint} of {name}? This can't be undone.", yes=yes)
     body = {"fingerprint": fingerprint, "force": force}
+    if lost:  # an older server refuses the field
+        body["lost"] = True
     session.admin_client.post(build_path("issuers", name, "roots", "retire"), body)
     session.print_result({"issuer": name, "fingerprint": fingerprint}, f"Retired the root {fingerprint}.")

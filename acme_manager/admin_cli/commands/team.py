@@ -8,6 +8,7 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
 from acme_manager.admin_cli.output import Columns, confirm, print_fields
@@ -150,6 +151,14 @@ def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settin
     team = client.get(path)
     client.put(path, {**{field: team[field] for field in _EMPTY_SETTINGS}, **changes})  # PUT clears some omitted fields
     session.print_result(client.get(path), f"Updated the team '{name}'.")
+
+
+@group.command("review", examples="acme-manager team review shop")
+@_team_argument
+@click.pass_obj
+def review_team(session: Session, name: str) -> None:
+    """Show a team's credentials and private keys, also after the team was deleted."""
+    session.print_details(session.admin_client.get("/access-review", {"team": name}), print_access_review)
 
 
 @group.command("delete", examples="acme-manager team delete shop")

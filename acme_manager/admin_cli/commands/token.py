@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
@@ -12,6 +13,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
 from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
@@ -20,6 +22,7 @@ from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
 
 _NEVER = "never"
+_TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = "Any of create, read, update, delete and report."
 _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
     "domains": {"domains": []},
@@ -289,6 +292,19 @@ def update_token(
     if restrict_reading:
         client.post(build_path("token", token["id"], "restrict-reading"))
     session.print_result(find_token(client, token["id"]), f"Updated {_describe_token(token)}.")
+
+
+@group.command("review", examples="acme-manager token review shop-ci")
+@_token_argument
+@click.pass_obj
+def review_token(session: Session, reference: str) -> None:
+    """Show the ACME accounts and private keys that a leaked token could obtain. For a revoked token, give its ID."""
+    client = session.admin_client
+    token_id = reference if _TOKEN_ID.fullmatch(reference) else find_token(client, reference)["id"]
+    review = client.get("/access-review", {"token": token_id})
+    session.print_details(review, print_access_review)
+    if not review["tokens"]:
+        print_note("The token no longer exists. Its restrictions are unknown, so all keys of its owner are listed.")
 
 
 @group.command("revoke", examples="acme-manager token revoke shop-ci")

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.certificate import SERVER_OWNER, Certificate, certificate_from_json
 from acme_manager.domain.invitation_code import InvitationCode
+from acme_manager.domain.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.errors import (
@@ -134,7 +135,7 @@ class HostEnrollment:
             token, bearer = await self.tokens.create_token(
                 self.tokens.apply_default_lifetime(params, _HOST_TOKEN_DAYS, HOST_RENEWABLE_DAYS),
                 (certificate.key,),
-                origin=get_invitation_origin(invitation).with_parent(f"install command {invitation.id}"),
+                origin=get_invitation_origin(invitation).with_parent(f"{INSTALL_COMMAND_PARENT} {invitation.id}"),
                 host=host,
             )
             try:

@@ -6,12 +6,18 @@ from collections.abc import Sequence
 
 import attrs
 
-from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.token import Scope, Token, has_token_expired
-from acme_manager.errors import NotFound
+from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import map_concurrently
+
+_MAX_CONCURRENT_READS = 4
 
 
 @attrs.frozen(kw_only=True)
@@ -24,15 +30,19 @@ class HostToken:
 
 @attrs.frozen(kw_only=True)
 class HostCertificate:
-    """A certificate that a host has, and the other hosts that report the same certificate."""
+    """A certificate that a host has, and the other hosts that report the same certificate.
+
+    `is_deleted` is True if the certificate was deleted on the server without a revocation, and is still valid.
+    """
 
     certificate: Certificate
     shared_with: Sequence[str]
+    is_deleted: bool
 
     @property
     def needs_key_replacement(self) -> bool:
         """Whether a lock-out replaces its key instead of deleting it: other hosts can't request it again."""
-        return bool(self.shared_with) and not self.certificate.csr
+        return bool(self.shared_with) and not self.certificate.csr and not self.is_deleted
 
 
 @attrs.frozen(kw_only=True)
@@ -56,6 +66,8 @@ class HostAccessInspector:
     deps: NodeDeps
     reports: HostReportRegistry
     enrollment: HostEnrollment
+    revocations: RevocationService
+    audit: AuditLog
 
     def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
         """Return the valid tokens that a host has reported with."""
@@ -79,8 +91,8 @@ class HostAccessInspector:
             report.report.host for report in self.reports.all_reports().values() if token.id in report.senders
         )
 
-    def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
-        """Return what locking a host out would revoke. Raises NotFound if the host has not reported."""
+    async def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
+        """Return what locking a host out would revoke. Raises NotFound without a report, and storage errors."""
         self.deps.state.require_loaded()
         host_reports = self.reports.reports_of_host(owner, host)
         if not host_reports:
@@ -91,14 +103,47 @@ class HostAccessInspector:
         for host_token in tokens:
             if host_token.token.host:  # includes certificates that a compromised host omits from its report
                 keys.update(host_token.token.certificates)
-        existing = [certificate for certificate in map(self.deps.state.certificates.get, sorted(keys)) if certificate]
+        found = await map_concurrently(
+            self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
+        )
         certificates = [
             HostCertificate(
-                certificate=certificate, shared_with=self._list_other_hosts_with_certificate(certificate, report)
+                certificate=certificate,
+                shared_with=self._list_other_hosts_with_certificate(certificate, report),
+                is_deleted=self.deps.state.certificates.get(certificate.key) is None,
             )
-            for certificate in existing
+            for certificate in found
+            if certificate is not None
         ]
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates)
+
+    async def _find_valid_certificate(self, key: str) -> Certificate | None:
+        """Return the certificate with a key, or else its newest deleted version that is still valid."""
+        current = self.deps.state.certificates.get(key)
+        if current is not None:
+            return current
+        try:
+            versions = await self.revocations.read_all_versions(CertificateId.from_key(key))
+        except InvalidRequest:  # a host can report any name
+            return None
+        return next((version.stored.certificate for version in versions if version.stored and version.info.valid), None)
+
+    async def list_other_requested_certificates(self, plan: LockOutPlan) -> list[Certificate]:
+        """Return the certificates that the host's tokens have requested, but that no host reports.
+
+        A lock-out leaves these certificates valid, because other programs may use the same token.
+        """
+        history = await read_access_history(self.audit)
+        keys = history.list_requested_by_tokens(used.token.id for used in plan.tokens)
+        keys -= {used.certificate.key for used in plan.certificates}
+        found = await map_concurrently(
+            self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
+        )
+        return [
+            certificate
+            for certificate in found
+            if certificate is not None and not self._list_other_hosts_with_certificate(certificate, plan.report)
+        ]
 
     def _list_other_hosts_with_certificate(self, certificate: Certificate, report: HostReport) -> list[str]:
         return [

@@ -11,14 +11,13 @@ import hashlib
 import hmac
 import json
 import math
-import re
 import secrets
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from datetime import UTC
+from functools import partial
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 import structlog
@@ -27,7 +26,6 @@ from cryptography.fernet import Fernet, InvalidToken
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.formats import RECORD_OWNER
 from acme_manager.domain.session import (
     LoginMethod,
     LoginPermissions,
@@ -42,14 +40,11 @@ from acme_manager.domain.session import (
     session_to_json,
 )
 from acme_manager.domain.throttle import PerSourceTokenBuckets
-from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import (
     LoginDenied,
     NotAuthenticated,
-    OutcomeUnknown,
     RateLimited,
-    StaleVersion,
     StateNotCurrent,
     StorageDenied,
     StorageUnavailable,
@@ -57,14 +52,13 @@ from acme_manager.errors import (
 )
 from acme_manager.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.services.access.freshness import AccessFreshness
+from acme_manager.services.access.logouts import RevokedSessions
+from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.state.tables import NodeAttribute, SharedMapRecords
 from acme_manager.storage import keys
 from acme_manager.storage.records import limit_storage_wait, read_or_create_shared_key
 from acme_manager.util.cache import ExpiringCache
-from acme_manager.util.concurrency import WakeupEvent, map_concurrently
-from acme_manager.util.files import write_text_atomically
 
 _log = structlog.get_logger(__name__)
 
@@ -73,6 +67,7 @@ _KEY_REFRESH_SECONDS = 600.0
 _RETRY_SECONDS = 5.0
 # Added to the age of a confirmation by other nodes, this must stay below the 10 s that the manual promises.
 _LOGOUT_CHECK_INTERVAL_SECONDS = 1.5
+_LOGOUT_READ_TIMEOUT_SECONDS = 1.0
 _MAX_TRACKED_SESSIONS = 10_000
 _MAX_COOKIE_CHARACTERS = 4096
 _MAX_UNCOMPRESSED_BYTES = 2970  # browsers silently drop longer cookies; earlier releases open only uncompressed ones
@@ -82,12 +77,14 @@ _LOGIN_RATE_LIMIT = {"burst": 500, "refill": 30}  # per user or key: each logout
 class WebSessions:
     """Creates web UI sessions at login, and validates them on every request."""
 
-    def __init__(self, deps: NodeDeps, tokens: Tokens, freshness: AccessFreshness) -> None:
+    def __init__(self, deps: NodeDeps, tokens: Tokens, freshness: AccessFreshness, users: OffboardedUsers) -> None:
         self._storage = deps.storage
         self._state = deps.state
         self._clock = deps.clock
         self._tokens = tokens
         self._freshness = freshness
+        self._users = users
+        self._read_failed_at = -math.inf
         self._cluster = deps.ring
         self._confirmed_ids = ExpiringCache[bool](_LOGOUT_CHECK_INTERVAL_SECONDS, _MAX_TRACKED_SESSIONS)
         self._ids_created_without_leader = ExpiringCache[bool](math.inf, _MAX_TRACKED_SESSIONS)
@@ -136,13 +133,19 @@ class WebSessions:
         rights = LoginPermissions(owner=token.username, scope=token.scope)
         return self._create_session(LoginMethod.TOKEN, token.token_hash, token.username, rights, token)
 
+    async def prepare_oidc_login(self, name: str) -> None:
+        """Find out from storage whether a user is offboarded. Without storage, the shared map decides."""
+        await self._try_reading_storage(partial(self._users.read_from_storage, name))
+
     def log_in_with_oidc(self, name: str, rights: LoginPermissions) -> LoginSession:
         """Log in a user whom an OpenID provider has authenticated. Raises NotAuthenticated, LoginDenied."""
-        credential = self._serialize_oidc_settings()
+        credential = self._build_oidc_credential(name)
         if credential is None:
             raise NotAuthenticated(
                 "single sign-on (ui.oidc) is not configured: log in with a token or the admin API key"
             )
+        if self._users.is_offboarded(name):
+            raise LoginDenied(f"the user '{name}' was offboarded: ask an administrator to readmit the user")
         if self.is_user_locked_out(name):
             raise LoginDenied(
                 f"the user '{name}' is locked out: ask an administrator to remove the user from ui.oidc.locked_users"
@@ -219,7 +222,7 @@ class WebSessions:
         if strict:
             with limit_storage_wait():
                 await self._freshness.catch_up_with_storage()
-                await self.revocations.read_revocation(session)
+                await self._read_session_end(session)
         # This node may not have the session's new token or team yet, so only a strict check can end the session.
         is_credential_strict = strict or not self.is_credential_still_valid(session)
         if session.proof is LoginMethod.TOKEN:
@@ -240,7 +243,7 @@ class WebSessions:
         if self._confirmed_ids.get(session.id):
             return
         is_new = self._ids_created_without_leader.get(session.id)
-        if await self.revocations.try_read_revocation(session):
+        if await self._try_reading_storage(partial(self._read_session_end, session)):
             self._ids_created_without_leader.invalidate(session.id)
         elif not is_new and not await self._freshness.is_in_contact_with_cluster():
             raise StateNotCurrent(
@@ -248,6 +251,22 @@ class WebSessions:
                 "another node, or log in again with the admin API key at /ui/login"
             )
         self._confirmed_ids.put(session.id, True)
+
+    async def _read_session_end(self, session: LoginSession) -> None:
+        """Look in storage for a session's logout, and for the offboarding of its user. Raises the errors of storage."""
+        await self.revocations.read_revocation(session)
+        if session.proof is LoginMethod.OIDC:
+            await self._users.read_from_storage(session.name)
+
+    async def _try_reading_storage(self, read: Callable[[], Awaitable[None]]) -> bool:
+        """Call `read`, and return True on success. After a failure, storage is not asked for a while."""
+        if trio.current_time() < self._read_failed_at + _RETRY_SECONDS:
+            return False
+        with trio.move_on_after(_LOGOUT_READ_TIMEOUT_SECONDS), suppress(Unavailable):
+            await read()
+            return True
+        self._read_failed_at = trio.current_time()
+        return False
 
     def is_credential_still_valid(self, session: LoginSession) -> bool:
         """Return True if the session's API key, token or team membership is still valid, whatever the session's age."""
@@ -305,7 +324,7 @@ class WebSessions:
                     # once the state is loaded, this means that the team's groups have changed
                     self._state.require_loaded()
                     return None
-                return None if self.is_user_locked_out(session.name) else self._serialize_oidc_settings()
+                return None if self.is_user_locked_out(session.name) else self._build_oidc_credential(session.name)
             case LoginMethod.TOKEN:
                 token = self.get_login_token(session)
                 if token is None or token.is_report_only:
@@ -319,19 +338,21 @@ class WebSessions:
         return next((key for key in valid_keys if compute_truncated_sha256(key.hash) == session.ground), None)
 
     def is_user_locked_out(self, name: str) -> bool:
-        """Return True if an SSO user is locked out. The comparison ignores case."""
+        """Return True if an SSO user is offboarded, or in `ui.oidc.locked_users`. The comparison ignores case."""
         oidc = self._settings.config.ui.oidc
-        return oidc is not None and name.casefold() in map(str.casefold, oidc.locked_users)
+        is_locked = oidc is not None and name.casefold() in map(str.casefold, oidc.locked_users)
+        return is_locked or self._users.is_offboarded(name)
 
-    def _serialize_oidc_settings(self) -> str | None:
-        """Return the OpenID Connect settings as text: changed rights must also apply to existing sessions."""
+    def _build_oidc_credential(self, name: str) -> str | None:
+        """Return a text that changes with the OpenID Connect settings, and when the user is offboarded."""
         oidc = self._settings.config.ui.oidc
         if oidc is None:
             return None
         text = repr(oidc)
         for empty_field in (", auditor_groups=()", ", groups_separator=''", ", names=()"):  # as in older releases
             text = text.replace(empty_field, "")
-        return text
+        revision = self._users.get_revision(name)
+        return f"{text} {revision}" if revision else text
 
     async def _get_encryption_key(self) -> bytes:
         return await self._reload_encryption_key() if self._key is None else self._key
@@ -359,246 +380,3 @@ def _parse_fernet_key(key: str) -> bytes:
     except ValueError:
         return b""
     return key.encode()
-
-
-_MAX_GOSSIPED_LOGOUTS = 1000  # per node: a gossiped value holds at most 64 KiB
-_LOGOUT_SAVE_TIMEOUT_SECONDS = 2.0
-_LOGOUT_READ_TIMEOUT_SECONDS = 1.0
-_MAX_CONCURRENT_WRITES = 8
-_SESSION_DIGEST_PATTERN = re.compile(r"[0-9a-f]{32}")  # a digest of a session's ID
-
-
-class RevokedSessions:
-    """Tracks sessions that were logged out before their expiry, on all nodes and across restarts.
-
-    The browser may not have the only copy of its cookie, so a logout must outlive all nodes. Storage has an empty
-    record for each logout, named after the session's expiry time and digest. A node lists these records before it opens
-    its first session.
-
-    Any node can revoke a session, even without a leader or storage: that is when users need the UI. The node notifies
-    its peers, and keeps unsaved logouts on disk.
-
-    Enter `watch_peer_logouts` before use, and call `load_from_storage` before the first session is opened.
-    """
-
-    def __init__(self, deps: NodeDeps) -> None:
-        self._storage = deps.storage
-        self._ring = deps.ring
-        self._clock = deps.clock
-        ring = deps.ring
-        root = deps.context.settings.common.rootpath_certificate
-        self._shared = SharedMapRecords(
-            ring, "session-ended/", _parse_session_expiry, lambda expires_at: b"%d" % expires_at
-        )  # as `_revoked`
-        self._gossip = NodeAttribute(ring, "ended-sessions")  # the sessions that a node has revoked without a leader
-        self._folder = keys.ENDED_SESSION.build_path(deps.certificate_prefix)
-        name = f"ended-sessions-{quote(ring.name, safe='')}.json"
-        self._file = None if root is None else root / ".acme-manager" / name
-        self._revoked: dict[str, int] = {}  # expiry times in Unix milliseconds, by session digest
-        self._stored: dict[str, int] = {}  # the logouts that `load_from_storage` found
-        self._unsaved: set[str] = set()
-        self._error_log = DeduplicatingErrorLogger(
-            _log,
-            "logouts could not be saved to storage; they are in effect, and saving will be retried. Check that "
-            "storage is reachable and unsealed",
-        )
-        self._gossiped: list[str] = []  # digests that this node has announced without a leader
-        self._read_failed_at = -math.inf
-        self.save_needed = WakeupEvent()  # rings when there are logouts to store
-
-    @contextmanager
-    def watch_peer_logouts(self) -> Iterator[None]:
-        """Load unsaved logouts from disk, and receive logouts from other nodes while the block runs."""
-        self._load_unsaved_from_disk()
-        with self._gossip.watch_changes(self._on_peer_revocations):
-            yield
-
-    def __contains__(self, session: LoginSession) -> bool:
-        digest = compute_truncated_sha256(session.id)
-        return digest in self._revoked or self._shared.get(digest) is not None
-
-    @property
-    def unsaved_count(self) -> int:
-        """The number of logouts that are not in storage yet."""
-        return len(self._unsaved)
-
-    async def revoke_session(self, session: LoginSession) -> None:
-        """Revoke a session on all nodes.
-
-        Returns once storage or a majority of the nodes has the logout. Otherwise raises OutcomeUnknown after a short
-        timeout. `sync_with_storage` stores the logout later.
-        """
-        digest = compute_truncated_sha256(session.id)
-        self._merge_revocations({digest: to_unix_milliseconds(session.ends)})
-        self._broadcast_revocation(digest)
-        with trio.move_on_after(_LOGOUT_SAVE_TIMEOUT_SECONDS), suppress(StorageUnavailable, StorageDenied):
-            await self._save_pending_revocations()
-        if self._unsaved:
-            self.save_needed.notify()
-        if digest in self._unsaved and not await self._try_sync_with_majority():
-            raise OutcomeUnknown(
-                "you are logged out only on this node, because it reaches neither storage nor the other nodes. Until "
-                "this node is back, the session works on the other nodes: log out again on another node"
-            )
-
-    async def _try_sync_with_majority(self) -> bool:
-        with trio.move_on_after(_LOGOUT_SAVE_TIMEOUT_SECONDS):
-            return await self._ring.sync_with_majority()
-        return False
-
-    async def read_revocation(self, session: LoginSession) -> None:
-        """Look for a session's logout in storage, because gossip can be lost. Raises the errors of storage."""
-        digest = compute_truncated_sha256(session.id)
-        expires_at = to_unix_milliseconds(session.ends)
-        if (await self._storage.get(self._build_storage_path(digest, expires_at))).value is not None:
-            self._revoked[digest] = expires_at
-
-    async def try_read_revocation(self, session: LoginSession) -> bool:
-        """Call `read_revocation`, and return True on success. After a failure, storage is not asked for a while."""
-        if trio.current_time() < self._read_failed_at + _RETRY_SECONDS:
-            return False
-        with trio.move_on_after(_LOGOUT_READ_TIMEOUT_SECONDS), suppress(Unavailable):
-            await self.read_revocation(session)
-            return True
-        self._read_failed_at = trio.current_time()
-        return False
-
-    async def load_from_storage(self) -> None:
-        """Read the revoked sessions from storage. Raises StorageUnavailable, StorageDenied."""
-        self._stored = dict(map(_parse_revocation_path, await self._storage.list(self._folder)))
-        self._revoked |= self._stored
-        self._unsaved -= self._stored.keys()
-
-    async def sync_with_storage(self) -> None:
-        """Store unsaved logouts and remove expired ones. Storage errors are only logged."""
-        try:
-            await self._save_and_purge_expired()
-            self._error_log.log_recovery()
-        except (StorageUnavailable, StorageDenied) as error:
-            self._error_log.log_failure(error, waiting=len(self._unsaved))
-
-    async def _save_and_purge_expired(self) -> None:
-        cutoff = self._get_expiry_cutoff_ms()
-        is_leader = self._ring.is_leader()
-        if is_leader:  # include logouts that an earlier release only shared, or that restored storage lacks
-            self._merge_revocations(dict(self._shared.items()))
-            self._unsaved |= self._revoked.keys() - self._stored.keys()
-        expired = {digest: expires_at for digest, expires_at in self._revoked.items() if expires_at <= cutoff}
-        self._revoked = {digest: expires_at for digest, expires_at in self._revoked.items() if digest not in expired}
-        self._unsaved -= expired.keys()
-        await self._save_pending_revocations()
-        if is_leader:
-            expired_paths = [
-                self._build_storage_path(digest, expires_at)
-                for digest, expires_at in expired.items()
-                if digest in self._stored
-            ]
-            await map_concurrently(self._storage.purge, expired_paths, max_concurrency=_MAX_CONCURRENT_WRITES)
-
-    async def prune_shared_map(self) -> None:
-        """As the leader, remove expired logouts from the shared map. Raises NotLeader, NoQuorum."""
-        cutoff = self._get_expiry_cutoff_ms()
-        await self._shared.tidy(lambda _, expires_at: expires_at <= cutoff)
-
-    def _get_expiry_cutoff_ms(self) -> int:
-        return to_unix_milliseconds(self._clock.certainly_passed_time())
-
-    def _merge_revocations(self, revocations: Mapping[str, int]) -> None:
-        self._unsaved |= revocations.keys() - self._revoked.keys()
-        self._revoked |= revocations
-
-    def _broadcast_revocation(self, digest: str) -> None:
-        """Send a logout to the other nodes: through the shared map on the leader, otherwise by gossip."""
-        try:
-            self._shared.put(digest, self._revoked[digest])
-        except Unavailable:  # only the leader can write to the shared map
-            self._gossiped = [*self._gossiped, digest][-_MAX_GOSSIPED_LOGOUTS:]
-            self._gossip.publish(self._encode_revocations(self._gossiped))
-
-    def _on_peer_revocations(self, node: str, payload: bytes | None) -> None:
-        if payload is not None:
-            self._merge_revocations(_decode_revocations(payload, node))
-            self.save_needed.notify()
-
-    async def _save_pending_revocations(self) -> None:
-        """Write unsaved logouts to storage, and keep any that fail on disk."""
-        try:
-            await map_concurrently(
-                self._store_revocation,
-                [(digest, self._revoked[digest]) for digest in self._unsaved],
-                max_concurrency=_MAX_CONCURRENT_WRITES,
-            )
-        finally:
-            self._write_unsaved_to_disk()
-
-    async def _store_revocation(self, revocation: tuple[str, int]) -> None:
-        digest, expires_at = revocation
-        with suppress(StaleVersion):  # already stored
-            await self._storage.put(self._build_storage_path(digest, expires_at), {"owner": RECORD_OWNER}, expected=0)
-        self._unsaved.discard(digest)
-
-    def _build_storage_path(self, digest: str, expires_at: int) -> str:
-        return f"{self._folder}/{expires_at}-{digest}"
-
-    def _write_unsaved_to_disk(self) -> None:
-        if self._file is None:
-            return
-        try:
-            if self._unsaved:
-                self._file.parent.mkdir(mode=0o750, parents=True, exist_ok=True)
-                write_text_atomically(self._file, self._encode_revocations(self._unsaved).decode())
-            else:
-                self._file.unlink(missing_ok=True)
-        except OSError as error:
-            _log.warning(
-                "logouts could not be saved to the local disk, where they are kept until they are written to "
-                "storage. If all nodes restart before then, the logged-out web UI sessions become valid again. "
-                "Check the free space and permissions of the directory",
-                path=str(self._file),
-                error=str(error),
-            )
-
-    def _load_unsaved_from_disk(self) -> None:
-        try:
-            if self._file is not None:
-                self._merge_revocations(_decode_revocations(self._file.read_bytes(), str(self._file)))
-        except FileNotFoundError:
-            pass
-        except OSError as error:
-            _log.error(
-                "can't read the local file of logouts that are not yet in storage; the logged-out web UI sessions "
-                "may be valid again until they expire. Check the file's permissions, then restart this node",
-                path=str(self._file),
-                error=str(error),
-            )
-
-    def _encode_revocations(self, digests: Iterable[str]) -> bytes:
-        return msgspec.json.encode({digest: self._revoked[digest] for digest in digests if digest in self._revoked})
-
-
-def _parse_session_expiry(digest: str, value: bytes) -> int:
-    if not _SESSION_DIGEST_PATTERN.fullmatch(digest):
-        raise ValueError("not a digest")
-    return int(value)
-
-
-def _parse_revocation_path(path: str) -> tuple[str, int]:
-    expires_at, _, digest = path.rpartition("/")[2].partition("-")
-    return digest, int(expires_at) if expires_at.isdecimal() else 0
-
-
-def _decode_revocations(text: bytes, source: str) -> Mapping[str, int]:
-    try:
-        revocations = msgspec.json.decode(text, type=dict[str, int])
-    except ValueError as error:  # written by a node of another version, or damaged
-        _log.warning(
-            "a stored list of logouts is damaged and was skipped, so web UI sessions that were logged out may be "
-            "valid again until they expire. To end the sessions that were opened with a token or API key, rotate "
-            "that token or key",
-            where=source,
-            error=str(error),
-        )
-        return {}
-    return {
-        digest: expires_at for digest, expires_at in revocations.items() if _SESSION_DIGEST_PATTERN.fullmatch(digest)
-    }

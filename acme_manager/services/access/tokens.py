@@ -43,6 +43,7 @@ from acme_manager.domain.token import (
     verify_token_secret,
 )
 from acme_manager.errors import Conflict, InvalidRequest, NotAuthenticated, TokenNotFound
+from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
@@ -84,12 +85,13 @@ _SECRET_BOUND_FIELDS = (
 class Tokens:
     """Manages and authenticates API tokens. Implements the actions of `/api/v1/token`."""
 
-    def __init__(self, deps: NodeDeps, owners: OwnerDirectory) -> None:
+    def __init__(self, deps: NodeDeps, owners: OwnerDirectory, users: OffboardedUsers) -> None:
         self._storage = deps.storage
         self._state = deps.state
         self._clock = deps.clock
         self._cluster = deps.ring
         self._owners = owners
+        self._users = users
         self._settings = deps.context.settings
         self._prefix = deps.token_prefix
         self._writer = TokenWriter(deps)
@@ -221,7 +223,9 @@ class Tokens:
     def _record_origin(
         self, token: Token, old: Token | None, origin: CredentialOrigin, *, host: str = "", end_acme_accounts: bool
     ) -> Token:
-        """Return a token with its origin, as far as every node keeps these fields. Raises Conflict."""
+        """Return a token with its origin, as far as every node keeps these fields. Raises Conflict, AccessDenied."""
+        if old is None or old.token_hash != token.token_hash:  # the request may have begun before an offboarding
+            self._users.reject_offboarded(origin.sso_user)
         if self.cluster_supports_format(formats.TOKEN_CREATORS):
             token = attrs.evolve(token, created_by=origin.creator)
         if end_acme_accounts:
@@ -292,6 +296,18 @@ class Tokens:
     async def bind_to_certificates(self, token_id: str, certificates: Collection[str]) -> None:
         """Limit a token to exactly the certificates with these keys. Raises the errors of `grant_certificate`."""
         await self._update_token_fields(token_id, certificates=tuple(certificates))
+
+    async def hand_over_keeping_secret(self, token_id: str, successor: CredentialOrigin) -> None:
+        """Record another person as a token's creator. Raises the errors of `grant_certificate`."""
+        async with self.lock_token(token_id):
+            token, version = await self._read_for_update(token_id)
+            provenance = replace(token.provenance, origin=token.origin.with_creator_of(successor))
+            token = attrs.evolve(token, created_by=successor.creator, stored_provenance=provenance)
+            await self._writer.update_keeping_secret(token, version)
+
+    async def wait_for_running_changes(self) -> None:
+        """Return once the changes of tokens that have already begun are published, or have failed."""
+        await self._token_locks.wait_for_current_holders()
 
     async def _update_token_fields(self, token_id: str, **changes: Any) -> None:
         async with self.lock_token(token_id):

@@ -6,6 +6,8 @@ import attrs
 
 from acme_manager.domain.throttle import FailedAuthenticationThrottle
 from acme_manager.oidc.providers import OidcClientCache
+from acme_manager.ports.acme_clients import AcmeClientAdministration
+from acme_manager.services.access.access_review import AccessReviewer
 from acme_manager.services.access.api_key_audit import ApiKeyChangeAuditor
 from acme_manager.services.access.approval_store import LEGACY_APPROVAL_PREFIX
 from acme_manager.services.access.approvals import Approvals
@@ -13,12 +15,16 @@ from acme_manager.services.access.enrollment import HostEnrollment, HostTokenBin
 from acme_manager.services.access.freshness import AccessFreshness
 from acme_manager.services.access.install_commands import InstallCommands
 from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.offboarded_users import OffboardedUsers
+from acme_manager.services.access.offboarding import Offboarding
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.restore_review import HOLD_PREFIX, RestoreReviews
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.team_deletion import TeamDeletion
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -42,9 +48,13 @@ class AccessServices:
     invitations: InvitationStore  # of nodes
     host_enrollment: HostEnrollment
     host_token_binder: HostTokenBinder
+    offboarding: Offboarding
+    restore_reviews: RestoreReviews
 
 
-def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
+def build_access_services(
+    deps: NodeDeps, audit: AuditLog, activity: ActivityServices, acme_clients: AcmeClientAdministration
+) -> AccessServices:
     """Build the access services and register their background tasks."""
     context = deps.context
     storage = deps.storage
@@ -55,10 +65,12 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
     clock = context.clock
     owners = OwnerDirectory(state, settings)
     teams = TeamStore(deps, owners)
-    tokens = Tokens(deps, owners)
+    users = OffboardedUsers(deps)
+    tokens = Tokens(deps, owners, users)
+    restore_reviews = RestoreReviews(deps, activity.fetches)
     approvals = Approvals(deps, teams)
     freshness = AccessFreshness(deps, tokens, teams)
-    sessions = WebSessions(deps, tokens, freshness)
+    sessions = WebSessions(deps, tokens, freshness, users)
     token_cleaner = ExpiredTokenCleaner(tokens, ring, context.registry, audit)
     host_token_binder = HostTokenBinder(deps=deps, tokens=tokens)
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
@@ -73,10 +85,13 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
         _HOST_TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", host_token_binder.bind_legacy_tokens
     )
     tasks.map_cleanups += (sessions.revocations.prune_shared_map, approvals.remove_expired_requests)
-    tasks.loaders.append(approvals.load_requests)
-    deps.persist_decisions(LEGACY_APPROVAL_PREFIX)
+    tasks.loaders += (approvals.load_requests, users.load, restore_reviews.load)
+    deps.persist_decisions(LEGACY_APPROVAL_PREFIX, HOLD_PREFIX)
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
+    reviewer = AccessReviewer(
+        deps=deps, audit=audit, reports=activity.reports, acme_clients=acme_clients, install_commands=install_commands
+    )
     return AccessServices(
         owners=owners,
         approvals=approvals,
@@ -90,4 +105,8 @@ def build_access_services(deps: NodeDeps, audit: AuditLog) -> AccessServices:
         invitations=invitations,
         host_enrollment=HostEnrollment(invitations=invitations, commands=install_commands, tokens=tokens, state=state),
         host_token_binder=host_token_binder,
+        offboarding=Offboarding(
+            deps=deps, users=users, reviewer=reviewer, tokens=tokens, invitations=invitations, acme_clients=acme_clients
+        ),
+        restore_reviews=restore_reviews,
     )

@@ -58,6 +58,7 @@ def make_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source
         node_watch=activity.node_watch,
         moved_windows=moved_window_entries(deps.ring),
         identity_reports=IdentityReports(deps.ring),
+        restore_reviews=access.restore_reviews,
     )
     forecasts = OutageForecaster(
         context=alert_context,

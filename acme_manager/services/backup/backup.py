@@ -37,9 +37,11 @@ from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
+from acme_manager.services.access.restore_review import record_restore
 from acme_manager.storage import keys
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.storage.records import RecordStore
+from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently
 
 _log = structlog.get_logger(__name__)
@@ -332,7 +334,11 @@ class BackupRestorer:
         await map_concurrently(self._restore_secret, batch, max_concurrency=_MAX_CONCURRENT_REQUESTS)
 
     async def finish_restore(self) -> None:
-        """Release storage to the nodes. Bulk operations are paused: they may have been stopped since the backup."""
+        """Open the review of the restore, and release storage to the nodes.
+
+        Bulk operations are paused: they may have been stopped since the backup.
+        """
+        await record_restore(self.storage, self.prefixes["certificate_prefix"], SystemClock().now())
         operations = RecordStore(self.storage, self.prefixes["certificate_prefix"], keys.BULK_OPERATION, BulkOperation)
         for operation in (await operations.read_all()).values():
             if operation.state is BulkOperationState.RUNNING:

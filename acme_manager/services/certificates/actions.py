@@ -50,6 +50,7 @@ from acme_manager.errors import (
     StaleVersion,
 )
 from acme_manager.services.access.authorization import CertificateAuthorizer
+from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificates.reading import CertificateReader
 from acme_manager.services.limits.rate_limits import OrderRateLimiter
 from acme_manager.services.orders import changes
@@ -80,12 +81,17 @@ class CertificateService(CertificateReader):
     """Requests, updates and renews certificates for callers. Scopes are checked earlier, in api/auth.py."""
 
     def __init__(
-        self, issuing: IssuanceService, limits: OrderRateLimiter, authorization: CertificateAuthorizer
+        self,
+        issuing: IssuanceService,
+        limits: OrderRateLimiter,
+        authorization: CertificateAuthorizer,
+        restore_reviews: RestoreReviews,
     ) -> None:
         super().__init__(issuing.deps.state, issuing.store, issuing.attempts, issuing.open_orders)
         self._deps = issuing.deps
         self._issuing = issuing
         self._limits = limits
+        self._restore_reviews = restore_reviews
         self.authorization = authorization
         self.take_over = issuing.take_over
 
@@ -441,9 +447,13 @@ class CertificateService(CertificateReader):
         reason: str = "requested",
         quiet: bool = False,
     ) -> CertificateJobSpec[StoredCertificate]:
-        """Return the work that orders a validated certificate. Without a `caller`, no limits apply."""
+        """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
+
+        Raises NameNotAllowed if a name is on hold after a restore.
+        """
         applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
         previous = self._state.certificates.get(requested.id.key)
+        self._restore_reviews.reject_held_names(requested, previous)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:

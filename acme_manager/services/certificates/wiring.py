@@ -47,7 +47,7 @@ def build_certificate_services(
     leader_tasks = deps.tasks.on_leader
     orders = issuing.open_orders
     authorization = CertificateAuthorizer(deps=deps, approvals=access.approvals, open_order_keys=orders.records.keys)
-    certificates = CertificateService(issuing, limits.rate_limits, authorization)
+    certificates = CertificateService(issuing, limits.rate_limits, authorization, access.restore_reviews)
     pasted_keys = PastedKeyRemover(deps=deps, audit=audit, revocations=orders.revocations)
     deps.tasks.loaders.append(pasted_keys.reload_disclosures_at_next_run)
     shared_names = SharedNameMonitor(deps=deps, audit=audit, with_new_names=issuing.store.with_new_names)

@@ -24,6 +24,7 @@ from acme_manager.errors import (
     InvalidRequest,
     StaleVersion,
 )
+from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.bulk_operations.actions import BulkOperations
@@ -72,6 +73,7 @@ class StorageReconciler:
     snapshot: IndexSnapshot
     metrics: ResyncMetrics
     rollbacks: StorageRollbackTracker
+    restore_reviews: RestoreReviews
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _started_count: int = attrs.field(default=0, init=False)  # of comparisons
     _current_result: StorageResyncResult = attrs.field(
@@ -216,6 +218,7 @@ class StorageReconciler:
         )
         result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
+            await self.restore_reviews.record_rollback(result.tokens_changed)
             self.metrics.rollbacks.inc()
             previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.rollbacks.report_rollback(previous_keys, result)

@@ -6,8 +6,7 @@ from functools import partial
 
 import attrs
 
-from acme_manager.services.access.teams import TeamStore
-from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
@@ -35,8 +34,7 @@ def make_leader_services(
     issuing: IssuanceService,
     lifecycle: CertificateServices,
     operations: BulkOperations,
-    tokens: Tokens,
-    teams: TeamStore,
+    access: AccessServices,
 ) -> LeaderServices:
     """Create the services that keep storage and the shared map consistent."""
     context = deps.context
@@ -60,14 +58,15 @@ def make_leader_services(
         lifecycle=lifecycle,
         issuing=issuing,
         operations=operations,
-        tokens=tokens,
-        teams=teams,
+        tokens=access.tokens,
+        teams=access.teams,
+        restore_reviews=access.restore_reviews,
         snapshot=snapshot,
         metrics=ResyncMetrics(context.registry),
         rollbacks=rollbacks,
     )
     persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
-    tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=teams).run_until_loaded)
+    tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=access.teams).run_until_loaded)
     tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously)
     tasks.on_leader.add_loops(
         partial(

@@ -32,6 +32,7 @@ from acme_manager.services.private_ca.builtin_ca import (
 )
 from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState, read_engine_certificate
+from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.private_ca.recovery import RestoredRevocations
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import require_new_key
@@ -42,6 +43,7 @@ from acme_manager.storage.pki import PkiEngine
 from acme_manager.util.concurrency import WakeupEvent
 
 _SERIAL_PATTERN = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
+_FINGERPRINT_PATTERN = re.compile(r"[0-9a-f]{64}")
 _SET_UP_INTERVAL_SECONDS = 3600.0
 _RECONCILE_INTERVAL_SECONDS = 600.0
 _CRL_CHECK_INTERVAL_SECONDS = 60.0
@@ -81,6 +83,7 @@ class PrivateCaService:
     _store: CertificateStore
     _take_over: CertificateTakeOver
     _revocations: RevocationService
+    _recovered_revocations: RecoveredRevocationHandler
     _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
     _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
 
@@ -256,7 +259,7 @@ class PrivateCaService:
         """Revoke the serials that an earlier CRL (PEM) lists and the current lacks. Raises InvalidRequest, Conflict."""
         ca = self.get(issuer)
         await self._deps.ring.confirm_leadership()
-        result = await ca.restore_from(crl)
+        result = await ca.restore_from(crl, self._recovered_revocations.block_keys_and_hold_names)
         if result.restored:
             self._check_managed_certificates()
         return result
@@ -281,7 +284,7 @@ class PrivateCaService:
         """
         ca = self.get(issuer)
         published = await ca.read_published()
-        normalized = fingerprint.lower().replace(":", "")
+        normalized = _normalize_fingerprint(fingerprint)
         roots = [authority for authority in published.authorities if authority.is_root]
         root = next((root for root in roots if root.fingerprint == normalized), None)
         if root is None:
@@ -302,6 +305,22 @@ class PrivateCaService:
             await ca.records.add_retired_root(root.certificate)
         await self._publish_roots(ca)
         return root
+
+    async def retire_lost_root(self, issuer: str, fingerprint: str) -> str:
+        """Tell agents to remove a root that was lost in a restore, and return its normalized fingerprint.
+
+        Also raises InvalidRequest.
+        """
+        ca = self.get(issuer)
+        normalized = _normalize_fingerprint(fingerprint)
+        if not _FINGERPRINT_PATTERN.fullmatch(normalized):
+            raise InvalidRequest("'fingerprint' must be a SHA-256 fingerprint of 64 hex digits", "fingerprint")
+        if any(authority.fingerprint == normalized for authority in (await ca.read_published()).authorities):
+            raise InvalidRequest(f"issuer '{issuer}' still has this root: retire the root without 'lost'", "lost")
+        await self._deps.ring.confirm_leadership()
+        await ca.records.add_lost_root(normalized)
+        await ca.records.announce_change()
+        return normalized
 
     async def _publish_roots(self, ca: EnginePrivateCa) -> None:
         if ca.built_in and self._set_up_built_in_ca:
@@ -347,6 +366,10 @@ class PrivateCaService:
         if certificate is None:
             return False
         return _find_trusted_roots(certificate, published.authorities) == {root.certificate}
+
+
+def _normalize_fingerprint(text: str) -> str:
+    return text.strip().lower().replace(":", "")
 
 
 def _find_trusted_roots(

@@ -14,7 +14,7 @@ from acme_manager.ports.clock import Clock
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.private_ca.publication import CaPublicationReader, PublishedCaState
 from acme_manager.services.private_ca.records import PrivateCaRecords
-from acme_manager.services.private_ca.recovery import RestoredRevocations, RevocationRecovery
+from acme_manager.services.private_ca.recovery import BeforeRevoking, RestoredRevocations, RevocationRecovery
 from acme_manager.services.private_ca.revoker import PrivateCaRevoker
 
 _ALERT_AT_LIFETIME_FRACTION_LEFT = 0.4  # a CRL should have been rebuilt at one half
@@ -68,10 +68,10 @@ class EnginePrivateCa:
         await self.read_published()  # while no CRL is published, no revocation can be complete
         return await self.revoker.revoke(certificate)
 
-    async def restore_from(self, crl: str) -> RestoredRevocations:
-        """Call `RevocationRecovery.restore_from`, and raise an alert if revocations stay lost."""
+    async def restore_from(self, crl: str, before_revoking: BeforeRevoking) -> RestoredRevocations:
+        """Call `RevocationRecovery.restore_from_crl`, and raise an alert if revocations stay lost."""
         try:
-            result = await self.recovery.restore_from_crl(crl)
+            result = await self.recovery.restore_from_crl(crl, before_revoking)
         except (IssuanceFailed, Conflict) as error:
             self._restore_error = (
                 "an agent's CRL lists revocations that were lost in a storage restore, and they can't be recovered: "

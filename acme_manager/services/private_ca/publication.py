@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, SignedCrl, certificate_to_pem, is_issued_by
 from acme_manager.domain.private_ca import can_sign_crls
+from acme_manager.domain.retired_root import RetiredRoot
 from acme_manager.errors import AccountRefused, IssuanceFailed, StorageUnavailable, Unavailable
 from acme_manager.issuance.pki_engine import PkiEngineApi, format_serial_number
 from acme_manager.ports.clock import Clock
@@ -148,8 +149,22 @@ class CaPublicationReader:
         ]
         roots = dict.fromkeys(certificate_to_pem(ca.certificate) for ca in authorities if ca.is_root and not ca.retired)
         pems = [*await self._records.list_offline_root_crls(), *(crl.pem for crl in merged.values())]
-        trust = TrustBundle(roots="".join(roots), revoked="".join(f"{pem}\n" for pem in pems))
+        trust = TrustBundle(
+            roots="".join(roots),
+            revoked="".join(f"{pem}\n" for pem in pems),
+            retired_roots=await self._list_retired_roots(authorities),
+        )
         return PublishedCaState(authorities=authorities, trust=trust)
+
+    async def _list_retired_roots(self, authorities: Sequence[PrivateCaAuthority]) -> tuple[RetiredRoot, ...]:
+        retired = [
+            RetiredRoot(fingerprint=ca.fingerprint, not_before=ca.certificate.not_valid_before_utc)
+            for ca in authorities
+            if ca.is_root and ca.retired
+        ]
+        in_engine = {ca.fingerprint for ca in authorities}  # all engines share the list of lost roots
+        lost = [fingerprint for fingerprint in await self._records.list_lost_roots() if fingerprint not in in_engine]
+        return (*retired, *(RetiredRoot(fingerprint=fingerprint) for fingerprint in lost))
 
     async def _read_authorities(self) -> tuple[list[PrivateCaAuthority], dict[str, str]]:
         """Return the CAs without their CRLs, and by CRL scope the ID of the issuer that signs the CRL."""

@@ -48,6 +48,10 @@ class _PemRecord(msgspec.Struct, frozen=True):
     pem: str
 
 
+class _Fingerprints(msgspec.Struct, frozen=True):
+    fingerprints: tuple[str, ...]
+
+
 class _ChangeToken(msgspec.Struct, frozen=True):
     version: str
 
@@ -86,6 +90,7 @@ class PrivateCaRecords:
         self._revoked = RecordStore(storage, prefix, keys.PRIVATE_CA_REVOKED, _PemRecord)
         self._built_in_ca = RecordStore(storage, prefix, keys.PRIVATE_CA, _PemRecord)
         self._retired = RecordStore(storage, prefix, keys.CA_RETIRED_ROOTS, _PemRecord)
+        self._lost = RecordStore(storage, prefix, keys.CA_LOST_ROOTS, _Fingerprints)
         self._version = RecordStore(storage, prefix, keys.CA_VERSION, _ChangeToken)
         self._additions = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_CRL_ADDITION, CrlAddition))
         self._expired = _ImmutableRecords(RecordStore(storage, prefix, keys.CA_EXPIRED_SERIALS, _ExpiredSerials))
@@ -162,6 +167,18 @@ class PrivateCaRecords:
         record, version = await self._retired.get()
         earlier = record.pem if record else ""
         await self._retired.put(_PemRecord(earlier + certificate_to_pem(root)), expected=version)
+
+    async def list_lost_roots(self) -> Sequence[str]:
+        """Return the fingerprints of the roots that were lost in a restore, and then retired."""
+        record, _ = await self._lost.get()
+        return record.fingerprints if record else ()
+
+    async def add_lost_root(self, fingerprint: str) -> None:
+        """Retire a root that no engine has. Also raises StaleVersion."""
+        record, version = await self._lost.get()
+        earlier = record.fingerprints if record else ()
+        if fingerprint not in earlier:
+            await self._lost.put(_Fingerprints((*earlier, fingerprint)), expected=version)
 
     async def list_offline_root_crls(self) -> list[str]:
         """Return the CRLs (PEM) that `storage ca-signed` has imported, without those of retired roots."""

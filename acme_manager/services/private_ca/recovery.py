@@ -6,7 +6,7 @@ have the last CRL, which covers the time after the backup.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from itertools import islice
@@ -32,6 +32,8 @@ _log = structlog.get_logger(__name__)
 _MAX_COPIES_PER_RUN = 10_000
 _MAX_ENGINE_LOOKUPS = 1000  # for one agent's CRL; further serial numbers become additions, which is much faster
 _RETRY_SECONDS = 10.0
+
+BeforeRevoking = Callable[[Collection[int]], Awaitable[None]]
 
 
 class RestoredRevocations(msgspec.Struct, frozen=True, kw_only=True):
@@ -171,11 +173,11 @@ class RevocationRecovery:
                 await self._refresh_expired()
         return self._expired.intersection(serials)
 
-    async def restore_from_crl(self, pem: str) -> RestoredRevocations:
+    async def restore_from_crl(self, pem: str, before_revoking: BeforeRevoking) -> RestoredRevocations:
         """As the leader, revoke the serials that an earlier CRL lists and the current CRL lacks.
 
-        The CA's signature on the CRL proves that they were revoked, so any agent may send it. Also raises
-        InvalidRequest.
+        The CA's signature on the CRL proves that they were revoked, so any agent may send it. `before_revoking` is
+        called with these serial numbers. Also raises InvalidRequest.
         """
         async with self._restoring:  # after a restore, all agents send the same CRL
             self._publication.invalidate()  # the agent may have got a newer CRL from another node
@@ -200,6 +202,7 @@ class RevocationRecovery:
             }
             lost = {serial: entries[serial] for serial in missing - expired}
             if lost:
+                await before_revoking(lost.keys())
                 await self._restore_lost_revocations(signer, lost, stored)
                 _log.info(
                     "revocations restored from an agent's CRL; they were missing from the private CA's CRL. No "

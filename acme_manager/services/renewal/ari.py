@@ -436,7 +436,8 @@ class CrlRevocationChecker:
         config = self.deps.context.settings.issuers.get(source.issuer)
         if config is None:
             return None
-        for url in source.urls or ("",):
+        # A private CA's URL leads to this server, whose TLS certificate this node may not trust.
+        for url in ("",) if config.type == VAULT_PKI else source.urls:
             try:
                 if url:
                     crl = await self.fetch(url, config, self.deps.context.settings.environ)

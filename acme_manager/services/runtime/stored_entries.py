@@ -8,15 +8,29 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
 from acme_manager.storage.keys import RecordKind
+from acme_manager.storage.records import RecordStore
 
 T = TypeVar("T")
 
 
+def make_json_record_store(storage: Storage, prefix: str, kind: RecordKind, record_type: type[T]) -> RecordStore[T]:
+    """Return the storage side of a `ReplicatedRecordStore`. Each record is one JSON string."""
+
+    def decode(secret: Mapping[str, Any]) -> T:
+        return msgspec.json.decode(str(secret.get("record")), type=record_type)
+
+    def encode(record: T) -> Mapping[str, Any]:
+        return {"record": msgspec.json.encode(record).decode()}
+
+    return RecordStore(storage, prefix, kind, decode, encode)
+
+
 class ReplicatedRecordStore(Generic[T]):
-    """Stores and replicates records of one type, by the key `<owner>/<id>`.
+    """Stores and replicates records of one type, by the key `<owner>/<id>`, or `<id>` if they have no owner.
 
     Only the leader writes, and callers must serialize their writes. Methods that write raise StorageUnavailable,
     StorageDenied, StaleVersion and OutcomeUnknown.
@@ -25,19 +39,13 @@ class ReplicatedRecordStore(Generic[T]):
     def __init__(
         self, deps: NodeDeps, kind: RecordKind, prefix: str, record_type: type[T], key_of: Callable[[T], str]
     ) -> None:
-        def decode(secret: Mapping[str, Any]) -> T:
-            return msgspec.json.decode(str(secret.get("record")), type=record_type)
-
-        def encode(record: T) -> Mapping[str, Any]:
-            return {"record": msgspec.json.encode(record).decode()}
-
         self._ring = deps.ring
         self._storage = deps.storage
         self._access_changes = deps.access_changes
         self._map_prefix = prefix
         self._folder = kind.build_path(deps.certificate_prefix)
         self._key_of = key_of
-        self._records = deps.make_record_store(kind, decode, encode)
+        self._records = make_json_record_store(deps.storage, deps.certificate_prefix, kind, record_type)
         self._shared = SharedMapRecords(deps.ring, prefix, record_type)
         self._unsaved: set[str] = set()
 
@@ -53,6 +61,11 @@ class ReplicatedRecordStore(Generic[T]):
     def watch_changes(self, listener: Callable[[str, T | None], None]) -> AbstractContextManager[None]:
         """Call `listener` with every existing or changed record, and with None for a removal, while the block runs."""
         return self._shared.watch_changes(listener)
+
+    async def read_stored(self, key: str) -> T | None:
+        """On any node, return a record as it is in storage. Raises StorageUnavailable, StorageDenied."""
+        stored, _ = await self._records.get(*key.split("/"))
+        return stored
 
     async def refresh(self, key: str) -> int:
         """Share a record as it is in storage, before a change is based on the record. Return its version.

@@ -36,7 +36,7 @@ def scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
     yield from _token_scenes(admin, data)
     yield from _team_and_receiver_scenes(admin)
     yield from _role_scenes(stage, visitors, owner, data)
-    yield from _team_member_scenes(site, visitors)
+    yield from _team_member_scenes(site, visitors, admin)
     yield Scene("operation-finished", admin, "operation?id=1", wait_for("Finished"))
     yield from _cluster_scenes(site, admin)
 
@@ -161,6 +161,9 @@ def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     for action in ("replace", "rotate", "limit", "revoke"):
         yield Scene(f"token-{action}", admin, f"token-{action}?{token}")
     yield Scene("token-revoke-error", admin, f"token-revoke?{token}", submit("Revoke token"), status=400)
+    yield Scene("token-access-review", admin, f"access-review?token={data.token_id}")
+    yield Scene("offboarding", admin, "offboarding")
+    yield Scene("restore-review", admin, "restore-review")
 
 
 def _team_and_receiver_scenes(admin: Person) -> Iterator[Scene]:
@@ -199,11 +202,13 @@ def _role_scenes(stage: Stage, visitors: Visitors, owner: Person, data: SampleDa
     yield Scene("role-member-installation", member, f"certificate?{_SHOP}&tab=installation")
 
 
-def _team_member_scenes(site: Backstage[Stage], visitors: Visitors) -> Iterator[Scene]:
+def _team_member_scenes(site: Backstage[Stage], visitors: Visitors, admin: Person) -> Iterator[Scene]:
     site.call(add_web_team, site.value)
     member = at_provider(visitors.add(site.value.below), "alice")
     yield Scene("role-team-tokens", member, "tokens")
     yield Scene("role-team-details", member, "team-details?owner=web")
+    yield Scene("user-offboard", admin, "user-offboard?user=alice")
+    yield Scene("user-offboarded", admin, "user-offboard?user=alice", fill("typed", "alice"), submit("Offboard"))
 
 
 def _cluster_scenes(site: Backstage[Stage], admin: Person) -> Iterator[Scene]:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
+import attrs
 import pytest
 import trio
 
+from acme_manager.config.ui import OidcConfig
+from acme_manager.domain.session import LoginPermissions
 from tests.simulation.full_stack.cluster import API_KEY, ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
@@ -143,5 +146,30 @@ def test_crl_request_fails_quickly_on_a_node_without_storage():
         with cluster.block(follower, [STORAGE_PORT]), trio.fail_after(6):
             response = await follower.client.get("/crl/00.crl")
         assert response.json()["type"] == "/problems/storage-unavailable"
+
+    run_scenario(scenario, 0, print)
+
+
+def test_session_of_an_offboarded_user_ends_on_every_node_although_the_leader_crashes():
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        for node in cluster.nodes:
+            settings = node.server.services.settings
+            ui = attrs.evolve(settings.config.ui, oidc=OidcConfig(issuer_url="https://login.test", client_id="acme"))
+            settings.apply_config(attrs.evolve(settings.config, ui=ui))
+        await trio.sleep(REPLICATION_SECONDS)
+        session = leader.server.services.sessions.log_in_with_oidc("ann", LoginPermissions(admin=True))
+        survivors = cluster.list_other_nodes(leader)
+        for node in survivors:
+            assert await node.server.services.sessions.confirm_session(session, strict=True)
+        with cluster.block(leader, [GOSSIP_PORT]):
+            body = {"user": "ann", "force": True}
+            (await leader.client.post("/api/v1/users/offboard", json=body, headers=ADMIN)).raise_for_status()
+            cluster.crash(leader)
+        assert not await survivors[0].server.services.sessions.confirm_session(session, strict=True)
+        assert not await survivors[1].server.services.sessions.confirm_session(session, strict=False)
+        next_leader = await cluster.wait_for_leader()
+        await trio.sleep(REPLICATION_SECONDS)
+        assert len((await next_leader.client.get("/api/v1/users/offboarded", headers=ADMIN)).json()) == 1
 
     run_scenario(scenario, 0, print)

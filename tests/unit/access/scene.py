@@ -372,6 +372,14 @@ async def given_install_code(scene: Scene) -> None:
     scene.values["command"] = code.host_id
 
 
+async def given_offboarded_user(scene: Scene) -> None:
+    await scene.services.offboarding.users.offboard("leaver", "API key")
+
+
+async def given_restore(scene: Scene) -> None:
+    await scene.services.restore_reviews.record_rollback([token.id for token in scene.services.tokens.list_tokens()])
+
+
 async def given_node_invitation(scene: Scene) -> None:
     scene.values["invitation"] = "1" * 32
     await scene.services.invitations.create_invitation(scene.values["invitation"], "sealed")

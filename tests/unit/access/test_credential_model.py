@@ -1,4 +1,4 @@
-"""Random changes to tokens, teams and users never let a credential obtain more than an independent model allows.
+"""Random changes to tokens, teams, users and storage never let a credential obtain more than a model allows.
 
 The issuer is restricted. After every step, each credential that ever existed tries to obtain a key from the issuer.
 """
@@ -16,9 +16,12 @@ from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import LoginPermissions
 from acme_manager.domain.token import FULL_ACCESS_SCOPES
 from acme_manager.web.viewer import SESSION_COOKIE
+from tests.fakes.storage import MemoryStorage
 from tests.unit.acme_server.world import Client, open_acme_test_server
 from tests.unit.api.world import ADMIN, Api
+from tests.unit.services.backup.test_content import restore, saved
 from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.world import FixedClock
 from tests.unit.web.browser import Browser
 from tests.unit.web.test_acme_key import copyable_texts
 from tests.unit.web.test_login import configure
@@ -29,9 +32,12 @@ TEAM = "shop"
 GROUP = "shop-staff"
 ADMINISTRATOR = "the administrator"
 MEMBERS = ("ann", "bob", "eve")
+STORAGE_PREFIXES = {"certificate_prefix": "certificates", "token_prefix": "tokens"}
 OIDC = OidcConfig(issuer_url="https://login.test", client_id="acme")
 AGENT_CERTIFICATE = {"issuer": ISSUER, "domain": "agent.example.com"}  # its key is on a host
 SERVER_CERTIFICATE = {"issuer": ISSUER, "domain": "www.example.com"}
+PROTECTED_CERTIFICATE = {"issuer": ISSUER, "domain": "pay.example.com"}
+STEPS = 25
 MAX_TOKENS = 4
 MAX_ACCOUNTS = 5
 
@@ -51,7 +57,16 @@ class ModelAccount:
     client: Client
     token: ModelToken
     creator: str
+    is_members: bool  # a member obtained its EAB credentials
     has_ended: bool = False
+
+
+@attrs.define(eq=False)
+class ModelHost:
+    token_id: str
+    bearer: str
+    creator: str
+    is_revoked: bool = False
 
 
 @attrs.define(eq=False)
@@ -62,12 +77,25 @@ class ModelCommand:
     is_open: bool = True
 
 
+@attrs.frozen
+class Backup:
+    """A backup file, and the model's state at that time."""
+
+    content: bytes
+    site_fields: dict
+    credential_fields: dict
+
+
 class Site:
     """The server, driven only through its API, pages and ACME endpoint, and the model beside it."""
 
-    def __init__(self, acme_site, rng):
-        self.acme_site = acme_site
-        self.api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)
+    def __init__(self, rng):
+        self.storage = MemoryStorage(FixedClock())
+        self.backup = None
+        self.is_approved = False
+        self.offboarded = frozenset()
+        self.former_browsers = []
+        self.hosts = []
         self.rng = rng
         self.numbers = itertools.count()
         self.team_exists = False
@@ -79,21 +107,35 @@ class Site:
         self.commands = []
         self.browsers = {}
 
-    async def prepare(self):
+    async def connect(self, acme_site):
+        """Continue on a node that has just started."""
+        self.acme_site = acme_site
+        self.api = Api(world=acme_site.world, services=acme_site.world.services, app=acme_site.http.app)
         settings = self.api.services.settings
         issuers = {**settings.issuers, ISSUER: attrs.evolve(settings.issuers[ISSUER], restricted=True)}
         settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
         self.configure_logins()
+        for account in self.accounts:
+            account.client.http = acme_site.http
+        await acme_site.acme.accounts.clean_up_accounts()  # a leader's first run
+        self.former_browsers = []
+        for name in set(MEMBERS) - self.locked - self.offboarded:
+            await self.log_in(name)
+
+    async def prepare(self):
         await self.save_team()
+        await self.administer("PUT", "/team/security", {"protected_names": [PROTECTED_CERTIFICATE["domain"]]})
         agent_request = {**AGENT_CERTIFICATE, "csr": csr_for(AGENT_CERTIFICATE["domain"])}
         for request in (agent_request, SERVER_CERTIFICATE):
             await self.administer("POST", f"/certificate?owner={TEAM}", request)
+
+    async def log_in(self, name):
         sessions = self.api.services.sessions
-        for name in MEMBERS:
-            rights = LoginPermissions(owner=TEAM, scope=FULL_ACCESS_SCOPES, groups=(GROUP,))
-            self.browsers[name] = Browser(self.api)
-            cookie = await sessions.encrypt_session(sessions.log_in_with_oidc(name, rights))
-            self.browsers[name].keep(SESSION_COOKIE, cookie)
+        rights = LoginPermissions(owner=TEAM, scope=FULL_ACCESS_SCOPES, groups=(GROUP,))
+        self.browsers[name] = Browser(self.api)
+        self.browsers[name].keep(
+            SESSION_COOKIE, await sessions.encrypt_session(sessions.log_in_with_oidc(name, rights))
+        )
 
     def configure_logins(self):
         oidc = attrs.evolve(OIDC, locked_users=tuple(self.locked))
@@ -106,11 +148,19 @@ class Site:
 
     @property
     def members(self):
-        return [name for name in MEMBERS if name not in self.locked] if self.team_exists else []
+        return [name for name in MEMBERS if name not in self.locked | self.offboarded] if self.team_exists else []
 
     @property
     def valid_tokens(self):
         return [token for token in self.tokens if not token.is_revoked]
+
+    @property
+    def granted_tokens(self):
+        return [token for token in self.valid_tokens if token.is_granted or self.team_is_granted]
+
+    @property
+    def usable_commands(self):
+        return [command for command in self.commands if command.is_open and command.creator in self.members]
 
     def list_possible_steps(self):
         steps = [self.save_team]
@@ -124,8 +174,12 @@ class Site:
             steps += [self.member_creates_token, self.member_creates_command, self.lock_user] * 2 + [self.delete_team]
         if self.members and self.valid_tokens:
             steps += [self.member_rotates]
-        if any(command.is_open for command in self.commands):
-            steps += [self.cancel_command]
+        steps += [self.cancel_command] * any(command.is_open for command in self.commands)
+        steps += [self.enroll_host] * 3 * bool(self.usable_commands)
+        steps += [self.offboard_user] * 2 * (len(self.members) > 1)
+        steps += [self.readmit_user] * bool(self.offboarded)
+        steps += [self.toggle_approval] * bool(self.granted_tokens)
+        steps += [self.back_up] if self.backup is None else [self.restore]
         return steps
 
     # --- steps
@@ -140,10 +194,104 @@ class Site:
         await self.administer("DELETE", f"/team/{TEAM}?revoke_tokens=true")
         self.team_exists = False
         self.team_is_granted = False
-        for token in self.tokens:
+        self.is_approved = False
+        for token in (*self.tokens, *self.hosts):
             token.is_revoked = True
         for command in self.commands:
             command.is_open = False
+
+    async def toggle_approval(self):
+        if not self.is_approved:
+            await self.request_protected_name(self.granted_tokens[0])
+        [approval] = await self.administer("GET", "/approvals")
+        await self.administer(
+            "POST", f"/approvals/{approval['id']}/{'withdraw' if self.is_approved else 'approve'}", {}
+        )
+        self.is_approved = not self.is_approved
+
+    async def offboard_user(self):
+        name = self.rng.choice(self.members)
+        tokens = [token for token in self.valid_tokens if token.holder == name]
+        hosts = [host for host in self.hosts if host.creator == name and not host.is_revoked]
+        accounts = [
+            account
+            for account in self.accounts
+            if account.creator == name and not (account.has_ended or account.token.is_revoked)
+        ]
+        review = await self.administer("GET", f"/access-review?user={name.upper()}")
+        assert {token["id"] for token in review["tokens"]} == {
+            *(token.id for token in tokens),
+            *(host.token_id for host in hosts),
+        }
+        assert {account["id"] for account in review["acme_accounts"]} == set(map(get_account_id, accounts))
+        kept = [credential for credential in (*tokens, *hosts) if self.rng.random() < 0.5]
+        kept += [
+            account
+            for account in accounts
+            if self.rng.random() < 0.5 and (account.token in kept or account.token not in tokens)
+        ]
+        kept_ids = [token.id for token in tokens if token in kept]
+        kept_ids += [host.token_id for host in hosts if host in kept]
+        kept_ids += [get_account_id(account) for account in accounts if account in kept]
+        body = {"user": name, "hand_over": kept_ids, "in_use": "end", "force": True}
+        result = await self.administer("POST", "/users/offboard", body)
+        new_secrets = {secret["id"]: secret["token"] for secret in result["new_secrets"]}
+        for token in tokens:
+            token.is_revoked = token not in kept
+            if token in kept:
+                self.hand_over(token, new_secrets[token.id], ADMINISTRATOR, ends_accounts=False)
+        for host in hosts:
+            host.is_revoked = host not in kept
+            host.creator = ADMINISTRATOR
+        for account in accounts:
+            account.has_ended = account not in kept
+            account.creator = ADMINISTRATOR
+        for command in self.commands:
+            command.is_open &= command.creator != name
+        self.offboarded |= {name}
+        self.former_browsers.append(self.browsers.pop(name))
+
+    async def readmit_user(self):
+        name = self.rng.choice(sorted(self.offboarded))
+        await self.administer("POST", "/users/readmit", {"user": name})
+        self.offboarded -= {name}
+        if name not in self.locked:
+            await self.log_in(name)
+
+    async def back_up(self):
+        site_fields = ("team_exists", "team_is_granted", "is_approved", "offboarded")
+        credentials = (*self.tokens, *self.accounts, *self.hosts)
+        self.backup = Backup(
+            await saved(self.storage, STORAGE_PREFIXES),
+            {name: getattr(self, name) for name in site_fields},
+            {credential: attrs.asdict(credential, recurse=False) for credential in credentials},
+        )
+
+    async def restore(self):
+        """Restore the backup into new storage, on which the test starts the next node."""
+        self.storage = MemoryStorage(FixedClock())
+        await restore(self.backup.content, self.storage, STORAGE_PREFIXES)
+        self.former_bearers += [token.bearer for token in self.tokens]
+        for token in (*self.tokens, *self.hosts):
+            token.is_revoked = True
+        for account in self.accounts:
+            account.has_ended = True
+        for command in self.commands:
+            command.is_open = False
+        vars(self).update(self.backup.site_fields)
+        for credential, fields in self.backup.credential_fields.items():
+            for name, value in fields.items():
+                setattr(credential, name, value)
+        restored_bearers = {token.bearer for token in self.valid_tokens}
+        self.former_bearers = [bearer for bearer in self.former_bearers if bearer not in restored_bearers]
+        self.backup = None
+
+    async def review_restore(self):
+        valid_ids = {token.id for token in self.valid_tokens}
+        valid_ids.update(host.token_id for host in self.hosts if not host.is_revoked)
+        review = await self.administer("GET", "/restore-review")
+        assert {token["id"] for token in review["tokens"]} == valid_ids
+        await self.administer("POST", "/restore-review/complete")
 
     async def lock_user(self):
         if len(self.members) > 1:
@@ -231,7 +379,7 @@ class Site:
         client = self.acme_site.client()
         response, record = await client.register(eab)
         assert response.status_code == 201, record
-        self.accounts.append(ModelAccount(client, token, creator))
+        self.accounts.append(ModelAccount(client, token, creator, is_members=creator != ADMINISTRATOR))
 
     async def member_creates_command(self):
         member = self.rng.choice(self.members)
@@ -241,6 +389,14 @@ class Site:
         code = re.search(r"/install/([\w-]+)", page.text)[1]
         command_id = re.search(r"line=([0-9a-f]{32})", page.body)[1]
         self.commands.append(ModelCommand(command_id, code, member))
+
+    async def enroll_host(self):
+        command = self.rng.choice(self.usable_commands)
+        body = {"code": command.code, "host": f"web{next(self.numbers)}"}
+        response = await self.api.client.post("/api/v1/invitation/host", json=body)
+        bearer = (await response.get_json())["token"]
+        self.hosts.append(ModelHost(self.api.services.tokens.authenticate(bearer).id, bearer, command.creator))
+        command.is_open = False
 
     async def cancel_command(self):
         open_commands = [command for command in self.commands if command.is_open]
@@ -265,7 +421,23 @@ class Site:
             takeover = await self.api.client.put("/api/v1/certificate", json=AGENT_CERTIFICATE, headers=bearing(bearer))
             assert takeover.status_code in {401, 403}, f"the agent's identity for {description}"
 
+    async def request_protected_name(self, token):
+        headers = bearing(token.bearer)
+        response = await self.api.client.post("/api/v1/certificate", json=PROTECTED_CERTIFICATE, headers=headers)
+        assert response.status_code == (201 if self.is_approved else 403), f"the protected name for {token}"
+        if self.is_approved:  # an owner keeps the names that it holds
+            await self.administer("DELETE", f"/certificate/{ISSUER}/{PROTECTED_CERTIFICATE['domain']}?owner={TEAM}")
+
     async def check_all_credentials(self):
+        for token in (*self.tokens, *self.hosts):
+            path = f"/api/v1/certificate/{ISSUER}/{SERVER_CERTIFICATE['domain']}"
+            response = await self.api.client.get(path, headers=bearing(token.bearer))
+            has_key = "PRIVATE KEY" in await response.get_data(as_text=True)
+            assert has_key != token.is_revoked, f"a download with {token}"
+        for browser in self.former_browsers:
+            assert (await browser.get("certificates")).goes_to.startswith("login"), "a session of an offboarded user"
+        for token in self.granted_tokens[:1]:
+            await self.request_protected_name(token)
         for token in self.tokens:
             is_allowed = not token.is_revoked and (token.is_granted or self.team_is_granted)
             await self.try_token(token.bearer, is_allowed, token)
@@ -273,16 +445,19 @@ class Site:
             await self.try_token(bearer, False, "a former secret")
         for account in self.accounts:
             token = account.token
-            is_creator_gone = account.creator in self.locked and token.holder != account.creator
+            is_creator_gone = account.creator in self.locked | self.offboarded and token.holder != account.creator
             is_valid = not (token.is_revoked or account.has_ended or is_creator_gone)
-            is_granted = self.team_is_granted or (token.is_granted and account.creator == ADMINISTRATOR)
+            is_granted = self.team_is_granted or (token.is_granted and not account.is_members)
             response, _ = await account.client.order(self.make_new_name())
             expected = {201} if is_valid and is_granted else {400, 401, 403}
             assert response.status_code in expected, f"an order of {account.creator}'s account for {token}"
         for command in self.commands:
             response = await self.api.client.post("/api/v1/invitation/host", json={"code": command.code})
-            is_allowed = command.is_open and command.creator in self.members
-            assert response.status_code in ({200} if is_allowed else {403, 409}), command
+            assert response.status_code in ({200} if command in self.usable_commands else {403, 404, 409}), command
+
+
+def get_account_id(account):
+    return account.client.account.rpartition("/")[2]
 
 
 def bearing(bearer):
@@ -291,11 +466,16 @@ def bearing(bearer):
 
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 24))])
 async def test_credentials_obtain_exactly_what_the_model_allows(seed):
-    async with open_acme_test_server(serve=False) as acme_site:
-        site = Site(acme_site, random.Random(seed))
-        await site.prepare()
-        for _ in range(25):
-            step = site.rng.choice(site.list_possible_steps())
-            print(step.__name__)  # noqa: T201 shown after a failure
-            await step()
-            await site.check_all_credentials()
+    site = Site(random.Random(seed))
+    steps_left = STEPS
+    while steps_left:
+        storage = site.storage
+        async with open_acme_test_server(serve=False, storage=storage) as acme_site:
+            await site.connect(acme_site)
+            await (site.prepare() if steps_left == STEPS else site.review_restore())
+            while steps_left and site.storage is storage:
+                await site.check_all_credentials()
+                step = site.rng.choice(site.list_possible_steps())
+                print(step.__name__)  # noqa: T201 shown after a failure
+                await step()
+                steps_left -= 1

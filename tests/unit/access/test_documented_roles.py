@@ -55,6 +55,15 @@ RULES_BY_ACTION = {
         "POST /api/v1/token/<token_id>/rotate",
         "DELETE /api/v1/token/<token_id>",
     ],
+    "Review the access of a person, token or team": ["GET /ui/user-offboard", "GET /api/v1/access-review"],
+    "Offboard users, complete the review of a restore": [
+        "POST /ui/user-offboard",
+        "POST /ui/user-readmit",
+        "POST /ui/restore-review",
+        "POST /api/v1/users/offboard",
+        "POST /api/v1/users/readmit",
+        "POST /api/v1/restore-review/complete",
+    ],
     "View teams": ["GET /ui/team-details", "GET /api/v1/team"],
     "Create, edit and delete teams": [
         "POST /ui/team",

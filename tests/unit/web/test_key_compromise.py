@@ -195,3 +195,22 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
         assert api.services.reports.reports_of_host("alice", "mail") == []
         succeeded = {entry["action"] for entry in await entries(api) if entry.get("status", 500) < 400}
         assert {"host.lock_out", "token.revoke"} <= succeeded
+
+
+async def test_a_lock_out_revokes_a_deleted_certificate_and_names_those_that_no_host_reports():
+    async with open_api() as api, audited(api):
+        _, headers = await new_token(api, "create", "read", "delete")
+        assert await send(api, "POST", headers) == 201
+        assert await send(api, "POST", headers, domain="hidden.example.com") == 201
+        await report(api, headers, "web1", "example.com", "never-existed.example.com", "..")
+        assert (await api.client.delete("/api/v1/certificate/test/example.com", headers=headers)).status_code == 204
+        page = await (await administrator(api)).get("host-lock-out?owner=alice&host=web1")
+        assert ("was deleted, but is still valid" in page.text, "hidden.example.com" in page.text) == (True, True)
+
+        response = await api.client.post(LOCK_OUT, json={"owner": "alice", "host": "web1"}, headers=ADMIN)
+        result = await response.get_json()
+        assert [(entry["key"], entry["deleted"]) for entry in result["certificates"]] == [
+            ("alice/test/example.com", True)
+        ]
+        assert result["not_revoked"] == ["alice/test/hidden.example.com"]
+        assert len(api.world.ca.revoked) == 1

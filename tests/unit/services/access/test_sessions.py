@@ -26,6 +26,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.access.freshness import AccessFreshness
+from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.sessions import WebSessions
 from acme_manager.services.access.teams import TeamStore
@@ -69,8 +70,9 @@ def node(storage: MemoryStorage | None = None, cluster: SingleNode | None = None
     if cluster.is_leader():
         state.announce_access_loaded(cluster.get_latest_stamp())
     owners = OwnerDirectory(state, settings)
-    tokens = Tokens(base, owners)
-    sessions = WebSessions(base, tokens, AccessFreshness(base, tokens, TeamStore(base, owners)))
+    users = OffboardedUsers(base)
+    tokens = Tokens(base, owners, users)
+    sessions = WebSessions(base, tokens, AccessFreshness(base, tokens, TeamStore(base, owners)), users)
     return Node(storage, cluster, state, settings, clock, sessions)
 
 

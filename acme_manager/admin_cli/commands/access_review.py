@@ -1,0 +1,52 @@
+"""Prints what a person, a token or a team has obtained."""
+
+from __future__ import annotations
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.output import Columns, print_line, print_note, print_section
+from acme_manager.admin_cli.text import format_relative_time, format_time
+
+_TOKEN_COLUMNS: Columns = {
+    "ID": "id",
+    "Owner": "owner",
+    "Description": "label",
+    "In use": lambda token: ", ".join(token["hosts"]) or ("yes" if token["in_use"] else "no"),
+    "On hand-over": lambda token: "keeps its secret" if token["keeps_secret"] else "gets a new secret",
+}
+_ACCOUNT_COLUMNS: Columns = {
+    "ID": "id",
+    "Token": "token_id",
+    "Registered by": lambda account: (account["origin"] or {}).get("creator", "unknown"),
+    "In use for": lambda account: account["certificates"] or "no certificate",
+}
+_INSTALL_COMMAND_COLUMNS: Columns = {
+    "ID": "id",
+    "Certificate": "certificate_id",
+    "Expires": lambda command: format_relative_time(command["expires_at"]),
+}
+
+
+def print_access_review(review: JsonObject) -> None:
+    """Print the credentials and the private keys in an access review."""
+    if not (review["tokens"] or review["acme_accounts"] or review["install_commands"]):
+        print_line("No tokens, ACME accounts or install commands.")
+    print_section("Tokens", review["tokens"], _TOKEN_COLUMNS)
+    print_section("ACME accounts", review["acme_accounts"], _ACCOUNT_COLUMNS)
+    print_section("Install commands", review["install_commands"], _INSTALL_COMMAND_COLUMNS)
+    _print_certificates("Private keys that could have been downloaded", review["downloadable_keys"])
+    _print_certificates("Certificates that were requested with a CSR", review["own_keys"])
+    print_section(
+        "Other tokens to check: their origin is unknown, or their owner has this name",
+        [{"id": token_id} for token_id in review["unattributed_tokens"]],
+        {"ID": "id"},
+    )
+    if not review["history_complete"]:
+        since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
+        print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")
+
+
+def _print_certificates(heading: str, certificates: JsonObject) -> None:
+    rows = [{"id": certificate_id} for certificate_id in certificates["ids"]]
+    print_section(heading, rows, {"Certificate": "id"})
+    if certificates["total"] > len(rows):
+        print_line(f"These are the first {len(rows):,} of {certificates['total']:,}.")

@@ -1,0 +1,82 @@
+"""Reads from the audit log what people and tokens have obtained, including credentials that no longer exist."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+import attrs
+import trio
+
+from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria, format_actor_name
+from acme_manager.domain.origin import Person
+from acme_manager.services.audit.log import AuditLog
+
+_SEARCH_TIMEOUT_SECONDS = 10.0
+_PAGE_ENTRIES = 1000
+_NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
+_ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
+
+
+@attrs.define(kw_only=True, eq=False)
+class AccessHistory:
+    """What the audit log says about all tokens, and about one `person`.
+
+    If the search has not reached the start of the log, `searched_back_to` is the time of the oldest entry that it has
+    examined, in Unix milliseconds, or 0 if it has examined none.
+    """
+
+    person: Person | None
+    is_complete: bool = False
+    searched_back_to: int = 0
+    owner_by_token: dict[str, str] = attrs.field(factory=dict)
+    has_person_acted: bool = False
+    login_owners: set[str] = attrs.field(factory=set)  # empty text: a login as an administrator or an auditor
+    obtained_token_ids: set[str] = attrs.field(factory=set)
+    installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
+    requested_by_person: set[str] = attrs.field(factory=set)
+    _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
+
+    def add_entry(self, entry: AuditRecord) -> None:
+        """Take note of an entry. A request that has failed on the server may still have had its effect."""
+        if 400 <= entry.status < 500:
+            return
+        if entry.action.startswith("token.") and entry.owner:
+            self.owner_by_token.setdefault(entry.object, entry.owner)
+        if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
+            self._requested_by_token[entry.actor.removeprefix("token ")].add(entry.object)
+        if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):
+            self._add_entry_of_person(entry)
+
+    def _add_entry_of_person(self, entry: AuditRecord) -> None:
+        self.has_person_acted = True
+        if entry.action == "login":
+            self.login_owners.add(entry.owner)
+        elif entry.action in _NEW_SECRET_ACTIONS:
+            self.obtained_token_ids.add(entry.object)
+        elif entry.action == "host.invite":
+            self.installable_certificates.add(entry.object)
+        elif entry.action in _ORDER_ACTIONS:
+            self.requested_by_person.add(entry.object)
+
+    def list_requested_by_tokens(self, token_ids: Iterable[str]) -> set[str]:
+        """Return the keys of the certificates that these tokens have requested or edited."""
+        return {key for token_id in token_ids for key in self._requested_by_token.get(token_id, ())}
+
+
+async def read_access_history(audit: AuditLog, person: Person | None = None) -> AccessHistory:
+    """Search the audit log from its newest entry, for a limited time. A storage failure only ends the search early."""
+    history = AccessHistory(person=person)
+    cursor = ""
+    with trio.move_on_after(_SEARCH_TIMEOUT_SECONDS):
+        while True:
+            page = await audit.search(AuditSearchCriteria(), limit=_PAGE_ENTRIES, before=cursor)
+            for entry in page.entries:
+                history.add_entry(entry)
+            history.is_complete = page.complete
+            history.searched_back_to = page.back_to or history.searched_back_to
+            if page.complete or page.storage_error or page.cursor in {"", cursor}:
+                break
+            cursor = page.cursor
+            await trio.lowlevel.checkpoint()
+    return history

@@ -1,0 +1,119 @@
+"""Stores which SSO users are offboarded, and so can neither log in nor use what they obtained."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+import msgspec
+import trio
+
+from acme_manager.domain import formats
+from acme_manager.domain.session import compute_truncated_sha256
+from acme_manager.errors import AccessDenied, Conflict, NotFound
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
+from acme_manager.storage import keys
+
+_PREFIX = "offboarded-user/"
+
+
+class OffboardingRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The last offboarding or readmission of a user. `revision` counts both.
+
+    The record stays after a readmission, because sessions depend on the revision: those from before must not return.
+    """
+
+    name: str
+    is_offboarded: bool
+    revision: int
+    changed_at: datetime
+    changed_by: str
+
+
+class OffboardedUsers:
+    """The offboarded users. Every node reads them; only the leader writes. Methods that wait raise storage errors."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._deps = deps
+        self._records = ReplicatedRecordStore(
+            deps, keys.OFFBOARDED_USER, _PREFIX, OffboardingRecord, lambda record: _compute_key(record.name)
+        )
+        self._read_from_storage: dict[str, OffboardingRecord] = {}  # may be ahead of the shared map
+        self._lock = trio.Lock()
+
+    async def load(self) -> None:
+        """As a new leader, read the records from storage."""
+        async with self._lock:
+            await self._records.load_from_storage()
+
+    async def read_from_storage(self, name: str) -> None:
+        """Make this node's knowledge of a user as current as storage, because gossip can be late or lost."""
+        key = _compute_key(name)
+        stored = await self._records.read_stored(key)
+        if stored is not None and stored.revision > self.get_revision(name):
+            self._read_from_storage[key] = stored
+
+    def get_record(self, name: str) -> OffboardingRecord | None:
+        """Return the newest known record of a user; None if the user was never offboarded."""
+        key = _compute_key(name)
+        copies = filter(None, (self._records.get(key), self._read_from_storage.get(key)))
+        return max(copies, key=lambda record: record.revision, default=None)
+
+    def get_revision(self, name: str) -> int:
+        """Return how often a user was offboarded or readmitted."""
+        record = self.get_record(name)
+        return record.revision if record else 0
+
+    def is_offboarded(self, name: str) -> bool:
+        """Return True if a user is offboarded. The comparison ignores case."""
+        record = self.get_record(name)
+        return record is not None and record.is_offboarded
+
+    def reject_offboarded(self, name: str) -> None:
+        """Raise AccessDenied if a user is offboarded."""
+        if self.is_offboarded(name):
+            raise AccessDenied(f"the user '{name}' was offboarded, and can't obtain credentials")
+
+    def list_offboarded(self) -> Sequence[OffboardingRecord]:
+        """Return the offboarded users, the latest first. Raises StillStarting."""
+        self._deps.state.require_loaded()
+        records = [record for record in self._records.iter_records() if record.is_offboarded]
+        return sorted(records, key=lambda record: (record.changed_at, record.name), reverse=True)
+
+    def require_cluster_support(self) -> None:
+        """Raise Conflict unless every node refuses offboarded users."""
+        if self._deps.ring.get_data_format() < formats.OFFBOARDED_USERS:
+            raise Conflict(
+                "users can't be offboarded while some nodes run an older release: upgrade all nodes first. Until then, "
+                "add the user to ui.oidc.locked_users, and revoke the user's tokens"
+            )
+
+    async def offboard(self, name: str, by: str) -> None:
+        """Mark a user as offboarded, unless the user already is."""
+        await self._store_state(name, by, is_offboarded=True)
+
+    async def readmit(self, name: str, by: str) -> None:
+        """Let an offboarded user log in again. Also raises NotFound."""
+        if not await self._store_state(name, by, is_offboarded=False):
+            raise NotFound(f"the user '{name}' is not offboarded: check the name with 'acme-manager user list'")
+
+    async def _store_state(self, name: str, by: str, *, is_offboarded: bool) -> bool:
+        """Store whether a user is offboarded, and return True if that is a change."""
+        async with self._lock:
+            version = await self._records.refresh(_compute_key(name))
+            if self.is_offboarded(name) == is_offboarded:
+                return False
+            record = OffboardingRecord(
+                name=name,
+                is_offboarded=is_offboarded,
+                revision=self.get_revision(name) + 1,
+                changed_at=self._deps.clock.now().replace(microsecond=0),
+                changed_by=by,
+            )
+            await self._records.put(record, expected=version)
+            return True
+
+
+def _compute_key(name: str) -> str:
+    return compute_truncated_sha256(name.casefold())

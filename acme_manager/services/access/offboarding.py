@@ -1,0 +1,204 @@
+"""Offboards a person: ends their sessions and credentials, and hands over the credentials that hosts still need."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+
+import attrs
+
+from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.token import Token, has_token_expired, remove_creator_from_purpose
+from acme_manager.errors import AcmeManagerError, Conflict, InvalidRequest, NotFound, TokenNotFound
+from acme_manager.ports.acme_clients import AcmeClientAdministration
+from acme_manager.services.access.access_review import AccessReview, AccessReviewer, ObtainedCredentials
+from acme_manager.services.access.invitations import InvitationStore
+from acme_manager.services.access.offboarded_users import OffboardedUsers
+from acme_manager.services.access.tokens import Tokens
+from acme_manager.services.runtime.dependencies import NodeDeps
+
+AuditRecorder = Callable[[str, str, str], None]
+"""Records a step in the audit log, given the action, its object and the owner."""
+
+
+class InUseDecision(enum.StrEnum):
+    """What happens to the credentials that are in use, and were not chosen for a hand-over individually."""
+
+    REFUSE = "refuse"
+    HAND_OVER = "hand_over"
+    END = "end"
+
+
+@attrs.frozen(kw_only=True)
+class OffboardingRequest:
+    """Who is offboarded, and which administrator takes over. `force` accepts a person whom the server doesn't know."""
+
+    person: Person
+    successor: CredentialOrigin
+    hand_over: Collection[str]
+    in_use: InUseDecision
+    force: bool
+
+
+@attrs.frozen(kw_only=True)
+class NewSecret:
+    """A token that was handed over with a new secret, and the hosts that need this secret."""
+
+    token: Token
+    bearer: str = attrs.field(repr=False)
+    hosts: Sequence[str]
+
+
+@attrs.define(kw_only=True)
+class OffboardingResult:
+    """The review from before the offboarding, and what was done, by ID.
+
+    `error` says why the offboarding stopped early. It is not raised, because the new secrets would be lost.
+    """
+
+    review: AccessReview
+    ended: list[str] = attrs.field(factory=list)
+    handed_over: list[str] = attrs.field(factory=list)
+    new_secrets: list[NewSecret] = attrs.field(factory=list)
+    error: str = ""
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class Offboarding:
+    """Offboards people on the leader. An offboarding that was interrupted can be repeated."""
+
+    deps: NodeDeps
+    users: OffboardedUsers
+    reviewer: AccessReviewer
+    tokens: Tokens
+    invitations: InvitationStore
+    acme_clients: AcmeClientAdministration
+
+    def has_valid_api_key(self, person: Person) -> bool:
+        """Return True if the person's admin API key is still in this node's configuration."""
+        valid_keys = self.deps.context.settings.valid_api_keys(self.deps.clock.now())
+        return person.has_api_key and any(key.purpose.casefold() == person.name.casefold() for key in valid_keys)
+
+    async def offboard(self, request: OffboardingRequest, record: AuditRecorder) -> OffboardingResult:
+        """Offboard a person. Raises InvalidRequest, NotFound and Conflict before any change, and storage errors."""
+        person = request.person
+        self.users.require_cluster_support()
+        review = await self.reviewer.review_person(person)
+        self._check_person(request, review)
+        kept_ids = self._choose_credentials_to_keep(request, review.credentials)
+        if not person.has_api_key:
+            await self.users.offboard(person.name, request.successor.creator)
+        await self.tokens.wait_for_running_changes()
+        credentials = await self.reviewer.find_credentials_of_person(person)  # the person may just have added one
+        result = OffboardingResult(review=attrs.evolve(review, credentials=credentials))
+        await self._end_credentials(request, kept_ids, result, record)
+        await self._hand_over_accounts(request, kept_ids, result, record)
+        await self._hand_over_tokens(request, kept_ids, result, record)
+        return result
+
+    def _check_person(self, request: OffboardingRequest, review: AccessReview) -> None:
+        person = request.person
+        if person.has_obtained(request.successor):
+            raise Conflict("you can't offboard yourself: ask another administrator")
+        if self.has_valid_api_key(person):
+            raise Conflict(
+                f"nothing was changed, because the admin API key '{person.name}' is still valid: remove the key from "
+                "common.api_keys on every node first"
+            )
+        is_already_offboarded = not person.has_api_key and self.users.is_offboarded(person.name)
+        if not (review.is_person_known or is_already_offboarded or request.force):
+            raise InvalidRequest(
+                f"nothing was changed, because the server has no record of '{person.name}'. Check the spelling against "
+                "the audit log. If the name is right, set 'force'",
+                "force",
+            )
+
+    def _choose_credentials_to_keep(self, request: OffboardingRequest, credentials: ObtainedCredentials) -> set[str]:
+        """Return the IDs of the tokens and accounts to hand over. Raises InvalidRequest, Conflict."""
+        now = self.deps.clock.now()
+        tokens = [reviewed.token for reviewed in credentials.tokens]
+        valid_ids = {token.id for token in tokens if not has_token_expired(token, now)}
+        valid_ids.update(account.id for account in credentials.accounts)
+        kept_ids = set(request.hand_over)
+        if not kept_ids <= valid_ids:  # the values are not quoted, because one may be a secret
+            raise InvalidRequest(
+                f"nothing was changed: 'hand_over' has an ID that is not a valid token or ACME account of "
+                f"'{request.person.name}'. Take the IDs from the list of this person's credentials",
+                "hand_over",
+            )
+        undecided_ids = [credential_id for credential_id in credentials.ids_in_use if credential_id not in kept_ids]
+        if undecided_ids and request.in_use is InUseDecision.REFUSE:
+            raise Conflict(
+                "nothing was changed, because hosts or ACME clients still use these credentials: "
+                f"{format_truncated_name_list(undecided_ids)}. Set 'in_use' to 'hand_over' or 'end', or list the "
+                "credentials to keep in 'hand_over'"
+            )
+        if request.in_use is InUseDecision.HAND_OVER:
+            kept_ids.update(undecided_ids)
+        ending_token_ids = {token.id for token in tokens} - kept_ids
+        for account in credentials.accounts:
+            if account.id in kept_ids and account.token_id in ending_token_ids:
+                raise InvalidRequest(
+                    f"nothing was changed: the ACME account {account.id} ends with its token {account.token_id}. Hand "
+                    "over the token too",
+                    "hand_over",
+                )
+        return kept_ids
+
+    async def _end_credentials(
+        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+    ) -> None:
+        credentials = result.review.credentials
+        for command in credentials.install_commands:
+            with suppress(NotFound, Conflict):  # the command has just expired, or a host's token is on its way
+                await self.invitations.cancel_invitation(command.id, request.successor.creator)
+                record("host.cancel_invitation", command.certificate.key, command.certificate.owner)
+                result.ended.append(command.id)
+        for account in credentials.accounts:
+            if account.id not in kept_ids:
+                await self.acme_clients.deactivate_account(account.id)
+                record("acme_account.deactivate", account.id, account.owner)
+                result.ended.append(account.id)
+        for reviewed in credentials.tokens:
+            token = reviewed.token
+            if token.id not in kept_ids:
+                with suppress(TokenNotFound):  # revoked by another request
+                    await self.tokens.revoke_token(token.id)
+                    record("token.revoke", token.id, token.username)
+                result.ended.append(token.id)
+
+    async def _hand_over_accounts(
+        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+    ) -> None:
+        for account in result.review.credentials.accounts:
+            if account.id in kept_ids:
+                origin = (account.origin or UNKNOWN_ADMINISTRATOR).with_creator_of(request.successor)
+                await self.acme_clients.set_account_origin(account.id, origin)
+                record("acme_account.hand_over", account.id, account.owner)
+                result.handed_over.append(account.id)
+
+    async def _hand_over_tokens(
+        self, request: OffboardingRequest, kept_ids: Collection[str], result: OffboardingResult, record: AuditRecorder
+    ) -> None:
+        """Hand over tokens. A token whose secret the person has seen gets a new secret."""
+        kept_tokens = [reviewed for reviewed in result.review.credentials.tokens if reviewed.token.id in kept_ids]
+        for reviewed in sorted(kept_tokens, key=lambda reviewed: not reviewed.token.was_issued_to_host):
+            token = reviewed.token
+            try:
+                if token.was_issued_to_host:
+                    await self.tokens.hand_over_keeping_secret(token.id, request.successor)
+                else:
+                    purpose = remove_creator_from_purpose(token.purpose) or "handed over"
+                    rotated, bearer = await self.tokens.rotate_secret(
+                        token.id, origin=request.successor, purpose=purpose
+                    )
+                    result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
+            except AcmeManagerError as error:
+                if not result.new_secrets:
+                    raise
+                result.error = f"the token {token.id} was not handed over: {error}. Repeat the offboarding"
+                return
+            record("token.hand_over", token.id, token.username)
+            result.handed_over.append(token.id)

@@ -1,0 +1,229 @@
+"""Access reviews and offboarding, through the API, the web UI and the command line."""
+
+from __future__ import annotations
+
+import re
+from contextlib import asynccontextmanager
+
+import attrs
+import pytest
+import trio
+import trio.testing
+
+from acme_manager.config.model import ApiKey
+from acme_manager.domain import formats
+from acme_manager.domain.origin import CredentialOrigin
+from acme_manager.domain.token import hash_secret
+from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
+from tests.parts.admin_cli import run_cli
+from tests.unit.access.test_credential_model import ISSUER, MEMBERS, TEAM, Site, bearing
+from tests.unit.acme_server.world import open_acme_test_server
+from tests.unit.api.served import serving
+from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import ADMIN
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.world import token_params
+from tests.unit.web.browser import administrator
+
+SERVER_KEY = f"{TEAM}/{ISSUER}/www.example.com"
+DOWNLOAD = f"/api/v1/certificate/{ISSUER}/www.example.com"
+OFFBOARD = "/api/v1/users/offboard"
+
+
+class FirstChoice:
+    """Takes the place of the model's random generator, so that every step is done by the first member."""
+
+    def choice(self, items):
+        return items[0]
+
+    def random(self):
+        return 0.0
+
+
+@asynccontextmanager
+async def open_site():
+    """Ann has a token that a host uses, an enrolled host, an ACME account and an open install command."""
+    assert MEMBERS[0] == "ann"
+    site = Site(FirstChoice())
+    async with open_acme_test_server(serve=False, storage=site.storage) as acme_site:
+        await site.connect(acme_site)
+        with site.api.services.reports.subscribed():
+            async with audited(site.api):
+                await site.prepare()
+                await site.member_creates_token()
+                await site.register_account()
+                await site.member_creates_command()
+                await site.enroll_host()
+                await site.member_creates_command()
+                headers = bearing(site.tokens[0].bearer)
+                await site.api.client.post("/api/v1/certificate/report", json={"host": "db1"}, headers=headers)
+                yield site
+
+
+async def can_download(site, bearer):
+    return (await site.api.client.get(DOWNLOAD, headers=bearing(bearer))).status_code == 200
+
+
+async def offboard(site, query="", **body):
+    response = await site.api.client.post(OFFBOARD + query, json={"user": "ann", **body}, headers=ADMIN)
+    return response.status_code, await response.get_json()
+
+
+async def test_review_lists_credentials_and_keys_also_after_the_token_is_gone():
+    async with open_site() as site:
+        token = site.tokens[0]
+        request = {"issuer": ISSUER, "domain": "laptop.example.com", "csr": csr_for("laptop.example.com")}
+        await site.api.client.post("/api/v1/certificate", json=request, headers=bearing(token.bearer))
+        await site.administer("POST", "/certificate?owner=blog", {"issuer": ISSUER, "domain": "blog.example.com"})
+        review = await site.administer("GET", "/access-review?user=ann")
+        assert {entry["id"]: (entry["hosts"], entry["keeps_secret"]) for entry in review["tokens"]} == {
+            token.id: (["db1"], False),
+            site.hosts[0].token_id: ([], True),
+        }
+        assert (len(review["acme_accounts"]), len(review["install_commands"])) == (1, 1)
+        assert (await offboard(site, in_use="end"))[0] == 200
+        for subject in ("user=ann", f"token={token.id}"):
+            review = await site.administer("GET", f"/access-review?{subject}")
+            assert (review["tokens"], review["history_complete"]) == ([], True)
+            assert review["downloadable_keys"] == {"total": 1, "ids": [SERVER_KEY]}
+            assert review["own_keys"]["ids"] == [f"{TEAM}/{ISSUER}/laptop.example.com"]
+        await site.delete_team()
+        assert (await site.administer("GET", f"/access-review?team={TEAM}"))["downloadable_keys"]["ids"] == [SERVER_KEY]
+
+
+async def test_tokens_of_unknown_origin_are_named_but_stay_valid():
+    async with open_site() as site:
+        legacy, bearer = await site.api.services.tokens.create_token(token_params(username=TEAM))
+        await site.api.services.tokens.create_token(token_params(username="blog"))
+        _, result = await offboard(site, in_use="end")
+        assert result["review"]["unattributed_tokens"] == [legacy.id]
+        assert await can_download(site, bearer)
+
+
+async def test_mistakes_change_nothing(monkeypatch):
+    async with open_site() as site:
+        account_id = site.accounts[0].client.account.rpartition("/")[2]
+        assert (await offboard(site))[0] == 409
+        assert (await offboard(site, user="anne", in_use="end"))[0] == 400
+        assert (await offboard(site, in_use="keep"))[0] == 400
+        assert (await offboard(site, "?preview=true", in_use="end"))[0] == 400
+        assert (await offboard(site, in_use="end", preview=True))[0] == 400
+        assert (await offboard(site, in_use="end", hand_over=["unknown"]))[0] == 400
+        assert (await offboard(site, in_use="end", hand_over=[account_id]))[0] == 400
+        monkeypatch.setattr(site.api.world.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
+        assert (await offboard(site, in_use="end"))[0] == 409
+        assert await site.administer("GET", "/users/offboarded") == []
+        await site.check_all_credentials()
+
+
+async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
+    async with open_site() as site:
+        browser = await administrator(site.api)
+        page = await browser.get("user-offboard?user=ann")
+        assert ("db1" in page.text, "www.example.com" in page.text) == (True, True)
+        page = await browser.submit(page.form("user-offboard"), typed="ann", in_use="hand_over")
+        [new_bearer] = re.findall(r"[A-Za-z0-9+/]{100,}=*", page.text)
+        bearers = (site.tokens[0].bearer, new_bearer, site.hosts[0].bearer)
+        assert [await can_download(site, bearer) for bearer in bearers] == [False, True, True]
+        assert (await site.browsers["ann"].get("certificates")).goes_to.startswith("login")
+        assert (await site.browsers["bob"].get("certificates")).status == 200
+        with pytest.raises(LoginDenied, match="offboarded"):
+            await site.log_in("Ann")
+        assert await site.administer("GET", "/token?created_by=ann") == []
+        actions = [entry["action"] for entry in await entries(site.api) if "ann" in entry.get("detail", "")]
+        assert {"token.hand_over", "acme_account.deactivate", "host.cancel_invitation"} <= set(actions)
+        await browser.submit((await browser.get("offboarding")).form("user-readmit"))
+        await site.log_in("ann")
+        assert (await site.browsers["ann"].get("certificates")).status == 200
+
+
+async def test_token_that_is_being_created_does_not_outlive_the_offboarding(monkeypatch):
+    async with open_site() as site:
+        tokens = site.api.services.tokens
+        origin = CredentialOrigin.for_member("ann", TEAM)
+        storage_answers = trio.Event()
+        put = type(site.storage).put
+
+        async def put_token_slowly(storage, key, value, **options):
+            if key.startswith("tokens/") and value:
+                await storage_answers.wait()
+            return await put(storage, key, value, **options)
+
+        monkeypatch.setattr(type(site.storage), "put", put_token_slowly)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: tokens.create_token(token_params(username=TEAM), origin=origin))
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.start_soon(lambda: offboard(site, in_use="end"))
+            await trio.testing.wait_all_tasks_blocked()
+            storage_answers.set()
+        with pytest.raises(AccessDenied):
+            await tokens.create_token(token_params(username=TEAM), origin=origin)
+        assert tokens.list_tokens() == []
+
+
+async def test_new_secret_is_returned_even_if_a_later_hand_over_fails(monkeypatch):
+    async with open_site() as site:
+        await site.member_creates_token()
+        tokens = site.api.services.tokens
+        rotate = tokens.rotate_secret
+
+        async def fail(*_arguments, **_options):
+            raise StorageUnavailable("storage is sealed")
+
+        async def rotate_only_once(*arguments, **options):
+            monkeypatch.setattr(tokens, "rotate_secret", fail)
+            return await rotate(*arguments, **options)
+
+        monkeypatch.setattr(tokens, "rotate_secret", rotate_only_once)
+        _, first = await offboard(site, in_use="hand_over", hand_over=[site.tokens[1].id])
+        assert "storage is sealed" in first["error"]
+        monkeypatch.undo()
+        remaining_ids = {token.id for token in site.tokens} - set(first["handed_over"])
+        _, second = await offboard(site, hand_over=list(remaining_ids))
+        secrets = [secret["token"] for secret in first["new_secrets"] + second["new_secrets"]]
+        assert [await can_download(site, bearer) for bearer in secrets] == [True, True]
+
+
+async def test_holder_of_an_api_key_is_offboarded_once_the_key_is_removed():
+    async with open_site() as site:
+        settings = site.api.services.settings
+        without_key = settings.config
+        common = attrs.evolve(settings.common, api_keys=(ApiKey(hash=hash_secret("ben"), purpose="Ben"),))
+        settings.apply_config(attrs.evolve(without_key, common=common))
+        body = {"username": TEAM, "scope": ["read"]}
+        created = await site.api.client.post("/api/v1/token", json=body, headers={"X-API-Key": "ben"})
+        status, problem = await offboard(site, user="", api_key="Ben")
+        assert (status, "still valid" in problem["detail"]) == (409, True)
+        settings.apply_config(without_key)
+        _, result = await offboard(site, user="", api_key="Ben")
+        assert result["ended"] == [(await created.get_json())["id"]]
+
+
+async def test_command_line(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with open_site() as site, serving(site.api.app) as server:
+
+        async def run(line, expected_code=0):
+            environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+            result = await run_cli(*line.split(), environ=environ)
+            assert result.exit_code == expected_code, result
+            return result.stdout + result.stderr
+
+        token = site.tokens[0]
+        for line in ("user offboard ann --dry-run", f"token review {token.id}", f"team review {TEAM}"):
+            assert {token.id, "db1", SERVER_KEY} <= set((await run(line)).split())
+        assert "--in-use" in await run("user offboard ann --yes", 2)
+        assert "--yes" in await run("user offboard ann --in-use end", 2)
+        assert await can_download(site, token.bearer)
+        output = await run(f"user offboard ann --hand-over {token.id} --in-use end --yes")
+        [new_bearer] = re.findall(r"^[A-Za-z0-9+/]{100,}=*$", output, re.MULTILINE)
+        assert [await can_download(site, bearer) for bearer in (new_bearer, site.hosts[0].bearer)] == [True, False]
+        assert "ann" in await run("user list")
+        await run("user readmit ann")
+        assert "is not offboarded" in await run("user readmit ann", 1)
+
+        await site.api.services.restore_reviews.record_rollback([token.id])
+        assert token.id in await run("cluster review-restore")
+        assert "need a review" in await run("alert list")
+        await run("cluster review-restore --complete --yes")
+        assert "need a review" not in await run("alert list")
