@@ -43,11 +43,15 @@ class CrlSelection:
 
 @attrs.define(kw_only=True, eq=False)
 class CrlSelector:
-    """Selects the CRLs of one issuer in one run. `roots` are the root certificates that the host is going to trust."""
+    """Selects the CRLs of one issuer in one run. `roots` are the root certificates that the host is going to trust.
+
+    `has_lost_root` is True if the server lacks one of these roots, and therefore also its intermediates and CRLs.
+    """
 
     issuer: str
     installed: Mapping[CrlSigner, BundledCrl]
     roots: Sequence[x509.Certificate]
+    has_lost_root: bool
     server_client: ServerClient
     clock: Clock
     # Serial numbers that need not stay in a CRL, because their certificates have expired.
@@ -58,14 +62,14 @@ class CrlSelector:
         """Select the CRLs to install from the server's bundle (PEM). Raises the server client's errors.
 
         The CRL of a CA that is no longer in the bundle is removed, which makes services refuse that CA's clients. The
-        CRL of a trusted root is kept instead.
+        CRL of a trusted root is kept instead, and so are all CRLs while the server lacks a root.
         """
         try:
             offered = await _parse_offered_crls(bundle)
             restore_requested = [await self._restore_revocations(crl) for crl in offered]
             if any(restore_requested):
-                _, bundle = await self.server_client.fetch_roots_and_crls(self.issuer)
-                offered = await _parse_offered_crls(bundle)
+                offer = await self.server_client.fetch_roots_and_crls(self.issuer)
+                offered = await _parse_offered_crls(offer.crl_bundle)
         except ValueError as error:
             problem = (
                 f"the server sent no usable CRL ({error}), so no CRL was installed. Check the issuer on the Issuers "
@@ -136,7 +140,11 @@ class CrlSelector:
                 chosen.append(installed)
         offered_signers = {crl.signer for crl in offered}
         for signer, installed in self.installed.items():
-            if signer not in offered_signers and self._is_signed_by_a_root(installed):
+            if signer in offered_signers:
+                continue
+            if self.has_lost_root:
+                chosen.append(installed)
+            elif self._is_signed_by_a_root(installed):
                 chosen.append(installed)
                 problems.append(
                     f"the server sent no CRL for the root '{signer.name}', so the installed CRL was kept. "

@@ -1,6 +1,7 @@
 """Keeps the trust files of private CAs up to date: `ISSUER/CA.pem` (root certificates) and `ISSUER/CA.crl` (CRLs).
 
-A file that would make services refuse valid clients, or accept revoked ones, is never installed.
+A file that would make services refuse valid clients, or accept revoked ones, is never installed. `ISSUER/CA.retired`
+has the fingerprints of the roots that were ever retired.
 """
 
 from __future__ import annotations
@@ -15,16 +16,19 @@ import attrs
 import structlog
 import trio
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.crl_selection import CrlSelector
 from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import read_text_or_empty
+from acme_manager.agent.root_selection import select_roots
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.model import AgentState, LocalDeploymentState
 from acme_manager.domain.crl_bundle import BundledCrl, parse_crl_bundle
 from acme_manager.domain.host_report import MAX_CRLS
 from acme_manager.domain.installed_crl import InstalledCrl, describe_expiry
+from acme_manager.domain.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.util.files import open_for_atomic_replace
 
@@ -32,6 +36,7 @@ _log = structlog.get_logger(__name__)
 _FILE_MODE = 0o644
 _ROOTS_FILE = "CA.pem"
 _CRL_FILE = "CA.crl"
+_RETIRED_ROOTS_FILE = "CA.retired"
 
 
 @attrs.define(eq=False)
@@ -108,34 +113,54 @@ def format_crl_expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped
 
 async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: str) -> Sequence[str]:
     """Install the usable roots and CRLs of an issuer, and return why any others were not installed."""
-    roots_pem, crl_bundle = await context.server_client.fetch_roots_and_crls(issuer)
-    roots = _parse_root_certificates(roots_pem)
-    trusted_roots = roots or _parse_root_certificates(
-        await trio.to_thread.run_sync(read_text_or_empty, folder / _ROOTS_FILE)
+    offer = await context.server_client.fetch_roots_and_crls(issuer)
+    offered_roots = _parse_root_certificates(offer.roots_pem)
+    installed_roots = _parse_root_certificates(await trio.to_thread.run_sync(read_text_or_empty, folder / _ROOTS_FILE))
+    root_selection = select_roots(
+        issuer,
+        offered=offered_roots,
+        installed=installed_roots,
+        retired_on_server=offer.retired_roots,
+        ever_retired=await _remember_retired_roots(context, folder, offer.retired_roots),
+        now=context.clock.now(),
     )
     installed = await trio.to_thread.run_sync(_read_crls, folder / _CRL_FILE)
     by_signer = {crl.signer: crl for crl in installed}
     selector = CrlSelector(
         issuer=issuer,
         installed=by_signer,
-        roots=trusted_roots,
+        roots=root_selection.roots if offered_roots else installed_roots,
+        has_lost_root=root_selection.has_lost_root,
         server_client=context.server_client,
         clock=context.clock,
     )
-    selection = await selector.select_crls_to_install(crl_bundle)
-    problems = list(selection.problems)
+    selection = await selector.select_crls_to_install(offer.crl_bundle)
+    problems = [*root_selection.problems, *selection.problems]
     files = dict[Path, str]()
-    if roots:
-        files[folder / _ROOTS_FILE] = roots_pem
-    else:
+    if not offered_roots:
         problems.append(
             f"the server sent no readable root certificate, so {_ROOTS_FILE} was not written. "
             "Import the root certificate into the issuer's PKI engine"
         )
+    elif root_selection.roots:
+        files[folder / _ROOTS_FILE] = "".join(root.public_bytes(Encoding.PEM).decode() for root in root_selection.roots)
     if selection.crls:
         files[folder / _CRL_FILE] = "".join(crl.pem for crl in selection.crls)
     await _install_trust_files(context, issuer, files)
     return problems
+
+
+async def _remember_retired_roots(context: RunContext, folder: Path, retired_roots: Sequence[RetiredRoot]) -> set[str]:
+    """Add roots to the host's list of retired roots, and return all fingerprints in the list. Raises OSError."""
+    path = folder / _RETIRED_ROOTS_FILE
+    remembered = set((await trio.to_thread.run_sync(read_text_or_empty, path)).split())
+    fingerprints = remembered | {root.fingerprint for root in retired_roots}
+    if fingerprints != remembered:
+        text = "".join(f"{fingerprint}\n" for fingerprint in sorted(fingerprints))
+        await trio.to_thread.run_sync(
+            _write_world_readable_files, {path: text}, context.config.common.certificate_dir_perm
+        )
+    return fingerprints
 
 
 async def _install_trust_files(context: RunContext, issuer: str, files: Mapping[Path, str]) -> None:

@@ -44,6 +44,7 @@ from acme_manager.agent.server.errors import (
     strip_secrets_from_url,
 )
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
+from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificate import AGENT_SETTINGS, Certificate, StoredCertificate, stored_certificate_from_json
 from acme_manager.domain.host_report import HostDeploymentStatus
@@ -327,10 +328,10 @@ class ServerClient:
             ),
         )
 
-    async def fetch_roots_and_crls(self, issuer: str) -> tuple[str, str]:
-        """Return the root certificates and the CRLs of an issuer's CA, in PEM."""
+    async def fetch_roots_and_crls(self, issuer: str) -> OfferedTrust:
+        """Return the root certificates and the CRLs of an issuer's CA."""
         document = await self._send_read_request("GET", f"/issuers/{quote(issuer, safe='')}/trust")
-        return self._parse_response_document(lambda bundle: (str(bundle["roots"]), str(bundle["revoked"])), document)
+        return self._parse_response_document(OfferedTrust.from_json, document)
 
     async def find_serials_droppable_from_crl(self, issuer: str, serials: Iterable[int]) -> frozenset[int]:
         """Return which of these revoked serial numbers need not stay in an issuer's CRL. This changes nothing."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -12,7 +13,7 @@ from pyrage import x25519
 
 from acme_manager.agent.run import OK
 from scripts.manual import blocks
-from tests.integration.site import case, eventually
+from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy
 from tests.parts.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
@@ -63,6 +64,21 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
             return "the private CA has revoked the certificate" in page.text
 
         await eventually(needs_new_key)
+    with case("its key stays blocked, and its name is on hold until the restore is reviewed"):
+        name = {"issuer": CLIENT_ISSUER, "domain": "revoked-after"}
+        stolen_csr = (await site.api.get(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after")).json()["csr"]
+        with_new_key = {**name, "name": "copy", "csr": csr_for("revoked-after")}
+        assert "is on hold" in (await site.api.post("/api/v1/certificate", json=with_new_key)).text
+        assert (await site.api.post("/api/v1/certificate/renew", json={**name, "domain": "good"})).is_success
+        async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
+            held = [f"alice/{CLIENT_ISSUER}/revoked-after"]
+            assert (await admin.get("/api/v1/restore-review")).json()["tokens"][0]["held_certificates"] == held
+            assert held[0] in (await admin.get("/api/v1/alerts?q=review")).text
+            (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
+        assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=name)).text
+        with_stolen_key = {**with_new_key, "csr": stolen_csr}
+        assert "keyCompromise" in (await site.api.post("/api/v1/certificate", json=with_stolen_key)).text
+        (await site.api.post("/api/v1/certificate", json=with_new_key)).raise_for_status()
     with case("a certificate that nobody has a record of, and a host without an earlier CRL"):
         request = {"serial": f"{forgotten.leaf.serial_number:x}", "force": True}
         async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
@@ -117,6 +133,18 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             renewed = await site.issue("renewed")
             await run_agent(site)
             assert await site.accepts_each(clients[0], renewed) == [False, True]
+        with case("a restore brings the leaked root back to the server, but not to the host"):
+            await lose_everything_and_restore(site)
+            await eventually(lambda: serves_trust_bundle(site))
+            result = await site.agent.once()
+            assert await site.accepts_each(clients[0], renewed) == [False, True]
+        with case("the agent's advice resolves the difference"):
+            commands = dict.fromkeys(re.findall(r"acme-manager issuer retire-root \S+ \w+ --\w+", str(result)))
+            script = [f"acme-manager issuer add-root {CLIENT_ISSUER}", *commands]
+            await run_commands("\n".join(f"{command} --yes" for command in script), site)
+            await run_agent(site)
+            newest = await site.issue("newest")
+            assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]
 
 
 async def back_up(site: MutualTls) -> None:

@@ -10,11 +10,14 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
 
 from acme_manager.agent.run import INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.domain.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.world import Host, Server, host
@@ -204,6 +207,8 @@ async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
     assert "no CRL for the root" in problem
     assert host.text(CRL) == successor_crl + root_crl
     host.server.trust_bundle = successor.root, successor_crl
+    fingerprint = x509.load_pem_x509_certificate(ca.root.encode()).fingerprint(SHA256()).hex()
+    host.server.retired_roots = (RetiredRoot(fingerprint=fingerprint),)
     assert (await host.run()).exit_code == OK
     assert host.text(CRL) == successor_crl
 

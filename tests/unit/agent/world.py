@@ -28,9 +28,11 @@ from acme_manager.agent.metrics import AgentMetrics
 from acme_manager.agent.run import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.domain.certificate import Certificate, StoredCertificate, certificate_from_json, certificate_to_json
 from acme_manager.domain.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.retired_root import RetiredRoot
 from acme_manager.domain.times import format_go_time
 from acme_manager.domain.token import encode_bearer_token
 from acme_manager.errors import OrderInProgress
@@ -69,6 +71,7 @@ class Server:
     others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # fingerprints on other hosts, by host name
     discovery_report: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
+    retired_roots: tuple[RetiredRoot, ...] = ()
     renewal_due: bool = False
     node_urls: None = None
     ahead: timedelta = timedelta()  # the CA's clock
@@ -126,10 +129,11 @@ class Server:
         self.calls.append("revoke" if revoke else "delete")
         del self.stored[_identity(certificate)]
 
-    async def fetch_roots_and_crls(self, issuer: str) -> tuple[str, str]:
+    async def fetch_roots_and_crls(self, issuer: str) -> OfferedTrust:
         if self.away:
             raise ServerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
-        return self.trust_bundle
+        roots, crls = self.trust_bundle
+        return OfferedTrust(roots_pem=roots, crl_bundle=crls, retired_roots=self.retired_roots)
 
     async def report_discovered_certificates(self, document: Mapping[str, Any]) -> None:
         self.discovery_report = document
