@@ -45,7 +45,7 @@ _MAX_CONCURRENT_READS = 4
 _REVOKED_PREFIX = "revoked/"  # + serial/issuer; the value is the expiry in Unix milliseconds
 _REVOKED_CLIENT_PREFIX = "revoked-client/"  # the same, for certificates of ACME clients
 _AUTHORITY_PREFIX = "revoked-authority/"  # + serial/issuer: the authority key ID; not kept in storage
-_LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
+LEAKED_KEY_PREFIX = "leaked/"  # + hash of a compromised key; the value is when the entry expires
 _RETIRED_KEY_PREFIX = "retired/"  # the same, for the key of a certificate revoked in use, for any reason
 _RETIRED_KEY_RETENTION_AFTER_EXPIRY = timedelta(days=90)  # an agent may be offline for a long time
 _LEAKED_KEY_RETENTION = timedelta(days=1000)  # longer than hosts keep a key
@@ -60,7 +60,7 @@ class RevokedSerials:
     """
 
     PERSISTED_PREFIXES = (
-        _LEAKED_KEY_PREFIX,
+        LEAKED_KEY_PREFIX,
         _REVOKED_CLIENT_PREFIX,
         _RETIRED_KEY_PREFIX,
     )  # if storage is short of space, the last are dropped first
@@ -176,7 +176,7 @@ class RevokedSerials:
             self._shared.remove(key)
 
 
-def _entry_key_for_public_key(public_key: bytes, prefix: str = _LEAKED_KEY_PREFIX) -> str:
+def _entry_key_for_public_key(public_key: bytes, prefix: str = LEAKED_KEY_PREFIX) -> str:
     return prefix + hashlib.sha256(public_key).hexdigest()
 
 

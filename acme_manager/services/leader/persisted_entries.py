@@ -9,6 +9,7 @@ from contextlib import suppress
 import attrs
 import msgspec
 import structlog
+import trio
 
 from acme_manager.domain.sizes import MAX_SECRET_BYTES
 from acme_manager.errors import (
@@ -19,11 +20,13 @@ from acme_manager.services.runtime.background_tasks import run_and_save_on_shutd
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
+from acme_manager.util.concurrency import WakeupEvent
 
 _log = structlog.get_logger(__name__)
 
 
 _MAX_RECORD_BYTES = MAX_SECRET_BYTES - 16 * 1024
+_MIN_URGENT_SAVE_INTERVAL_SECONDS = 5.0  # a bulk revocation changes thousands of entries
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -31,7 +34,7 @@ class SharedMapPersister:
     """Persists shared map entries that control permissions, but change too often for one record each.
 
     The map lasts only as long as a node runs. So the leader writes the entries below `prefixes` into a single record,
-    at most twice a minute and at shutdown. After a cold start, the first leader restores them before it accepts orders.
+    twice a minute and at shutdown. After a cold start, the first leader restores them before it accepts orders.
     A crash of all nodes can lose the last half minute.
     """
 
@@ -66,6 +69,15 @@ class SharedMapPersister:
         """Run the periodic save loop, and save once more if the node stops. Never returns."""
         self._written = None  # another leader may have written since
         await run_and_save_on_shutdown(self.deps.ring, self.save_if_changed, save_loop)
+
+    async def save_promptly(self, urgent_prefix: str, save_now: WakeupEvent) -> None:
+        """Notify `save_now` when an entry below a prefix changes, so that the next backup has it. Never returns."""
+        changed = WakeupEvent()
+        with self.deps.ring.watch(urgent_prefix, lambda _key, _value: changed.notify()):
+            while True:
+                await changed.wait()
+                save_now.notify()
+                await trio.sleep(_MIN_URGENT_SAVE_INTERVAL_SECONDS)
 
     def _collect_entries(self) -> Mapping[str, str]:
         entries = dict[str, str]()

@@ -8,6 +8,7 @@ import attrs
 
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
 from acme_manager.services.certificates.wiring import CertificateServices
 from acme_manager.services.leader.differences import ResyncMetrics, StorageRollbackTracker
 from acme_manager.services.leader.persisted_entries import SharedMapPersister
@@ -16,6 +17,7 @@ from acme_manager.services.leader.reconciler import StorageReconciler
 from acme_manager.services.orders.issuing import IssuanceService
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.index_snapshot import SNAPSHOT_INTERVAL_SECONDS, IndexSnapshot
+from acme_manager.util.concurrency import WakeupEvent
 
 _PERSIST_INTERVAL_SECONDS = 30.0  # a run without a change writes nothing
 
@@ -68,11 +70,13 @@ def make_leader_services(
     persisted_entries = SharedMapPersister(deps=deps, prefixes=tasks.persisted_prefixes)
     tasks.on_every_node.add_loops(StatePreloader(deps=deps, snapshot=snapshot, teams=access.teams).run_until_loaded)
     tasks.on_leader.add_loops(snapshot.dirty_log.flush_continuously, deps.access_changes.save_continuously)
+    save_now = WakeupEvent()
+    save_periodically = tasks.on_leader.make_periodic_loop(
+        _PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed, save_now
+    )
     tasks.on_leader.add_loops(
-        partial(
-            persisted_entries.run_with_final_save,
-            tasks.on_leader.make_periodic_loop(_PERSIST_INTERVAL_SECONDS, "limits", persisted_entries.save_if_changed),
-        )
+        partial(persisted_entries.run_with_final_save, save_periodically),
+        partial(persisted_entries.save_promptly, LEAKED_KEY_PREFIX, save_now),
     )
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
     return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, persisted_entries=persisted_entries)

@@ -10,6 +10,8 @@ import trio
 
 from acme_manager.config.ui import OidcConfig
 from acme_manager.domain.session import LoginPermissions
+from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
+from acme_manager.storage import keys
 from tests.simulation.full_stack.cluster import API_KEY, ISSUER, run_concurrently, run_scenario
 from tests.simulation.full_stack.network import GOSSIP_PORT, STORAGE_PORT
 from tests.simulation.full_stack.records import CERTIFICATE_PATH, create_certificate
@@ -171,5 +173,20 @@ def test_session_of_an_offboarded_user_ends_on_every_node_although_the_leader_cr
         next_leader = await cluster.wait_for_leader()
         await trio.sleep(REPLICATION_SECONDS)
         assert len((await next_leader.client.get("/api/v1/users/offboarded", headers=ADMIN)).json()) == 1
+
+    run_scenario(scenario, 0, print)
+
+
+def test_backup_right_after_a_revocation_has_the_leaked_key():
+    async def scenario(cluster):
+        leader = await cluster.wait_for_leader()
+        headers = await create_token(leader, "web")
+        (await request_certificate(leader, headers, "host.example.com")).raise_for_status()
+        revocation = f"{CERTIFICATE_PATH}?owner=web&revoke=true&reason=keyCompromise"
+        (await leader.client.delete(revocation, headers=ADMIN)).raise_for_status()
+        await trio.sleep(0.5)
+        deps = leader.server.services.removal.deps
+        stored = await deps.storage.get(keys.PERSISTED_ENTRIES.build_path(deps.certificate_prefix))
+        assert LEAKED_KEY_PREFIX in str(stored.value)
 
     run_scenario(scenario, 0, print)

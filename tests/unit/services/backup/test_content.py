@@ -102,13 +102,14 @@ async def restore(content: bytes, storage: MemoryStorage, prefixes: Any = HERE, 
 
 
 async def everything(storage: MemoryStorage, prefixes: Mapping[str, str] = HERE) -> dict[str, list[Any]]:
-    """The values of all versions, by path below the prefix; a deleted one is None."""
+    """The values of all versions, by path below the prefix; a deleted one is None. Omits the review of a restore."""
     return {
         key.removeprefix(prefix + "/"): [
             (await storage.get(key, version.version)).value for version in await storage.list_versions(key)
         ]
         for prefix in prefixes.values()
         for key in await storage.list(prefix)
+        if "/restore-review/" not in key
     }
 
 
