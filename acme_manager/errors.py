@@ -273,6 +273,12 @@ class NameNotAllowed(AccessDenied):
         self.name = name
 
 
+class NameOnHold(NameNotAllowed):
+    """A name gets no certificate until an administrator has reviewed a restore of storage."""
+
+    runbook_key = "restore review"
+
+
 class ApprovalRequired(NameNotAllowed):
     """A name is protected by another team, which has not approved it."""
 

@@ -115,7 +115,8 @@ def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabK
     if recipient is None or not recipient.sso_user or recipient == token.origin:
         return EabKeyId(token.id)
     if current_services().tokens.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-        return EabKeyId(token.id, recipient.sso_user, recipient.role)
+        revision = current_services().offboarding.users.get_revision(recipient.sso_user)
+        return EabKeyId(token.id, recipient.sso_user, recipient.role, revision)
     if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
         raise Conflict(
             "a team member can't get the EAB credentials of this token while some nodes run an older release: create "

@@ -14,15 +14,21 @@ from acme_manager.domain.origin import SSO_ACTOR_PREFIX, CreatorRole, Credential
 from acme_manager.domain.token import Token
 
 _LETTER_BY_ROLE = {CreatorRole.ADMINISTRATOR: "a", CreatorRole.MEMBER: "m"}
-_PERSONAL_KEY_ID = re.compile(r"(?P<token_id>.+)_by_(?P<role>[am])(?P<user>(?:[0-9a-f]{2})+)")
+_PERSONAL_KEY_ID = re.compile(
+    r"(?P<token_id>.+)_by_(?P<role>[am])(?P<user>(?:[0-9a-f]{2})+)(?:_r(?P<revision>[0-9]{1,9}))?"
+)
 
 
 class EabKeyId(msgspec.Struct, frozen=True):
-    """A parsed key ID. Without `sso_user`, the credentials belong to the holder of the token's secret."""
+    """A parsed key ID. Without `sso_user`, the credentials belong to the holder of the token's secret.
+
+    `user_revision` counts the user's offboardings and readmissions, so that earlier credentials never work again.
+    """
 
     token_id: str
     sso_user: str = ""
     role: CreatorRole = CreatorRole.ADMINISTRATOR
+    user_revision: int = 0
 
     @classmethod
     def parse(cls, text: str) -> EabKeyId:
@@ -31,14 +37,16 @@ class EabKeyId(msgspec.Struct, frozen=True):
         if match is None:
             return cls(text)
         role = next(role for role, letter in _LETTER_BY_ROLE.items() if letter == match["role"])
-        return cls(match["token_id"], bytes.fromhex(match["user"]).decode(errors="replace"), role)
+        sso_user = bytes.fromhex(match["user"]).decode(errors="replace")
+        return cls(match["token_id"], sso_user, role, int(match["revision"] or 0))
 
     @property
     def text(self) -> str:
         """The key ID as clients send it."""
         if not self.sso_user:
             return self.token_id
-        return f"{self.token_id}_by_{_LETTER_BY_ROLE[self.role]}{self.sso_user.encode().hex()}"
+        revision_suffix = f"_r{self.user_revision}" if self.user_revision else ""
+        return f"{self.token_id}_by_{_LETTER_BY_ROLE[self.role]}{self.sso_user.encode().hex()}{revision_suffix}"
 
     def get_account_origin(self, token: Token) -> CredentialOrigin:
         """Return the origin of the accounts that register with these credentials."""

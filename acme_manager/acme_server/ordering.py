@@ -143,7 +143,7 @@ class AcmeOrderService:
         return None if token is None else self._limit_token_to_origin(account, token)
 
     def _limit_token_to_origin(self, account: AcmeAccount, token: Token) -> Token:
-        """Return a token with no more rights than the account's creator has. Raises AcmeProblem if there are none."""
+        """Return the token with the account's origin, and no more rights than its creator has. Raises AcmeProblem."""
         advice = f"Get new EAB credentials, then {REGISTER_AGAIN_HINT}"
         if account.was_ended_with_secret(token):
             raise AcmeProblem("unauthorized", f"this ACME account was ended when its token was rotated. {advice}")
@@ -155,6 +155,7 @@ class AcmeOrderService:
             raise AcmeProblem(
                 "unauthorized", f"the user who obtained the EAB credentials of this account is locked out. {advice}"
             )
+        token = attrs.evolve(token, stored_provenance=replace(token.provenance, origin=origin))
         return remove_issuer_grants(token) if origin.role is CreatorRole.MEMBER else token
 
     async def create_order(

@@ -155,6 +155,11 @@ class AcmeAccountActions:
             raise AcmeProblem(
                 "malformed", "the external account binding must contain the same account key that signs the request"
             )
+        if key_id.sso_user and key_id.user_revision != self.server.users.get_revision(key_id.sso_user):
+            raise AcmeProblem(
+                "unauthorized",
+                "these EAB credentials ended when the user who obtained them was offboarded: get new EAB credentials",
+            )
         return token, key_id.get_account_origin(token)
 
     async def update_account(self, request: VerifiedAcmeRequest) -> AcmeAccount:

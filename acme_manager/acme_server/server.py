@@ -199,6 +199,7 @@ class AcmeServer:
         self.settings = services.settings
         self.tokens = services.tokens
         self.freshness = services.freshness
+        self.users = services.offboarding.users
         self.master_secret = AcmeMasterSecret(storage, keys.ACME_SERVER_KEY.build_path(prefix), self.clock)
         self.accounts = clients.accounts
         self.orders = clients.orders

@@ -18,7 +18,7 @@ from acme_manager.api.paging import PageQuery, paged_json_response, parse_page
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
-from acme_manager.domain.audit import describe_field_changes, describe_list_change
+from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX, describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind, BulkOperationState, DrillResult
 from acme_manager.domain.request import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
@@ -290,7 +290,7 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
     sender = build_audit_sender_fields(request, current_services().cluster)
 
     def audit_transfer(old_key: str, new_key: str) -> None:
-        for key, detail in ((old_key, f"now {new_key}"), (new_key, f"before {old_key}")):
+        for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + new_key), (new_key, f"before {old_key}")):
             current_services().audit.record_action(
                 action="certificate.transfer", object=key, detail=detail, status=200, **sender
             )

@@ -38,11 +38,14 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The open review of a restore.
 
     `held_certificates` were revoked after the backup. Their names get no new certificate until the review is complete.
+    `unknown_serials` has the serial numbers of up to 100 revoked certificates that the backup lacks. Their keys can't
+    be blocked. If there are any, tokens from before the restore get no new names from a private CA until then.
     """
 
     restored_at: str
     tokens: list[RestoredTokenResponse]
     held_certificates: list[str]
+    unknown_serials: list[str]
 
 
 @routes.get("")
@@ -70,6 +73,7 @@ async def show_restore_review() -> Response:
         restored_at=format_rfc3339(review.restored_at),
         tokens=tokens,
         held_certificates=services.restore_reviews.list_held_certificates(),
+        unknown_serials=list(review.unknown_serials),
     )
     return json_response(response)
 

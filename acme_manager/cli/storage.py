@@ -26,13 +26,13 @@ from acme_manager.config.model import Config, Flags, VaultConfig
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
-from acme_manager.services.access.restore_review import record_restore
 from acme_manager.services.audit.outbox import (
     AuditedCommand,
     audit_command,
     open_outbox_journal,
     submit_audit_entry_with_retry,
 )
+from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.services.private_ca.builtin_ca import create_intermediate_csr, import_from_offline_root
 from acme_manager.services.runtime.storage import run_embedded_storage_for_command
 from acme_manager.services.runtime.storage_node import build_storage_node

@@ -193,6 +193,8 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
         return any(query in normalize_for_search(getattr(entry, name)) for name in _TEXT_FIELDS)
 
 
+TRANSFER_TARGET_PREFIX = "now "
+"""The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
 KEY_READ_ACTION = "key.read"
 CREATED_DETAIL_PREFIX = "created; "
 EDITED_DETAIL_PREFIX = "edited; "

@@ -270,8 +270,8 @@ def make_services(
     activity = make_activity_services(deps)
     audit = make_audit_log(deps, acme_clients)
     limits = build_limit_services(deps, activity.progress)
-    access = build_access_services(deps, audit, activity, acme_clients)
     revocations = build_revocation_service(deps, activity.progress)
+    access = build_access_services(deps, audit, activity, acme_clients, revocations.unrevoked)
     issuing = build_issuance_service(
         deps,
         revocations,

@@ -35,6 +35,7 @@ def print_access_review(review: JsonObject) -> None:
     print_section("Install commands", review["install_commands"], _INSTALL_COMMAND_COLUMNS)
     _print_certificates("Private keys that could have been downloaded", review["downloadable_keys"])
     _print_certificates("Certificates that were requested with a CSR", review["own_keys"])
+    _print_certificates("Certificates that were deleted, but are still valid", review["deleted_certificates"])
     print_section(
         "Other tokens to check: their origin is unknown, or their owner has this name",
         [{"id": token_id} for token_id in review["unattributed_tokens"]],

@@ -153,4 +153,9 @@ def _print_restore_review(review: JsonObject) -> None:
     print_section("Valid tokens from before the restore", review["tokens"], columns)
     held_certificates = [{"id": certificate_id} for certificate_id in review["held_certificates"]]
     print_section("On hold, because they were revoked after the backup", held_certificates, {"Certificate": "id"})
+    print_section(
+        "Revoked, but not in the backup: check that the tokens of their hosts are revoked",
+        [{"serial": serial} for serial in review["unknown_serials"]],
+        {"Serial number": "serial"},
+    )
     print_note("Repeat the revocations, lock-outs and offboardings since the backup. Then add --complete.")

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import attrs
 import trio
 
-from acme_manager.domain.audit import AuditRecord, AuditSearchCriteria, format_actor_name
+from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX, AuditRecord, AuditSearchCriteria, format_actor_name
 from acme_manager.domain.origin import Person
 from acme_manager.services.audit.log import AuditLog
 
@@ -35,18 +35,27 @@ class AccessHistory:
     obtained_token_ids: set[str] = attrs.field(factory=set)
     installable_certificates: set[str] = attrs.field(factory=set)  # of the person's install commands
     requested_by_person: set[str] = attrs.field(factory=set)
+    former_keys: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set))  # by key after transfers
+    _key_after_transfers: dict[str, str] = attrs.field(factory=dict, init=False)
     _requested_by_token: defaultdict[str, set[str]] = attrs.field(factory=lambda: defaultdict(set), init=False)
 
     def add_entry(self, entry: AuditRecord) -> None:
-        """Take note of an entry. A request that has failed on the server may still have had its effect."""
+        """Take note of the next older entry. A request that has failed on the server may still have had its effect."""
         if 400 <= entry.status < 500:
             return
+        if entry.action == "certificate.transfer" and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
+            self._add_transfer(entry.object, entry.detail.removeprefix(TRANSFER_TARGET_PREFIX))
         if entry.action.startswith("token.") and entry.owner:
             self.owner_by_token.setdefault(entry.object, entry.owner)
         if entry.action in _ORDER_ACTIONS and entry.actor.startswith("token "):
             self._requested_by_token[entry.actor.removeprefix("token ")].add(entry.object)
         if self.person is not None and self.person.has_actor_name(format_actor_name(entry.actor, entry.purpose)):
             self._add_entry_of_person(entry)
+
+    def _add_transfer(self, old_key: str, new_key: str) -> None:
+        current_key = self._key_after_transfers.get(new_key, new_key)
+        self._key_after_transfers[old_key] = current_key
+        self.former_keys[current_key].add(old_key)
 
     def _add_entry_of_person(self, entry: AuditRecord) -> None:
         self.has_person_acted = True

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
@@ -17,6 +18,7 @@ from acme_manager.services.access.access_history import AccessHistory, read_acce
 from acme_manager.services.access.install_commands import InstallCommands, OpenInstallCommand
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -52,12 +54,14 @@ class AccessReview:
 
     - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
     - `own_keys`: certificates that they have requested with a key of their own.
+    - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
     - `unattributed_tokens`: tokens that a person may also know, but that are not recorded as theirs.
     """
 
     credentials: ObtainedCredentials
     downloadable_keys: Sequence[Certificate]
     own_keys: Sequence[Certificate]
+    deleted_certificates: Sequence[Certificate]
     history: AccessHistory
     unattributed_tokens: Sequence[Token] = ()
 
@@ -78,6 +82,7 @@ class AccessReviewer:
     reports: HostReportRegistry
     acme_clients: AcmeClientQueries
     install_commands: InstallCommands
+    unrevoked: UnrevokedCertificates
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
@@ -102,9 +107,7 @@ class AccessReviewer:
         origins += filter(None, (account.origin for account in credentials.accounts))
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}
         filters = [CertificateAccessFilter(owner) for owner in owners]
-        filters += [
-            CertificateAccessFilter(key.partition("/")[0], keys=(key,)) for key in history.installable_certificates
-        ]
+        filters += _select_by_keys(history.installable_certificates)
         review = await self._build_review(credentials, history, token_ids | history.obtained_token_ids, filters)
         may_be_administrator = person.has_api_key or "" in history.login_owners
         unattributed = [
@@ -133,21 +136,19 @@ class AccessReviewer:
     async def review_team(self, owner: str) -> AccessReview:
         """Review an owner, whether or not its team still exists. Raises NotFound if nothing is left of the owner."""
         tokens = [token for token in self._list_tokens() if token.username == owner]
-        certificates = self.deps.state.certificates.records_of_owner(owner)
-        if not tokens and not certificates and self.deps.state.teams.get(owner) is None:
-            raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
+        history = await read_access_history(self.audit)
         commands = await self.install_commands.list_open_commands()
         credentials = await self._collect_credentials(
             tokens,
             lambda account: account.owner == owner,
             [command for command in commands if command.certificate.owner == owner],
         )
-        return AccessReview(
-            credentials=credentials,
-            downloadable_keys=await self._find_server_generated_keys([CertificateAccessFilter(owner)]),
-            own_keys=[certificate for certificate in certificates if certificate.csr],
-            history=AccessHistory(person=None, is_complete=True),
-        )
+        everything = [CertificateAccessFilter(owner)]
+        review = await self._find_keys(credentials, history, server_keys=everything, own_keys=everything)
+        has_keys = review.downloadable_keys or review.own_keys or review.deleted_certificates
+        if not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
+            raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
+        return review
 
     def _list_tokens(self) -> list[Token]:
         self.deps.state.require_loaded()
@@ -194,24 +195,16 @@ class AccessReviewer:
     ) -> AccessReview:
         """Add the keys that `filters` select, and the keys that the tokens and the accounts could obtain."""
         token_filters = filter(None, (self._get_key_access(token_id, history) for token_id in token_ids))
-        requested_keys = history.requested_by_person | history.list_requested_by_tokens(token_ids)
-        requested = [
-            certificate for certificate in map(self.deps.state.certificates.get, requested_keys) if certificate
-        ]
         # The response to a token's request contains the key, even if the token can't read.
-        returned_filters = [
-            CertificateAccessFilter(certificate.owner, keys=(certificate.key,))
-            for certificate in requested
-            if certificate.key not in history.requested_by_person
-        ]
-        own_keys = {certificate.key for certificate in requested if certificate.csr}
+        requested_by_tokens = history.list_requested_by_tokens(token_ids)
+        requested_keys = history.requested_by_person | requested_by_tokens
         for account in (*credentials.accounts, *credentials.ended_accounts):
-            own_keys.update(account.certificates)
-        return AccessReview(
-            credentials=credentials,
-            downloadable_keys=await self._find_server_generated_keys([*filters, *token_filters, *returned_filters]),
-            own_keys=list(filter(None, map(self.deps.state.certificates.get, sorted(own_keys)))),
-            history=history,
+            requested_keys.update(account.certificates)
+        return await self._find_keys(
+            credentials,
+            history,
+            server_keys=[*filters, *token_filters, *_select_by_keys(requested_by_tokens)],
+            own_keys=_select_by_keys(requested_keys),
         )
 
     def _get_key_access(self, token_id: str, history: AccessHistory) -> CertificateAccessFilter | None:
@@ -224,18 +217,75 @@ class AccessReviewer:
             return token.read_access
         return token.write_access if Scope.UPDATE in token.scope else None
 
-    async def _find_server_generated_keys(self, filters: Iterable[CertificateAccessFilter]) -> list[Certificate]:
+    async def _find_keys(
+        self,
+        credentials: ObtainedCredentials,
+        history: AccessHistory,
+        *,
+        server_keys: Iterable[CertificateAccessFilter],
+        own_keys: Iterable[CertificateAccessFilter],
+    ) -> AccessReview:
+        """Complete a review with the certificates that the filters select now, or selected before a transfer."""
+        with_server_key = _CertificateSelection(server_keys, history.former_keys)
+        with_csr = _CertificateSelection(own_keys, history.former_keys)
+
+        def is_selected(certificate: Certificate) -> bool:
+            return (with_csr if certificate.csr else with_server_key).includes(certificate)
+
         certificates = self.deps.state.certificates
-        selected_keys = set[str]()
-        for access in set(filters):
-            if access.keys:
-                selected_keys.update(access.keys)
-                continue
-            async for certificate in CooperativeIterator(certificates.records_of_owner(access.owner or "")):
-                if access.covers(certificate):
-                    selected_keys.add(certificate.key)
-        return [
-            certificate
-            async for certificate in certificates.iter_records_cooperatively()
-            if certificate.key in selected_keys and not certificate.csr
+        existing = [
+            certificate async for certificate in certificates.iter_records_cooperatively() if is_selected(certificate)
         ]
+        deleted = dict[str, Certificate]()
+        for owner in with_server_key.list_owners() | with_csr.list_owners():
+            async for certificate in CooperativeIterator(await self.unrevoked.list_certificates_of_owner(owner)):
+                if certificates.get(certificate.key) is None and is_selected(certificate):
+                    deleted[certificate.key] = certificate
+        return AccessReview(
+            credentials=credentials,
+            downloadable_keys=[certificate for certificate in existing if not certificate.csr],
+            own_keys=[certificate for certificate in existing if certificate.csr],
+            deleted_certificates=[deleted[key] for key in sorted(deleted)],
+            history=history,
+        )
+
+
+class _CertificateSelection:
+    """The union of access filters. It also includes the certificates that a filter covered before their transfer."""
+
+    def __init__(self, filters: Iterable[CertificateAccessFilter], former_keys: Mapping[str, Collection[str]]) -> None:
+        self._former_keys = former_keys
+        self._keys = set[str]()
+        self._filters_by_owner = defaultdict[str, set[CertificateAccessFilter]](set)
+        for access in filters:
+            if access.keys:
+                self._keys.update(access.keys)
+            else:
+                self._filters_by_owner[access.owner or ""].add(access)
+
+    def list_owners(self) -> set[str]:
+        """Return the owners of the certificates that may be included."""
+        owners = {*self._filters_by_owner, *map(_get_owner, self._keys)}
+        for key, former_keys in self._former_keys.items():
+            if any(former in self._keys or _get_owner(former) in self._filters_by_owner for former in former_keys):
+                owners.add(_get_owner(key))
+        return owners - {""}
+
+    def includes(self, certificate: Certificate) -> bool:
+        """Return True if a filter covers the certificate under its current ID, or under a former ID."""
+        for key in (certificate.key, *self._former_keys.get(certificate.key, ())):
+            if key in self._keys:
+                return True
+            owner = _get_owner(key)
+            filters = self._filters_by_owner.get(owner, ())
+            if any(access.covers(replace(certificate, owner=owner)) for access in filters):
+                return True
+        return False
+
+
+def _select_by_keys(keys: Collection[str]) -> list[CertificateAccessFilter]:
+    return [CertificateAccessFilter(keys=tuple(keys))] if keys else []
+
+
+def _get_owner(certificate_key: str) -> str:
+    return certificate_key.partition("/")[0]

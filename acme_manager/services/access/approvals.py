@@ -25,6 +25,7 @@ from acme_manager.domain.names import collect_certificate_names
 from acme_manager.domain.origin import CreatorRole
 from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.token import Token
 from acme_manager.errors import (
     REQUEST_APPROVAL_HINT,
     AccessDenied,
@@ -81,10 +82,10 @@ class Approvals:
                 held.update(collect_certificate_names(certificate.domain, certificate.san))
         return held
 
-    def require_approval(self, requested: Certificate, *, requested_by: str = "") -> None:
+    def require_approval(self, requested: Certificate, *, requester: Token | None = None) -> None:
         """Raise ApprovalRequired if a name of the certificate still needs approval.
 
-        With `requested_by` (the caller's token ID), send the approval requests and raise ApprovalPending instead; only
+        With `requester` (the caller's token), send the approval requests and raise ApprovalPending instead; only
         the leader can do that. Raises NameNotAllowed if a name was denied, or the owner has too many open requests.
         """
         owner = requested.owner
@@ -101,7 +102,7 @@ class Approvals:
             f"{format_truncated_name_list(names)} {'is' if len(names) == 1 else 'are'} protected by "
             f"{self._describe_teams(teams)}"
         )
-        if not requested_by:
+        if requester is None:
             raise ApprovalRequired(
                 f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}'"
                 f"{REQUEST_APPROVAL_HINT}",
@@ -110,7 +111,7 @@ class Approvals:
         issuer = requested.issuer if self._deps.ring.get_data_format() >= formats.APPROVALS else ALL_ISSUERS
         new_names = [name for name in names if not self._is_pending(owner, issuer, name)]
         self._check_open_request_limit(owner, new_names)
-        requests = [self._submit_request(owner, issuer, name, requested_by) for name in names]
+        requests = [self._submit_request(owner, issuer, name, requester) for name in names]
         raise ApprovalPending(
             f"pending approval: {protection}. An approval request was sent; repeat this request once it is approved",
             names[0],
@@ -317,7 +318,7 @@ class Approvals:
                 new_names[0],
             )
 
-    def _submit_request(self, owner: str, issuer: str, name: str, requested_by: str) -> ApprovalRequest:
+    def _submit_request(self, owner: str, issuer: str, name: str, requester: Token) -> ApprovalRequest:
         """Create a pending request, or add the caller to the applicants of the existing one."""
         stored = self._store.get_request(owner, issuer, name)
         if stored is not None and self._is_pending(owner, issuer, name):
@@ -331,12 +332,12 @@ class Approvals:
                 decisions=tuple(
                     decision for decision in earlier_decisions if decision.status is ApprovalStatus.APPROVED
                 ),
-                requested_by=requested_by,
-                requester=self._get_display_name(requested_by),
+                requested_by=requester.id,
+                requester=self._get_display_name(requester.id),
                 requested_at=to_unix_milliseconds(self._deps.clock.now()),
             )
         # A token of the requester can't approve anyway, so only the person behind a further token is recorded.
-        person = self._get_requesting_person(requested_by)
+        person = _get_requesting_person(requester)
         applicants = tuple(dict.fromkeys((request.requested_by, *request.applicants, person)))
         request = replace(request, applicants=applicants[:_MAX_APPLICANTS])
         request = request.with_teams(self._store.find_protecting_teams(owner, name))
@@ -362,11 +363,6 @@ class Approvals:
         self.changed.notify()
         return decided
 
-    def _get_requesting_person(self, caller_id: str) -> str:
-        """Return the member who holds the caller's token, or else the caller. Administrators hand their tokens on."""
-        token = self._deps.state.tokens.get(caller_id)
-        return token.creator if token is not None and token.origin.role is CreatorRole.MEMBER else caller_id
-
     def _get_display_name(self, caller_id: str) -> str:
         token = self._deps.state.tokens.get(caller_id)
         if token is None:
@@ -380,6 +376,11 @@ class Approvals:
             contact = self._deps.state.get_team(team).contact
             described.append(f"'{team}' ({contact})" if contact else f"'{team}'")
         return f"the {'team' if len(teams) == 1 else 'teams'} {format_truncated_name_list(described)}"
+
+
+def _get_requesting_person(caller: Token) -> str:
+    """Return the member who obtained the caller's credential, or else the caller. Administrators hand tokens on."""
+    return caller.creator if caller.origin.role is CreatorRole.MEMBER and caller.creator else caller.id
 
 
 def _require_deciding_teams(request: ApprovalRequest, participant: ApprovalParticipant) -> Sequence[str]:

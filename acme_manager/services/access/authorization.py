@@ -65,7 +65,7 @@ class CertificateAuthorizer:
         issuer = self.check_limits(caller, requested, move_to=move_to)
         if issuer:
             ordered = replace(requested, issuer=issuer)  # approvers have to see the issuer that it was moved to
-            self.approvals.require_approval(ordered, requested_by=caller.id if request_approval else "")
+            self.approvals.require_approval(ordered, requester=caller if request_approval else None)
 
     def check_limits(self, caller: Token, requested: Certificate, *, move_to: str = "") -> str:
         """Check all rules of `authorize_certificate` except protected names. Raises NameNotAllowed.

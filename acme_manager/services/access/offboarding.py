@@ -132,8 +132,8 @@ class Offboarding:
         if undecided_ids and request.in_use is InUseDecision.REFUSE:
             raise Conflict(
                 "nothing was changed, because hosts or ACME clients still use these credentials: "
-                f"{format_truncated_name_list(undecided_ids)}. Set 'in_use' to 'hand_over' or 'end', or list the "
-                "credentials to keep in 'hand_over'"
+                f"{format_truncated_name_list(undecided_ids)}. Decide whether to hand them over or to end them "
+                "(in the API, with 'in_use' or 'hand_over')"
             )
         if request.in_use is InUseDecision.HAND_OVER:
             kept_ids.update(undecided_ids)

@@ -4,16 +4,19 @@ A restore brings back the credentials that were revoked since the backup, and no
 ones. So every restore opens a review, which raises an alert until an administrator completes it.
 
 Agents may prove later that a certificate was revoked since the backup. Its host may have been locked out, and now has a
-valid token again. The names of that certificate are therefore on hold until the review is complete.
+valid token again. The names of that certificate are therefore on hold until the review is complete. If the certificate
+is newer than the backup, its names are unknown, so the restored tokens get no new names from a private CA until then.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from datetime import datetime
+import heapq
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from acme_manager.domain.alerts import Alert
 from acme_manager.domain.certificate import Certificate
@@ -22,26 +25,23 @@ from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token, has_token_expired
-from acme_manager.errors import NameNotAllowed, NotFound
-from acme_manager.ports.storage import Storage
+from acme_manager.errors import NameOnHold, NotFound
 from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.backup.restore_record import REVIEW_KEY, RestoreReview, end_sessions_and_install_commands
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore, make_json_record_store
+from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
 
 HOLD_PREFIX = "restore-hold/"  # followed by the owner and a name; the value has the keys of the revoked certificates
 _REVIEW_PREFIX = "restore-review/"
-_REVIEW_KEY = "latest"
-_MAX_LISTED_TOKENS = 1000  # more IDs don't fit into an entry of the shared map
-
-
-class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
-    """An open review. `token_ids` are the tokens that came back or were reverted; None if that is unknown."""
-
-    restored_at: datetime
-    token_ids: tuple[str, ...] | None = None
+# The review has to fit into an entry of the shared map.
+_MAX_LISTED_TOKENS = 1000
+_MAX_LISTED_SERIALS = 100
+_COMPLETE_REVIEW_HINT = (
+    "Ask an administrator to complete the review of the restore with 'acme-manager cluster review-restore'"
+)
 
 
 class RestoredToken(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,22 +52,6 @@ class RestoredToken(msgspec.Struct, frozen=True, kw_only=True):
     held_certificates: Sequence[str]
 
 
-async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
-    """Open the review of storage that was restored while no node was running. Raises the errors of storage.
-
-    Also ends what can't be reviewed: sessions that were logged out, and install commands that were used or cancelled.
-    """
-    await _purge_invitations(storage, prefix)
-    await storage.purge(keys.SESSION_KEY.build_path(prefix))
-    reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
-    await reviews.put(RestoreReview(restored_at=now), _REVIEW_KEY)
-
-
-async def _purge_invitations(storage: Storage, prefix: str) -> None:
-    for path in await storage.list(keys.INVITATION.build_path(prefix)):
-        await storage.purge(path)
-
-
 class RestoreReviews:
     """The open review and its holds. Every node reads them; only the leader writes, and raises storage errors."""
 
@@ -75,7 +59,7 @@ class RestoreReviews:
         self._deps = deps
         self._fetches = fetches
         self._reviews = ReplicatedRecordStore(
-            deps, keys.RESTORE_REVIEW, _REVIEW_PREFIX, RestoreReview, lambda _: _REVIEW_KEY
+            deps, keys.RESTORE_REVIEW, _REVIEW_PREFIX, RestoreReview, lambda _: REVIEW_KEY
         )
         self._holds = SharedMapRecords(
             deps.ring, HOLD_PREFIX, lambda _, value: msgspec.json.decode(value, type=list[str])
@@ -87,9 +71,13 @@ class RestoreReviews:
         async with self._lock:
             await self._reviews.load_from_storage()
 
+    def watch_reviews(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
+        """Call `listener` whenever a review is opened, changed or completed while the block runs."""
+        return self._deps.ring.watch(_REVIEW_PREFIX, lambda _key, _value: listener())
+
     def get_open_review(self) -> RestoreReview | None:
         """Return the review that waits for an administrator, if there is one."""
-        return self._reviews.get(_REVIEW_KEY)
+        return self._reviews.get(REVIEW_KEY)
 
     def require_open_review(self) -> RestoreReview:
         """Return the open review. Raises NotFound, StillStarting."""
@@ -101,46 +89,62 @@ class RestoreReviews:
 
     async def record_rollback(self, token_ids: Collection[str]) -> None:
         """Open a review after storage went back in time under running nodes, which know the affected tokens."""
-        await _purge_invitations(self._deps.storage, self._deps.certificate_prefix)
-        if not token_ids:
-            return
+        await end_sessions_and_install_commands(self._deps.storage, self._deps.certificate_prefix)
         async with self._lock:
-            earlier = self.get_open_review()
-            earlier_ids = () if earlier is None else earlier.token_ids
-            all_ids = tuple(sorted({*token_ids, *(earlier_ids or ())}))
-            is_list_known = earlier_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
-            await self._reviews.put(
-                RestoreReview(restored_at=self._deps.clock.now(), token_ids=all_ids if is_list_known else None)
-            )
+            now = self._deps.clock.now()
+            earlier = self.get_open_review() or RestoreReview(restored_at=now, token_ids=())
+            all_ids = tuple(sorted({*token_ids, *(earlier.token_ids or ())}))
+            is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
+            await self._reviews.put(replace(earlier, restored_at=now, token_ids=all_ids if is_list_known else None))
 
-    async def hold_names(self, certificates: Collection[Certificate]) -> None:
+    async def hold_names(self, certificates: Collection[Certificate], unknown_serials: Collection[str]) -> None:
         """Refuse orders for the names of certificates that turn out to be revoked, and open a review if none is."""
-        if not certificates:
+        if not certificates and not unknown_serials:
             return
         async with self._lock:
-            if self.get_open_review() is None:
-                await self._reviews.put(RestoreReview(restored_at=self._deps.clock.now()))
+            review = self.get_open_review() or RestoreReview(restored_at=self._deps.clock.now())
+            listed_serials = heapq.nsmallest(_MAX_LISTED_SERIALS, {*review.unknown_serials, *unknown_serials})
+            await self._reviews.put(replace(review, unknown_serials=tuple(listed_serials)))
             for certificate in certificates:
                 with unavailable_as_outcome_unknown():
                     for hold_key in _iter_hold_keys(certificate):
                         self._holds.put(hold_key, sorted({certificate.key, *(self._holds.get(hold_key) or ())}))
                 await trio.lowlevel.checkpoint()
 
-    def reject_held_names(self, requested: Certificate, existing: Certificate | None) -> None:
-        """Raise NameNotAllowed if an order would replace a held certificate, or give its names to another one."""
-        if self.get_open_review() is None:
+    def reject_held_names(self, caller: Token | None, requested: Certificate, existing: Certificate | None) -> None:
+        """Raise NameOnHold if an order may replace a certificate that was revoked after the backup."""
+        review = self.get_open_review()
+        if review is None:
             return
         own_keys = set(_iter_hold_keys(existing)) if existing else set()
+        holds_new_names = self._holds_new_names(review, caller, requested.issuer)
+        keeps_issuer = existing is not None and existing.issuer == requested.issuer
         for hold_key in _iter_hold_keys(requested):
+            name = hold_key.removeprefix(f"{requested.owner}/")
             held_certificates = self._holds.get(hold_key)
             if held_certificates and (requested.key in held_certificates or hold_key not in own_keys):
-                name = hold_key.removeprefix(f"{requested.owner}/")
-                raise NameNotAllowed(
+                raise NameOnHold(
                     f"{name} is on hold: the server was restored from a backup, and a certificate for this name was "
-                    "revoked after that backup. Ask an administrator to complete the review of the restore with "
-                    "'acme-manager cluster review-restore'",
+                    f"revoked after that backup. {_COMPLETE_REVIEW_HINT}",
                     name,
                 )
+            if holds_new_names and not (keeps_issuer and hold_key in own_keys):
+                raise NameOnHold(
+                    f"{name} is on hold: the server was restored from a backup, and certificates that the backup "
+                    "lacks were revoked. Tokens from before the restore therefore get no new names from the private "
+                    f"CA. {_COMPLETE_REVIEW_HINT}",
+                    name,
+                )
+
+    def _holds_new_names(self, review: RestoreReview, caller: Token | None, issuer: str) -> bool:
+        """Return True if the caller may be a host whose revoked certificate is not in the restored data."""
+        token = self._deps.state.tokens.get(caller.id) if caller else None
+        return (
+            bool(review.unknown_serials)
+            and token is not None
+            and _has_secret_from_before(token, review)
+            and self._deps.issuers.is_private_ca(issuer)
+        )
 
     def list_held_certificates(self) -> list[str]:
         """Return the keys of the certificates whose names are on hold."""
@@ -162,13 +166,11 @@ class RestoreReviews:
         return sorted(restored_tokens, key=lambda restored: (not restored.held_certificates, restored.was_used_since))
 
     def _iter_restored_tokens(self, review: RestoreReview) -> Iterator[Token]:
-        restored_at = to_unix_milliseconds(review.restored_at)
         listed_ids = None if review.token_ids is None else set(review.token_ids)
         now = self._deps.clock.now()
         for token in self._deps.state.tokens.records():
-            has_renewed_itself = token.renewal is not None and bool(token.renewal.hash)
-            has_old_secret = token.updated_at <= restored_at or has_renewed_itself
-            if has_old_secret and (listed_ids is None or token.id in listed_ids) and not has_token_expired(token, now):
+            is_listed = listed_ids is None or token.id in listed_ids
+            if is_listed and _has_secret_from_before(token, review) and not has_token_expired(token, now):
                 yield token
 
     def _was_used_since(self, token: Token, review: RestoreReview) -> bool:
@@ -194,11 +196,16 @@ class RestoreReviews:
                 "These certificates were revoked after the backup, and are not replaced until the review is complete: "
                 f"{format_truncated_name_list(held)}."
             )
+        if review.unknown_serials:
+            sentences.append(
+                "Certificates that the backup lacks were revoked, so tokens from before the restore get no new names "
+                "from the private CA until the review is complete."
+            )
         yield build_runbook_alert(
             "restore review",
             "restore review",
             reason=" ".join(sentences),
-            severity=Severity.BAD if held else Severity.WARN,
+            severity=Severity.BAD if held or review.unknown_serials else Severity.WARN,
             since=review.restored_at,
             page="restore-review",
             action="Review",
@@ -213,6 +220,11 @@ class RestoreReviews:
             with unavailable_as_outcome_unknown():
                 await self._holds.tidy(lambda _key, _certificates: True)
         return list(filter(None, map(self._deps.state.certificates.get, released)))
+
+
+def _has_secret_from_before(token: Token, review: RestoreReview) -> bool:
+    has_renewed_itself = token.renewal is not None and bool(token.renewal.hash)
+    return token.updated_at <= to_unix_milliseconds(review.restored_at) or has_renewed_itself
 
 
 def _iter_hold_keys(certificate: Certificate) -> Iterator[str]:

@@ -116,6 +116,10 @@ class WebSessions:
                 with trio.move_on_after(_KEY_REFRESH_SECONDS):
                     await self.revocations.save_needed.wait()
 
+    def request_key_reload(self) -> None:
+        """Have the session key read again now, because a restore replaces the key."""
+        self.revocations.save_needed.notify()
+
     def log_in_with_api_key(self, key: str) -> LoginSession:
         """Log in an administrator. Raises NotAuthenticated."""
         api_key = self._tokens.authenticate_api_key(key)

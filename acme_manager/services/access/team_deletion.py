@@ -16,7 +16,7 @@ from acme_manager.services.access.tokens import Tokens
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class TeamDeletion:
-    """Removes a team with its approvals and, on request, its tokens and install commands. Certificates stay."""
+    """Removes a team with its approvals and install commands and, on request, its tokens. Certificates stay."""
 
     teams: TeamStore
     tokens: Tokens
@@ -33,8 +33,8 @@ class TeamDeletion:
         Raises NotFound, StorageUnavailable, StorageDenied, OutcomeUnknown.
         """
         self.teams.get_team(owner)
+        await self.install_commands.cancel_commands_of_owner(owner, "the deletion of its team")
         if revoke_tokens:
-            await self.install_commands.cancel_commands_of_owner(owner, "the deletion of its team")
             await self._revoke_tokens(owner, on_revoked)
         await self.approvals.remove_owner_requests(owner)
         await self.teams.remove_team(owner)

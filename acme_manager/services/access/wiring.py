@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.domain.throttle import FailedAuthenticationThrottle
@@ -26,6 +28,7 @@ from acme_manager.services.access.token_cleanup import ExpiredTokenCleaner
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.audit.log import AuditLog
+from acme_manager.services.revocation.revocation import UnrevokedCertificates
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _API_KEY_AUDIT_INTERVAL_SECONDS = 30.0  # a run reads one record
@@ -53,7 +56,11 @@ class AccessServices:
 
 
 def build_access_services(
-    deps: NodeDeps, audit: AuditLog, activity: ActivityServices, acme_clients: AcmeClientAdministration
+    deps: NodeDeps,
+    audit: AuditLog,
+    activity: ActivityServices,
+    acme_clients: AcmeClientAdministration,
+    unrevoked: UnrevokedCertificates,
 ) -> AccessServices:
     """Build the access services and register their background tasks."""
     context = deps.context
@@ -76,6 +83,7 @@ def build_access_services(
     api_key_auditor = ApiKeyChangeAuditor(deps, audit)
 
     tasks.add_subscriptions(sessions.revocations.watch_peer_logouts, approvals.subscribed)
+    tasks.add_subscriptions(partial(restore_reviews.watch_reviews, sessions.request_key_reload))
     tasks.on_every_node.add_loops(tasks.delay_until_state_loaded(sessions.run_key_refresh_loop))
     tasks.on_every_node.add_periodic_worker(
         context.flags.check_token_interval, "token expiry", token_cleaner.report_and_remove_expired
@@ -90,7 +98,12 @@ def build_access_services(
     invitations = InvitationStore(storage=storage, clock=clock, prefix=deps.certificate_prefix)
     install_commands = InstallCommands(invitations=invitations, sessions=sessions)
     reviewer = AccessReviewer(
-        deps=deps, audit=audit, reports=activity.reports, acme_clients=acme_clients, install_commands=install_commands
+        deps=deps,
+        audit=audit,
+        reports=activity.reports,
+        acme_clients=acme_clients,
+        install_commands=install_commands,
+        unrevoked=unrevoked,
     )
     return AccessServices(
         owners=owners,

@@ -37,7 +37,7 @@ from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.fence_store import FenceRecordStore
 from acme_manager.ring.storage_guard.identity import StorageIdentity, identity_from_json
-from acme_manager.services.access.restore_review import record_restore
+from acme_manager.services.backup.restore_record import record_restore
 from acme_manager.storage import keys
 from acme_manager.storage.keys import strip_slashes
 from acme_manager.storage.records import RecordStore

@@ -449,11 +449,11 @@ class CertificateService(CertificateReader):
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
-        Raises NameNotAllowed if a name is on hold after a restore.
+        Raises NameOnHold after a restore.
         """
         applied_operation_ids = tuple(operation.id for operation in self._state.open_operations)
         previous = self._state.certificates.get(requested.id.key)
-        self._restore_reviews.reject_held_names(requested, previous)
+        self._restore_reviews.reject_held_names(caller, requested, previous)
         signature = (changes.normalize_for_comparison(requested), revoke)
 
         def find_matching_open_order() -> OrderRecord | None:

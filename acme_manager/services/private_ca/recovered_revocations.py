@@ -42,8 +42,12 @@ class RecoveredRevocationHandler:
             async for certificate in self.deps.state.certificates.iter_records_cooperatively()
             if not serials.isdisjoint(list_current_and_previous_serials(certificate))
         ]
+        known_serials = {
+            serial for certificate in affected for serial in list_current_and_previous_serials(certificate)
+        }
         await self.restore_reviews.hold_names(
-            [certificate for certificate in affected if normalize_serial(certificate.serial) in serials]
+            [certificate for certificate in affected if normalize_serial(certificate.serial) in serials],
+            unknown_serials=serials - known_serials,
         )
 
         async def block_keys(certificate: Certificate) -> None:
@@ -53,6 +57,7 @@ class RecoveredRevocationHandler:
             is_current_valid = normalize_serial(certificate.serial) not in serials
             for serial in serials & stored_by_serial.keys():
                 revoked = stored_by_serial[serial]
+                self.revocations.revoker.revoked.record_revocation(revoked)
                 if not (is_current_valid and current is not None and _have_same_key(revoked, current)):
                     self.revocations.revoker.revoked.record_leaked_key(revoked)
 

@@ -20,6 +20,7 @@ from prometheus_client import Gauge
 from acme_manager.domain import formats
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import (
+    Certificate,
     CertificateId,
     StoredCertificate,
     stored_certificate_from_json,
@@ -479,6 +480,11 @@ class UnrevokedCertificates:
         """Return the copies of one certificate's versions that are still valid."""
         copies = [(copy, copy.stored) for copy in (await self._records.read_all(id)).values() if copy.info.valid]
         return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
+
+    async def list_certificates_of_owner(self, owner: str) -> Sequence[Certificate]:
+        """Return the certificates in an owner's copies that are still valid. Also raises InvalidRequest."""
+        copies = (await self._records.read_all(owner)).values()
+        return [copy.stored.certificate for copy in copies if copy.stored is not None and copy.info.valid]
 
     async def remove_copy(self, id: CertificateId, serial: str) -> None:
         """Remove the copy of a certificate that has been revoked."""

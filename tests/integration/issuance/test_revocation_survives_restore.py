@@ -70,15 +70,24 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         with_new_key = {**name, "name": "copy", "csr": csr_for("revoked-after")}
         assert "is on hold" in (await site.api.post("/api/v1/certificate", json=with_new_key)).text
         assert (await site.api.post("/api/v1/certificate/renew", json={**name, "domain": "good"})).is_success
+        newer_than_backup = {"issuer": CLIENT_ISSUER, "domain": "contractor", "csr": csr_for("contractor")}
+        assert "is on hold" in (await site.api.post("/api/v1/certificate", json=newer_than_backup)).text
         async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
             held = [f"alice/{CLIENT_ISSUER}/revoked-after"]
-            assert (await admin.get("/api/v1/restore-review")).json()["tokens"][0]["held_certificates"] == held
+            review = (await admin.get("/api/v1/restore-review")).json()
+            assert review["tokens"][0]["held_certificates"] == held
+            assert review["unknown_serials"] == [f"{clients[3].leaf.serial_number:x}"]
+            new_host = {**newer_than_backup, "domain": "new-host", "csr": csr_for("new-host")}
+            (await admin.post("/api/v1/certificate?owner=alice", json=new_host)).raise_for_status()
             assert held[0] in (await admin.get("/api/v1/alerts?q=review")).text
             (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
         assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=name)).text
         with_stolen_key = {**with_new_key, "csr": stolen_csr}
         assert "keyCompromise" in (await site.api.post("/api/v1/certificate", json=with_stolen_key)).text
         (await site.api.post("/api/v1/certificate", json=with_new_key)).raise_for_status()
+    with case("the revoked certificate can't be brought back by undoing its deletion"):
+        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after")).raise_for_status()
+        assert (await site.api.post("/api/v1/certificate/restore", json=name)).is_client_error
     with case("a certificate that nobody has a record of, and a host without an earlier CRL"):
         request = {"serial": f"{forgotten.leaf.serial_number:x}", "force": True}
         async with site.node.anonymous(**AS_ADMINISTRATOR) as admin:
@@ -143,6 +152,7 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             script = [f"acme-manager issuer add-root {CLIENT_ISSUER}", *commands]
             await run_commands("\n".join(f"{command} --yes" for command in script), site)
             await run_agent(site)
+            await run_commands("acme-manager cluster review-restore --complete --yes", site)
             newest = await site.issue("newest")
             assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]
 

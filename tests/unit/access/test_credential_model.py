@@ -95,6 +95,7 @@ class Site:
         self.is_approved = False
         self.offboarded = frozenset()
         self.former_browsers = []
+        self.former_eab_credentials = []
         self.hosts = []
         self.rng = rng
         self.numbers = itertools.count()
@@ -119,6 +120,7 @@ class Site:
             account.client.http = acme_site.http
         await acme_site.acme.accounts.clean_up_accounts()  # a leader's first run
         self.former_browsers = []
+        self.former_eab_credentials = []  # a restore undoes offboardings
         for name in set(MEMBERS) - self.locked - self.offboarded:
             await self.log_in(name)
 
@@ -191,12 +193,13 @@ class Site:
         await self.administer("PUT", f"/team/{TEAM}", {"groups": [GROUP], "issuers": issuers})
 
     async def delete_team(self):
-        await self.administer("DELETE", f"/team/{TEAM}?revoke_tokens=true")
+        revokes_tokens = self.rng.random() < 0.7
+        await self.administer("DELETE", f"/team/{TEAM}?revoke_tokens={str(revokes_tokens).lower()}")
         self.team_exists = False
         self.team_is_granted = False
         self.is_approved = False
         for token in (*self.tokens, *self.hosts):
-            token.is_revoked = True
+            token.is_revoked |= revokes_tokens
         for command in self.commands:
             command.is_open = False
 
@@ -233,6 +236,8 @@ class Site:
         kept_ids = [token.id for token in tokens if token in kept]
         kept_ids += [host.token_id for host in hosts if host in kept]
         kept_ids += [get_account_id(account) for account in accounts if account in kept]
+        for token in self.valid_tokens[:2]:
+            self.former_eab_credentials.append(await self.get_members_eab_credentials(name, token))
         body = {"user": name, "hand_over": kept_ids, "in_use": "end", "force": True}
         result = await self.administer("POST", "/users/offboard", body)
         new_secrets = {secret["id"]: secret["token"] for secret in result["new_secrets"]}
@@ -362,16 +367,19 @@ class Site:
         await self.administer("DELETE", f"/token/{token.id}")
         token.is_revoked = True
 
+    async def get_members_eab_credentials(self, member, token):
+        browser = self.browsers[member]
+        form_token = (await browser.get("tokens")).form("logout").values["form_token"]
+        _, kid, hmac_key, *_ = copyable_texts(
+            await browser.post("acme-key", {"id": token.id, "form_token": form_token})
+        )
+        return {"kid": kid, "hmac_key": hmac_key}
+
     async def register_account(self):
         token = self.rng.choice(self.valid_tokens)
         if self.members and self.rng.random() < 0.6:
             creator = self.rng.choice(self.members)
-            browser = self.browsers[creator]
-            form_token = (await browser.get("tokens")).form("logout").values["form_token"]
-            _, kid, hmac_key, *_ = copyable_texts(
-                await browser.post("acme-key", {"id": token.id, "form_token": form_token})
-            )
-            eab = {"kid": kid, "hmac_key": hmac_key}
+            eab = await self.get_members_eab_credentials(creator, token)
         else:
             creator = token.holder
             response = await self.api.client.post("/api/v1/token/self/acme-key", headers=bearing(token.bearer))
@@ -436,6 +444,9 @@ class Site:
             assert has_key != token.is_revoked, f"a download with {token}"
         for browser in self.former_browsers:
             assert (await browser.get("certificates")).goes_to.startswith("login"), "a session of an offboarded user"
+        for eab in self.former_eab_credentials[-2:]:
+            response, _ = await self.acme_site.client().register(eab)
+            assert response.status_code in {401, 403}, "EAB credentials from before an offboarding"
         for token in self.granted_tokens[:1]:
             await self.request_protected_name(token)
         for token in self.tokens:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -12,11 +13,13 @@ import trio.testing
 
 from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
+from acme_manager.domain.approval import ApprovalParticipant
 from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
+from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
-from tests.unit.access.test_credential_model import ISSUER, MEMBERS, TEAM, Site, bearing
+from tests.unit.access.test_credential_model import ISSUER, MEMBERS, PROTECTED_CERTIFICATE, TEAM, Site, bearing
 from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.api.served import serving
 from tests.unit.api.test_audit import audited, entries
@@ -89,6 +92,65 @@ async def test_review_lists_credentials_and_keys_also_after_the_token_is_gone():
             assert review["own_keys"]["ids"] == [f"{TEAM}/{ISSUER}/laptop.example.com"]
         await site.delete_team()
         assert (await site.administer("GET", f"/access-review?team={TEAM}"))["downloadable_keys"]["ids"] == [SERVER_KEY]
+
+
+async def test_review_follows_transferred_and_deleted_certificates():
+    async with open_site() as site:
+        token = site.tokens[0]
+        for domain in ("moved.example.com", "deleted.example.com", "both.example.com", "revoked.example.com"):
+            await site.administer("POST", f"/certificate?owner={TEAM}", {"issuer": ISSUER, "domain": domain})
+        await site.administer("POST", "/certificate?owner=news", {"issuer": ISSUER, "domain": "other.example.com"})
+        for owner in ("blog", "news"):
+            await site.administer("PUT", f"/team/{owner}", {})
+            body = {"names": ["moved.example.com", "both.example.com"], "to": owner}
+            await site.administer("POST", "/operations/transfer", body)
+        await site.administer("DELETE", f"/certificate/{ISSUER}/both.example.com?owner=news")
+        await site.administer("DELETE", f"/certificate/{ISSUER}/deleted.example.com?owner={TEAM}")
+        await site.administer("DELETE", f"/certificate/{ISSUER}/revoked.example.com?owner={TEAM}&revoke=true")
+        deleted = {f"news/{ISSUER}/both.example.com", f"{TEAM}/{ISSUER}/deleted.example.com"}
+        for subject in ("user=ann", f"token={token.id}", f"team={TEAM}"):
+            review = await site.administer("GET", f"/access-review?{subject}")
+            assert set(review["downloadable_keys"]["ids"]) == {SERVER_KEY, f"news/{ISSUER}/moved.example.com"}
+            assert set(review["deleted_certificates"]["ids"]) == deleted
+        page = await (await administrator(site.api)).get(f"access-review?team={TEAM}")
+        assert "deleted.example.com" in page.id("deleted-certificates").text
+
+
+async def test_readmitted_user_needs_new_eab_credentials():
+    async with open_site() as site:
+        await site.administrator_creates_token()
+        old_credentials = await site.get_members_eab_credentials("ann", site.tokens[-1])
+        await site.offboard_user()
+        await site.readmit_user()
+        new_credentials = await site.get_members_eab_credentials("ann", site.tokens[-1])
+        responses = [await site.acme_site.client().register(eab) for eab in (old_credentials, new_credentials)]
+        assert [response.status_code for response, _ in responses] == [403, 201]
+
+
+async def test_member_cannot_approve_the_order_of_her_own_acme_account():
+    async with open_site() as site:
+        await site.revoke_token()  # so that the account is for a token that Ann did not create
+        await site.administrator_creates_token()
+        await site.register_account()
+        await site.accounts[-1].client.order(PROTECTED_CERTIFICATE["domain"])
+        [request] = site.api.services.approvals.list_requests()
+        assert site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
+        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ben"), request)
+
+
+async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch):
+    async with open_site() as site:
+        services = site.api.services
+        sessions = services.sessions
+        with services.restore_reviews.watch_reviews(sessions.request_key_reload):
+            async with run_in_background(sessions.run_key_refresh_loop):
+                await trio.testing.wait_all_tasks_blocked()
+                monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+                await site.api.world.reconciler.resync()
+                await trio.testing.wait_all_tasks_blocked()
+        assert (await site.browsers["ann"].get("certificates")).goes_to.startswith("login")
+        assert (await site.administer("GET", "/restore-review"))["tokens"] == []
+        assert await site.administer("GET", "/enrollments") == []
 
 
 async def test_tokens_of_unknown_origin_are_named_but_stay_valid():

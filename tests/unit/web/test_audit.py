@@ -91,7 +91,7 @@ async def test_unreadable_entries_are_not_reported_as_missing() -> None:
 
 async def test_every_audit_action_has_a_label() -> None:
     sources = "".join(path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py"))
-    own = set(re.findall(r'record_system_action\(\s*"([^"]+)"', sources))
+    own = set(re.findall(r'\brecord(?:_system_action)?\(\s*"(\w+\.\w+)"', sources))
     commands = set(
         re.findall(r'(?:AuditedCommand\(|_store_key_rotation,\s*config,\s*\w+,[^,]+,)[^,]+,\s*"([^"]+)"', sources)
     )

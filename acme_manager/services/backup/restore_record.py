@@ -1,0 +1,39 @@
+"""Records in restored storage that a restore took place, so that the nodes ask an administrator to review it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.ports.storage import Storage
+from acme_manager.services.runtime.stored_entries import make_json_record_store
+from acme_manager.storage import keys
+
+REVIEW_KEY = "latest"
+
+
+class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
+    """An open review.
+
+    - `token_ids`: the tokens that came back or were reverted; None if that is unknown.
+    - `unknown_serials`: the first of the revoked certificates of which the restored data has no record.
+    """
+
+    restored_at: datetime
+    token_ids: tuple[str, ...] | None = None
+    unknown_serials: tuple[str, ...] = ()
+
+
+async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
+    """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
+    await end_sessions_and_install_commands(storage, prefix)
+    reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
+    await reviews.put(RestoreReview(restored_at=now), REVIEW_KEY)
+
+
+async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:
+    """End what can't be reviewed: sessions may have ended since, and install commands been used or cancelled."""
+    for path in await storage.list(keys.INVITATION.build_path(prefix)):
+        await storage.purge(path)
+    await storage.purge(keys.SESSION_KEY.build_path(prefix))
