@@ -11,7 +11,7 @@ import logging
 import ssl
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -142,23 +142,26 @@ class _Keeper:
 class Watch:
     """Records the longest event loop step of each scenario."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, with_garbage_collection: bool) -> None:
         self.seen: dict[str, Holds] = {}
+        self._with_garbage_collection = with_garbage_collection
 
     @contextmanager
     def during(self, action: str) -> Iterator[None]:
         """Watch the event loop during a block."""
         holds = self.seen[action] = Holds()
-        trio.lowlevel.add_instrument(holds)
-        try:
+        with ExitStack() as stack:
+            trio.lowlevel.add_instrument(holds)
+            stack.callback(trio.lowlevel.remove_instrument, holds)
+            if not self._with_garbage_collection:
+                gc.callbacks.append(holds.skip_garbage_collection)
+                stack.callback(gc.callbacks.remove, holds.skip_garbage_collection)
             yield
-        finally:
-            trio.lowlevel.remove_instrument(holds)
 
 
-async def measure_event_loop_stalls(number: int) -> dict[str, Holds]:
+async def measure_event_loop_stalls(number: int, *, with_garbage_collection: bool = True) -> dict[str, Holds]:
     """Run two nodes with the given number of certificates, and run every action that touches all certificates."""
-    watch = Watch()
+    watch = Watch(with_garbage_collection=with_garbage_collection)
     store = Store(SystemClock())
     await _fill(store, number)
     thresholds = gc.get_threshold()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import secrets
+import threading
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -52,6 +53,11 @@ class Holds(trio.abc.Instrument):
         if time.perf_counter() > self.sampled_at + _SAMPLE_INTERVAL_SECONDS:
             self.stolen, self.sampled_at = machine.stolen(), time.perf_counter()
         self.began = time.thread_time()
+
+    def skip_garbage_collection(self, phase: str, _info: object) -> None:
+        """As an entry of `gc.callbacks`, leave the collections of the event loop's thread out of a step's time."""
+        if threading.current_thread() is threading.main_thread():
+            self.began += time.thread_time() if phase == "stop" else -time.thread_time()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """Stop timing a task's step."""

@@ -71,7 +71,8 @@ def test_a_condition_stays_the_same_until_the_instant_that_it_names(
     while condition is not None:  # from before it was issued until nothing changes any more
         end = condition.until or now + timedelta(days=4000)
         assert end > now
-        for at in (now + (end - now) * share, end - timedelta(microseconds=1)):
+        last_instant = end - timedelta(microseconds=1)
+        for at in (now + (last_instant - now) * share, last_instant):
             assert evaluate_condition(all_known, at) == condition
         now, condition = end, evaluate_condition(all_known, end) if condition.until else None
 

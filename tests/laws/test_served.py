@@ -102,6 +102,7 @@ def test_certificate_is_never_shown_as_deployed_during_detectable_error(
                 first = _issued(shelf, f"{name}.example", number)
                 shelf.keep(first)
                 machines[name] = Machine(first.domain, first, first, timedelta(hours=ahead))
+            _agents_run(shelf, machines)  # the server can't know a host that has never reported
             for number, (action, name, hours) in enumerate(steps, len(_HOSTS)):
                 machine = machines[name]
                 match action:

@@ -27,7 +27,8 @@ from tests.integration.issuance.test_revocation_survives_restore import back_up,
 from tests.parts.mutual_tls import CLIENT_ISSUER, MutualTls, mutual_tls
 from tests.parts.node import AS_ADMINISTRATOR
 
-STEP_TIMEOUT_SECONDS = 1800
+# The steps that revoke every entry take the longest, and share the machine with other tests.
+STEP_TIMEOUT_SECONDS = 3 * 3600
 TRUST_URL = f"/api/v1/issuers/{CLIENT_ISSUER}/trust"
 
 

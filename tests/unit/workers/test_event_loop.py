@@ -44,10 +44,12 @@ _RUNS = 3  # a VM stall counts as CPU time, but only code that really blocks the
 
 @pytest.mark.parametrize("certificates", [1000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_nothing_holds_the_event_loop_for_long(certificates: int) -> None:
+    """Garbage collection is left to `scripts/bench`: its time depends on the size of the heap, not on a step's code."""
+    measure = partial(measure_event_loop_stalls, certificates, with_garbage_collection=False)
     shortest: dict[str, tuple[float, str]] = {}
     for _ in range(_RUNS):
         limit = _LIMIT * max(1.0, machine.slowness())
-        for scenario, holds in trio.run(measure_event_loop_stalls, certificates).items():
+        for scenario, holds in trio.run(measure).items():
             measurement = holds.max_seconds, holds.task
             shortest[scenario] = min(shortest.get(scenario, measurement), measurement)
         slow = {scenario: measurement for scenario, measurement in shortest.items() if measurement[0] > limit}
