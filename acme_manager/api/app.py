@@ -62,6 +62,7 @@ from acme_manager.api.middleware import (
     record_request_in_audit_log,
 )
 from acme_manager.api.problems import build_problem_response
+from acme_manager.api.query_parameters import reject_ignored_query_parameters
 from acme_manager.api.request import (
     HOP_HEADER,
     NEEDS_TLS_EXTENSION,
@@ -285,6 +286,8 @@ class ApiApplication(QuartTrio):
             return redirect_to_https_or_refuse(request)
         if request.has_scope_extension(OVER_CAPACITY_EXTENSION) and has_bearer_authorization():
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
+        handler = self.view_functions.get(request.endpoint or "")
+        reject_ignored_query_parameters(request, handler)
         needs_state = request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH)
         if needs_state:
             # Wait until this node can serve the request, or has the leader's response.
@@ -295,7 +298,7 @@ class ApiApplication(QuartTrio):
             leader_response: Response | None = await self._services.start.wait_for_state(token_id, read_from_leader)
             if leader_response is not None:
                 return leader_response
-        if has_bearer_authorization() and not always_runs_on_leader(self.view_functions.get(request.endpoint or "")):
+        if has_bearer_authorization() and not always_runs_on_leader(handler):
             await confirm_bearer_token()
         run_handler = partial(super().dispatch_request, *context)
         if needs_state and request.method in {"GET", "HEAD"}:

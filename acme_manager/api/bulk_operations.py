@@ -164,7 +164,10 @@ BulkOperationListResponse = list[BulkOperationResponse]
 @routes.post("/replace")
 @runs_on_leader("operation.start")
 @describe_admin_route(
-    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
+    body=OperationParams,
+    problems=_BULK_WRITE_PROBLEMS,
+    destructive=True,
 )
 async def replace() -> Response:
     """Replace certificates and their keys in bulk.
@@ -183,7 +186,10 @@ async def replace() -> Response:
 @routes.post("/renew")
 @runs_on_leader("operation.start")
 @describe_admin_route(
-    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
+    body=OperationParams,
+    problems=_BULK_WRITE_PROBLEMS,
+    destructive=True,
 )
 async def renew() -> Response:
     """Renew certificates in bulk.
@@ -197,7 +203,10 @@ async def renew() -> Response:
 @routes.post("/revoke")
 @runs_on_leader("operation.start")
 @describe_admin_route(
-    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
+    body=OperationParams,
+    problems=_BULK_WRITE_PROBLEMS,
+    destructive=True,
 )
 async def revoke() -> Response:
     """Revoke and delete certificates in bulk.
@@ -212,7 +221,10 @@ async def revoke() -> Response:
 @routes.post("/move")
 @runs_on_leader("operation.start")
 @describe_admin_route(
-    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS
+    {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
+    body=OperationParams,
+    problems=_BULK_WRITE_PROBLEMS,
+    destructive=True,
 )
 async def move() -> Response:
     """Migrate certificates to another CA in bulk.
@@ -226,7 +238,7 @@ async def move() -> Response:
 
 @routes.post("/labels")
 @runs_on_leader("certificate.label")
-@describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS)
+@describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS, destructive=True)
 async def label() -> Response:
     """Change the labels of certificates in bulk.
 
@@ -267,7 +279,7 @@ def _describe_filters(params: OperationParams) -> str:
 
 @routes.post("/transfer")
 @runs_on_leader("certificate.transfer")
-@describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS)
+@describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS, destructive=True)
 async def transfer() -> Response:
     """Transfer certificates to another owner in bulk.
 
@@ -337,7 +349,7 @@ async def pause(id: str) -> Response:
 
 @routes.post("/<id>/resume")
 @runs_on_leader("operation.resume")
-@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
+@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, destructive=True)
 async def resume(id: str) -> Response:
     """Resume a paused bulk operation."""
     return await _change_operation_state(id, BulkOperationState.RUNNING)
@@ -345,7 +357,7 @@ async def resume(id: str) -> Response:
 
 @routes.post("/<id>/abort")
 @runs_on_leader("operation.abort")
-@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
+@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, destructive=True)
 async def abort(id: str) -> Response:
     """Abort a bulk operation.
 

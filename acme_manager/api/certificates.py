@@ -196,6 +196,7 @@ async def restore_certificate() -> Response:
     query=OwnerQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 429, 500),
+    destructive=True,
 )
 @runs_on_leader("certificate.revoke")
 async def revoke_earlier_versions() -> Response:

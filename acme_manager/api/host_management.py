@@ -231,7 +231,7 @@ async def remove_host(owner: str, name: str) -> Response:
 
 
 @routes.post("/dismiss-offline")
-@describe_route({200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
+@describe_route({200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS, destructive=True)
 @runs_on_leader("host.dismiss")
 async def remove_offline_hosts() -> Response:
     """Remove all offline hosts from the list.

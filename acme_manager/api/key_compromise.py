@@ -95,6 +95,7 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     query=OwnerQuery,
     security=(BEARER_SCHEME, API_KEY_SCHEME),
     problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
+    destructive=True,
 )
 @runs_on_leader("certificate.replace_key")
 async def replace_key() -> Response:
@@ -141,7 +142,10 @@ async def replace_key() -> Response:
 @routes.post("/hosts/lock-out")
 @runs_on_leader("host.lock_out")
 @describe_admin_route(
-    {200: HostLockOutResponse, 202: HostLockOutResponse}, body=LockOutParams, problems=(*WRITE_PROBLEMS, 403, 404, 409)
+    {200: HostLockOutResponse, 202: HostLockOutResponse},
+    body=LockOutParams,
+    problems=(*WRITE_PROBLEMS, 403, 404, 409),
+    destructive=True,
 )
 async def lock_out_host() -> Response:
     """Lock out a compromised host.

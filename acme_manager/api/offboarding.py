@@ -22,7 +22,6 @@ from acme_manager.api.views.offboarding import offboard_person, parse_person, re
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
-from acme_manager.errors import InvalidRequest
 from acme_manager.services.access.access_review import AccessReview
 from acme_manager.services.access.offboarded_users import OffboardingRecord
 
@@ -177,7 +176,9 @@ async def show_access_review() -> Response:
 
 @routes.post("/users/offboard")
 @runs_on_leader("user.offboard")
-@describe_admin_route({200: OffboardingResponse}, body=OffboardingParams, problems=(*WRITE_PROBLEMS, 403, 409))
+@describe_admin_route(
+    {200: OffboardingResponse}, body=OffboardingParams, problems=(*WRITE_PROBLEMS, 403, 409), destructive=True
+)
 async def offboard_user() -> Response:
     """Offboard a person.
 
@@ -185,7 +186,6 @@ async def offboard_user() -> Response:
     the person has obtained, except those that you hand over. Certificates stay valid. To see what would end, use
     GET `/api/v1/access-review`. After a failure, repeat the request.
     """
-    _reject_query_string()
     params = await read_json_body(OffboardingParams, strict=True)
     result = await offboard_person(
         Viewer.from_api_key(require_api_key()),
@@ -223,24 +223,15 @@ async def list_offboarded_users() -> Response:
 
 @routes.post("/users/readmit")
 @runs_on_leader("user.readmit")
-@describe_admin_route({204: Nothing}, body=ReadmissionParams, problems=(*WRITE_PROBLEMS, 403, 404))
+@describe_admin_route({204: Nothing}, body=ReadmissionParams, problems=(*WRITE_PROBLEMS, 403, 404), destructive=True)
 async def readmit_offboarded_user() -> Response:
     """Let an offboarded SSO user log in again.
 
     The sessions and credentials that the offboarding has ended stay invalid.
     """
-    _reject_query_string()
     params = await read_json_body(ReadmissionParams, strict=True)
     await readmit_user(Viewer.from_api_key(require_api_key()), params.user)
     return Response(b"", 204)
-
-
-def _reject_query_string() -> None:
-    """Raise InvalidRequest for a query string, which the caller may expect to preview or narrow the action."""
-    if current_request().args:
-        raise InvalidRequest(
-            "this route takes no query parameters, so nothing was changed. For a preview, use GET /api/v1/access-review"
-        )
 
 
 def _convert_review(review: AccessReview) -> AccessReviewResponse:

@@ -154,41 +154,46 @@ class NonJsonMediaType(enum.Enum):
 Nothing, Text, Csv, Lines, File, CycloneDx = NonJsonMediaType
 
 
+def _to_scheme_tuple(security: str | tuple[str, ...]) -> tuple[str, ...]:
+    return (security,) if isinstance(security, str) else security
+
+
+@attrs.frozen(eq=False)
 class describe_route:  # noqa: N801 used as a decorator
     """A decorator that gives the OpenAPI document the details that a handler's signature lacks.
 
     A caller needs one of the schemes in `security`; if `security` is empty, the route is public. If a response has
-    several types, `Accept` selects the type.
+    several types, `Accept` selects the type. A `destructive` route revokes, overwrites or releases something, or acts
+    in bulk. Like every DELETE route, it refuses unknown query parameters.
     """
 
-    def __init__(
-        self,
-        responses: Mapping[int, Any],
-        *,
-        problems: tuple[int, ...] = (),
-        security: str | tuple[str, ...] = BEARER_SCHEME,
-        body: type[attrs.AttrsInstance] | None = None,
-        is_body_required: bool = True,
-        form: type[msgspec.Struct] | None = None,
-        query: type[msgspec.Struct] | None = None,
-        deprecated: bool = False,
-    ) -> None:
-        self.deprecated = deprecated
-        self.responses = responses
-        self.body = body
-        self.is_body_required = is_body_required
-        self.form = form
-        self.query = query
-        self.security = (security,) if isinstance(security, str) else security
-        statuses = set(problems)
-        if API_KEY_SCHEME in self.security:
-            statuses.add(429)  # after too many wrong keys
-        self.problems = sorted(statuses)
+    responses: Mapping[int, Any]
+    problems: tuple[int, ...] = ()
+    security: tuple[str, ...] = attrs.field(default=BEARER_SCHEME, converter=_to_scheme_tuple)
+    body: type[attrs.AttrsInstance] | None = None
+    is_body_required: bool = True
+    form: type[msgspec.Struct] | None = None
+    query: type[msgspec.Struct] | None = None
+    deprecated: bool = False
+    destructive: bool = False
 
     def __call__(self, handler: _F) -> _F:
         """Attach this description to the handler."""
         setattr(handler, _OPERATION_ATTRIBUTE, self)
         return handler
+
+    @property
+    def problem_statuses(self) -> Sequence[int]:
+        """All statuses of the route's problem documents."""
+        statuses = set(self.problems)
+        if API_KEY_SCHEME in self.security:
+            statuses.add(429)  # after too many wrong keys
+        return sorted(statuses)
+
+    @property
+    def query_parameter_names(self) -> Sequence[str]:
+        """The names of the route's query parameters."""
+        return self.query.__struct_encode_fields__ if self.query else ()
 
     @property
     def schema_types(self) -> Iterable[Any]:
@@ -198,9 +203,14 @@ class describe_route:  # noqa: N801 used as a decorator
         yield from (shape for shape in (self.body, self.form, self.query) if shape is not None)
 
 
+def get_route_description(handler: Callable[..., Any] | None) -> describe_route | None:
+    """Return the description of a route's handler; None for the web UI and the ACME server."""
+    return getattr(handler, _OPERATION_ATTRIBUTE, None)
+
+
 def accepts_api_key(handler: Callable[..., Any] | None) -> bool:
     """Return whether the description of a route's handler lists the admin API key."""
-    description = getattr(handler, _OPERATION_ATTRIBUTE, None)
+    description = get_route_description(handler)
     return description is not None and API_KEY_SCHEME in description.security
 
 
@@ -297,7 +307,7 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
                 str(status): self._build_success_response(status, shape)
                 for status, shape in route_description.responses.items()
             }
-            | {str(status): self._build_problem_response(status) for status in route_description.problems},
+            | {str(status): self._build_problem_response(status) for status in route_description.problem_statuses},
             "security": [{scheme: []} for scheme in route_description.security],
         }
         if route_description.deprecated:

@@ -87,7 +87,9 @@ class RootCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 @routes.post("/<name>/revocations")
 @runs_on_leader("issuer.revoke")
-@describe_admin_route({200: Revoked}, body=PrivateCaRevokeParams, problems=(*WRITE_PROBLEMS, 404, 409, 500))
+@describe_admin_route(
+    {200: Revoked}, body=PrivateCaRevokeParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), destructive=True
+)
 async def revoke_by_serial_or_pem(name: str) -> Response:
     """Revoke any certificate of a private CA.
 
@@ -166,7 +168,9 @@ async def add_root(name: str) -> Response:
 
 @routes.post("/<name>/roots/retire")
 @runs_on_leader("issuer.retire_root")
-@describe_admin_route({204: Nothing}, body=RetireRootParams, problems=(*WRITE_PROBLEMS, 404, 409, 500))
+@describe_admin_route(
+    {204: Nothing}, body=RetireRootParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), destructive=True
+)
 async def retire_root(name: str) -> Response:
     """Retire a root certificate of a private CA.
 

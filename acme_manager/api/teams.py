@@ -97,7 +97,7 @@ async def get_team(owner: str) -> Response:
 
 @routes.put("/<owner>")
 @runs_on_leader("team.change")
-@describe_admin_route({204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409))
+@describe_admin_route({204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409), destructive=True)
 async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
@@ -126,10 +126,8 @@ async def remove_team(owner: str) -> Response:
     Without `revoke_tokens=true`, its tokens stay valid and are no longer restricted by the team's limits.
     """
     query = current_request().args
-    if query.keys() - {"revoke_tokens"} or query.get("revoke_tokens", "false") not in {"true", "false"}:
-        raise InvalidRequest(
-            "the only valid query parameter is 'revoke_tokens', which must be true or false", "revoke_tokens"
-        )
+    if query.get("revoke_tokens", "false") not in {"true", "false"}:
+        raise InvalidRequest("the query parameter 'revoke_tokens' must be true or false", "revoke_tokens")
     await delete_team_with_audit(owner, revoke_tokens=query.get("revoke_tokens") == "true")
     return Response(b"", 204)
 

@@ -194,6 +194,7 @@ async def create_token() -> Response:
     body=TokenParams,
     query=NewSecretQuery,
     problems=(*WRITE_PROBLEMS, 404, 409, 412, 500),
+    destructive=True,
 )
 async def replace_token() -> Response:
     """Update an API token and replace its secret.
@@ -224,7 +225,10 @@ async def replace_token() -> Response:
 @_require_cluster_support_for_ending_accounts
 @runs_on_leader("token.rotate")
 @describe_admin_route(
-    {200: TokenWithSecretResponse}, query=NewSecretQuery, problems=(400, 401, 403, 404, 409, 412, 500, 503, 504)
+    {200: TokenWithSecretResponse},
+    query=NewSecretQuery,
+    problems=(400, 401, 403, 404, 409, 412, 500, 503, 504),
+    destructive=True,
 )
 async def rotate_token(token_id: str) -> Response:
     """Rotate the secret of an API token.
