@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 import click
@@ -65,6 +66,23 @@ class Command(click.Command):
         self.examples = inspect.cleandoc(examples)
         self.params.extend(_build_global_options())
 
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse different values for an option that takes one value. Click would ignore all but the last."""
+        if not ctx.resilient_parsing:
+            self._reject_repeated_options(ctx, args)
+        return super().parse_args(ctx, args)
+
+    def _reject_repeated_options(self, ctx: click.Context, args: list[str]) -> None:
+        parameters = [copy(parameter) for parameter in self.get_params(ctx)]
+        single_options = [parameter for parameter in parameters if _takes_one_value(parameter)]
+        for option in single_options:
+            option.multiple = True
+        collector = click.Command(self.name, params=parameters, add_help_option=False)
+        values_by_name, _, _ = collector.make_parser(ctx).parse_args(list(args))
+        for option in single_options:
+            if len(set(values_by_name.get(str(option.name), ()))) > 1:
+                raise click.UsageError(f"{max(option.opts, key=len)} can be given only once", ctx)
+
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the examples without wrapping them, so that they can be copied."""
         with formatter.section("Examples"):
@@ -86,6 +104,12 @@ class Group(Command, click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
+
+
+def _takes_one_value(parameter: click.Parameter) -> bool:
+    """Return True for a command's own option with a single value. A global option may override that of an alias."""
+    is_own_option = isinstance(parameter, click.Option) and not isinstance(parameter, GlobalOption)
+    return is_own_option and not (parameter.multiple or getattr(parameter, "is_flag", False))
 
 
 def get_summary(command: click.Command) -> str:

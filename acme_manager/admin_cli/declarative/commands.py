@@ -91,18 +91,13 @@ def diff(session: Session, file_name: str, prune: bool) -> int:
     The exit code is 0 without changes, 1 with changes, and 2 or more after an error. Nothing is changed, so a read-only
     API key is enough.
     """
-    from acme_manager.admin_cli.declarative.report import plan_to_json, print_plan
-
     try:
         plan = _load_plan(session, file_name, prune=prune)
     except CliError as error:
         if error.exit_code == _DIFFERENT_EXIT_CODE:
             raise CliError(error.message, error.advice, exit_code=ExitCode.USAGE) from None
         raise
-    if session.json:
-        print_json(plan_to_json(plan))
-    else:
-        print_plan(plan)
+    _show_plan(session, plan)
     return _DIFFERENT_EXIT_CODE if plan.changes else ExitCode.SUCCESS
 
 
@@ -122,9 +117,10 @@ def diff(session: Session, file_name: str, prune: bool) -> int:
     metavar="DIRECTORY",
     help="Write the secret of each new token to DIRECTORY/OWNER/NAME, readable only by you, instead of printing it.",
 )
+@click.option("--dry-run", is_flag=True, help="Only show the plan. Unlike 'diff', exit with 0 if there are changes.")
 @yes_option
 @click.pass_obj
-def apply(session: Session, file_name: str, prune: bool, token_dir: str | None, yes: bool) -> int:
+def apply(session: Session, file_name: str, prune: bool, token_dir: str | None, dry_run: bool, yes: bool) -> int:
     """Create and update teams, named tokens and certificates as a file describes them.
 
     The command shows its plan and asks for confirmation. If the file has a mistake, nothing is changed. The secret of a
@@ -136,6 +132,9 @@ def apply(session: Session, file_name: str, prune: bool, token_dir: str | None, 
     from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 
     plan = _load_plan(session, file_name, prune=prune)
+    if dry_run:
+        _show_plan(session, plan)
+        return ExitCode.SUCCESS
     print_plan(plan, print_note if session.json else print_line)
     if plan.changes:
         confirm(f"Apply {format_count(len(plan.changes), 'change')} to {session.context.urls[0]}?", yes=yes)
@@ -163,6 +162,15 @@ def schema() -> None:
     from acme_manager.admin_cli.declarative.schema import build_json_schema
 
     print_json(build_json_schema())
+
+
+def _show_plan(session: Session, plan: Plan) -> None:
+    from acme_manager.admin_cli.declarative.report import plan_to_json, print_plan
+
+    if session.json:
+        print_json(plan_to_json(plan))
+    else:
+        print_plan(plan)
 
 
 def _load_plan(session: Session, file_name: str, *, prune: bool) -> Plan:

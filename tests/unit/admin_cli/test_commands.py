@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import stat
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -113,6 +114,11 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             leaf, *_ = x509.load_pem_x509_certificates((tmp_path / "site.crt").read_bytes())
             assert (leaf.public_key() == key.public_key(), is_private("site.key")) == (True, True)
             assert "token create --owner shop" in await cli.text("certificate download site --part key", expect=3)
+        with case("a certificate is never written beside the key of another certificate"):
+            await cli.run("certificate download site --yes")
+            shutil.copy(tmp_path / "site.key", tmp_path / f"{DOMAIN}.key")
+            assert "does not belong" in await cli.text(f"certificate download {DOMAIN} --yes", expect=1)
+            assert not (tmp_path / f"{DOMAIN}.crt").exists()
         with case("PKCS#12"):
             await cli.run("certificate download site --part pkcs12 -o iis.pfx", SHOP, stdin="correct horse\n")
             assert pkcs12.load_pkcs12((tmp_path / "iis.pfx").read_bytes(), b"correct horse").cert.certificate == leaf

@@ -12,6 +12,7 @@ import click
 import pytest
 
 from acme_manager import admin_cli
+from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
 from scripts.admin_cli_reference import describe_command, walk_commands
 from tests.parts.admin_cli import run_cli
@@ -49,6 +50,17 @@ def test_every_help_has_an_example_of_its_command_and_all_examples_parse():
         assert any(title.startswith(command.title) for title in titles), command.title
         assert command.summary.endswith("."), command.title
         assert all(command.options.values()), command.title
+
+
+def test_no_command_ignores_a_repeated_option():
+    for context in walk_commands():
+        for option in context.command.params:
+            takes_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
+            if takes_one_value and not isinstance(option, GlobalOption):
+                arguments = [*context.command_path.split()[1:], option.opts[0], "1", option.opts[-1], "2"]
+                with pytest.raises(click.UsageError, match="can be given only once"):
+                    parse_without_running(arguments)
+    assert parse_without_running(["diff", "-f", "a.yml", "--file=a.yml", "--timeout=1", "--timeout=2"])
 
 
 def test_commands_that_messages_recommend_exist():

@@ -170,6 +170,7 @@ async def test_prune_deletes_only_what_the_format_describes():
         empty = "version: 1\nteams: []\ntokens: []\ncertificates: []\n"
         assert await site.apply(empty) == {}
         assert await site.apply("version: 1\n", "--prune") == {}
+        await site.run("apply", empty, "--prune", "--yes", "--dry-run")
         takeover = "version: 1\ncertificates: [{owner: shop, name: agent, issuer: test, domain: a.example}]"
         assert "has its key" in (await site.run("diff", takeover)).stderr
 
