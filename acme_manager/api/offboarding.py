@@ -44,7 +44,7 @@ class ObtainedToken(msgspec.Struct, frozen=True, kw_only=True):
 
     - `hosts`: the hosts that have reported with the token.
     - `in_use`: true if hosts or ACME clients depend on the token.
-    - `keeps_secret`: true if a hand-over keeps the secret, because an install command gave it directly to a host.
+    - `keeps_secret`: true if a hand-over keeps the secret, because the server has never shown it to the person.
     """
 
     id: str
@@ -244,7 +244,7 @@ def _convert_review(review: AccessReview) -> AccessReviewResponse:
             origin=reviewed.token.origin,
             hosts=list(reviewed.hosts),
             in_use=reviewed.is_in_use,
-            keeps_secret=reviewed.token.was_issued_to_host,
+            keeps_secret=reviewed.keeps_secret_without(review.history.person),
         )
         for reviewed in credentials.tokens
     ]

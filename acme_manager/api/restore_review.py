@@ -37,6 +37,7 @@ class RestoredTokenResponse(msgspec.Struct, frozen=True, kw_only=True):
 class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The open review of a restore.
 
+    `teams` are up to 100 deleted teams that a snapshot has brought back under running nodes.
     `held_certificates` were revoked after the backup. Their names get no new certificate until the review is complete.
     `unknown_serials` has the serial numbers of up to 100 revoked certificates that the backup lacks. Their keys can't
     be blocked. If there are any, tokens from before the restore get no new names from a private CA until then.
@@ -44,6 +45,7 @@ class RestoreReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     restored_at: str
     tokens: list[RestoredTokenResponse]
+    teams: list[str]
     held_certificates: list[str]
     unknown_serials: list[str]
 
@@ -72,6 +74,7 @@ async def show_restore_review() -> Response:
     response = RestoreReviewResponse(
         restored_at=format_rfc3339(review.restored_at),
         tokens=tokens,
+        teams=list(review.teams),
         held_certificates=services.restore_reviews.list_held_certificates(),
         unknown_serials=list(review.unknown_serials),
     )

@@ -371,7 +371,12 @@ def make_services(
         operations=operations,
         emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
         host_access=HostAccessInspector(
-            deps=deps, reports=activity.reports, enrollment=access.host_enrollment, revocations=revocations, audit=audit
+            deps=deps,
+            reports=activity.reports,
+            enrollment=access.host_enrollment,
+            revocations=revocations,
+            audit=audit,
+            acme_clients=acme_clients,
         ),
         quick_changes=BulkMetadataChanges(
             deps=deps,

@@ -151,6 +151,7 @@ def _print_restore_review(review: JsonObject) -> None:
         "Certificates on hold": "held_certificates",
     }
     print_section("Valid tokens from before the restore", review["tokens"], columns)
+    print_section("Deleted teams that are back", [{"owner": owner} for owner in review["teams"]], {"Owner": "owner"})
     held_certificates = [{"id": certificate_id} for certificate_id in review["held_certificates"]]
     print_section("On hold, because they were revoked after the backup", held_certificates, {"Certificate": "id"})
     print_section(
@@ -158,4 +159,6 @@ def _print_restore_review(review: JsonObject) -> None:
         [{"serial": serial} for serial in review["unknown_serials"]],
         {"Serial number": "serial"},
     )
-    print_note("Repeat the revocations, lock-outs and offboardings since the backup. Then add --complete.")
+    print_note(
+        "Repeat the revocations, lock-outs, offboardings and team changes since the backup. Then add --complete."
+    )

@@ -58,7 +58,11 @@ def _find_host(client: ApiClient, name: str, owner: str | None) -> JsonObject:
     """Return the only host with this name. Raises CliError."""
     hosts = [host for host in client.get_all("/hosts", {"q": name, "owner": owner}) if host["name"] == name]
     if not hosts:
-        raise CliError(f"there is no host '{name}'", "Run 'acme-manager host list' to see the hosts.")
+        raise CliError(
+            f"there is no host '{name}' that has sent a report",
+            "Run 'acme-manager host list' to see the hosts. With --unreported, it lists the hosts that have never "
+            "reported: revoke the token of such a host with 'acme-manager token revoke ID'.",
+        )
     if len(hosts) > 1:
         owners = ", ".join(host["owner"] for host in hosts)
         raise InvalidInput(f"several owners have a host '{name}'", f"Add --owner with one of: {owners}.")

@@ -17,11 +17,12 @@ from acme_manager.admin_cli.output import (
     confirm,
     print_fields,
     print_json,
+    print_note,
     print_or_save,
     print_section,
 )
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
+from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
 
 _ROOT_COLUMNS: Columns = {
     "Fingerprint": "fingerprint",
@@ -148,6 +149,12 @@ def revoke(session: Session, name: str, file_name: str | None, serial: str | Non
     result = session.admin_client.post(build_path("issuers", name, "revocations"), {**body, "force": force})
     verb = "Already revoked:" if result["already_revoked"] else "Revoked"
     session.print_result(result, f"{verb} {result['subject'] or 'the certificate'}, serial {result['serial']}.")
+    if force and not result["subject"]:
+        print_note(
+            "The serial number is on the CRLs of the CAs that the server has. That has no effect on a certificate "
+            "under a root that a restore has lost. To remove such a root from the hosts, run: "
+            + format_command("issuer", "retire-root", name, "FINGERPRINT", "--lost")
+        )
 
 
 @group.command("restore-revocations", examples="acme-manager issuer restore-revocations private-client CA.crl")

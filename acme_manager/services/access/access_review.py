@@ -31,6 +31,10 @@ class ReviewedToken:
     hosts: Sequence[str]
     is_in_use: bool
 
+    def keeps_secret_without(self, person: Person | None) -> bool:
+        """Return True if a hand-over keeps the secret, because the server has never shown it to the person."""
+        return self.token.was_issued_to_host or (person is not None and not person.has_obtained(self.token.origin))
+
 
 @attrs.frozen(kw_only=True)
 class ObtainedCredentials:
@@ -86,8 +90,13 @@ class AccessReviewer:
 
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
-        tokens = [token for token in self._list_tokens() if person.has_obtained(token.origin)]
-        token_ids = {token.id for token in tokens}
+        all_tokens = self._list_tokens()
+        token_ids = {token.id for token in all_tokens if person.has_obtained(token.origin)}
+        tokens = [
+            token
+            for token in all_tokens
+            if token.id in token_ids or any(map(person.has_actor_name, token.provenance.later_creators))
+        ]
 
         def is_obtained(account: AcmeAccountSummary) -> bool:
             return person.has_obtained(account.origin) if account.origin else account.token_id in token_ids
@@ -102,7 +111,7 @@ class AccessReviewer:
         credentials = await self.find_credentials_of_person(person)
         history = await read_access_history(self.audit, person)
         token_ids = {reviewed.token.id for reviewed in credentials.tokens}
-        origins = [reviewed.token.origin for reviewed in credentials.tokens]
+        origins = list(filter(person.has_obtained, (reviewed.token.origin for reviewed in credentials.tokens)))
         origins += [command.origin for command in credentials.install_commands]
         origins += filter(None, (account.origin for account in credentials.accounts))
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}

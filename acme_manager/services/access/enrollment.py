@@ -112,7 +112,7 @@ class HostEnrollment:
         if certificate is None:
             raise NotFound(
                 f"the certificate '{key}' was deleted after the install command was created: request the certificate "
-                "again, and create a new install command"
+                "again, and then repeat the install command"
             )
         return certificate
 
@@ -163,7 +163,9 @@ class HostEnrollment:
             )
         await self.invitations.redeem_invitation(invitation, by)
         if not current_token.read_access.covers(certificate):
-            current_token = await self.tokens.grant_certificate(current_token.id, certificate)
+            current_token = await self.tokens.grant_certificate(
+                current_token.id, certificate, get_invitation_origin(invitation)
+            )
         return current_token, ""
 
     async def record_enrollment_error(self, invitation: Invitation, host: str, error: str) -> str:

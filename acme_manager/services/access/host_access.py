@@ -9,6 +9,7 @@ import attrs
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.token import Scope, Token, has_token_expired
 from acme_manager.errors import InvalidRequest, NotFound
+from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.access_history import read_access_history
 from acme_manager.services.access.enrollment import HostEnrollment
 from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
@@ -68,6 +69,7 @@ class HostAccessInspector:
     enrollment: HostEnrollment
     revocations: RevocationService
     audit: AuditLog
+    acme_clients: AcmeClientQueries
 
     def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
         """Return the valid tokens that a host has reported with."""
@@ -96,7 +98,10 @@ class HostAccessInspector:
         self.deps.state.require_loaded()
         host_reports = self.reports.reports_of_host(owner, host)
         if not host_reports:
-            raise NotFound(f"'{owner}' has no host '{host}': use the host name shown on the Hosts page")
+            raise NotFound(
+                f"'{owner}' has no host '{host}' that has sent a report: check the name on the Hosts page. For a host "
+                "that has never reported, revoke its token, and replace the keys of its certificates"
+            )
         report = host_reports[0]
         tokens = self.list_valid_tokens(report)
         keys = {installed.build_certificate_key(owner) for installed in report.report.certificates}
@@ -129,12 +134,16 @@ class HostAccessInspector:
         return next((version.stored.certificate for version in versions if version.stored and version.info.valid), None)
 
     async def list_other_requested_certificates(self, plan: LockOutPlan) -> list[Certificate]:
-        """Return the certificates that the host's tokens have requested, but that no host reports.
+        """Return the certificates that the host's tokens have requested, also through ACME, but that no host reports.
 
         A lock-out leaves these certificates valid, because other programs may use the same token.
         """
         history = await read_access_history(self.audit)
-        keys = history.list_requested_by_tokens(used.token.id for used in plan.tokens)
+        token_ids = {used.token.id for used in plan.tokens}
+        keys = history.list_requested_by_tokens(token_ids)
+        for account in await self.acme_clients.list_accounts():
+            if account.token_id in token_ids:
+                keys.update(account.certificates)
         keys -= {used.certificate.key for used in plan.certificates}
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS

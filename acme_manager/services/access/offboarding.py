@@ -184,17 +184,18 @@ class Offboarding:
     ) -> None:
         """Hand over tokens. A token whose secret the person has seen gets a new secret."""
         kept_tokens = [reviewed for reviewed in result.review.credentials.tokens if reviewed.token.id in kept_ids]
-        for reviewed in sorted(kept_tokens, key=lambda reviewed: not reviewed.token.was_issued_to_host):
+        person = request.person
+        for reviewed in sorted(kept_tokens, key=lambda reviewed: not reviewed.keeps_secret_without(person)):
             token = reviewed.token
             try:
-                if token.was_issued_to_host:
-                    await self.tokens.hand_over_keeping_secret(token.id, request.successor)
-                else:
+                if not reviewed.keeps_secret_without(person):
                     purpose = remove_creator_from_purpose(token.purpose) or "handed over"
                     rotated, bearer = await self.tokens.rotate_secret(
                         token.id, origin=request.successor, purpose=purpose
                     )
                     result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
+                if reviewed.keeps_secret_without(person) or token.provenance.later_creators:
+                    await self.tokens.hand_over_keeping_secret(token.id, person, request.successor)
             except AcmeManagerError as error:
                 if not result.new_secrets:
                     raise

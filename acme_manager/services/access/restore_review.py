@@ -39,6 +39,7 @@ _REVIEW_PREFIX = "restore-review/"
 # The review has to fit into an entry of the shared map.
 _MAX_LISTED_TOKENS = 1000
 _MAX_LISTED_SERIALS = 100
+_MAX_LISTED_TEAMS = 100
 _COMPLETE_REVIEW_HINT = (
     "Ask an administrator to complete the review of the restore with 'acme-manager cluster review-restore'"
 )
@@ -87,15 +88,18 @@ class RestoreReviews:
             raise NotFound("no restore is waiting for a review. No action is needed")
         return review
 
-    async def record_rollback(self, token_ids: Collection[str]) -> None:
-        """Open a review after storage went back in time under running nodes, which know the affected tokens."""
+    async def record_rollback(self, token_ids: Collection[str], teams: Collection[str]) -> None:
+        """Open a review after storage went back in time under running nodes, which know what came back."""
         await end_sessions_and_install_commands(self._deps.storage, self._deps.certificate_prefix)
         async with self._lock:
             now = self._deps.clock.now()
             earlier = self.get_open_review() or RestoreReview(restored_at=now, token_ids=())
             all_ids = tuple(sorted({*token_ids, *(earlier.token_ids or ())}))
             is_list_known = earlier.token_ids is not None and len(all_ids) <= _MAX_LISTED_TOKENS
-            await self._reviews.put(replace(earlier, restored_at=now, token_ids=all_ids if is_list_known else None))
+            listed_teams = tuple(heapq.nsmallest(_MAX_LISTED_TEAMS, {*teams, *earlier.teams}))
+            await self._reviews.put(
+                replace(earlier, restored_at=now, token_ids=all_ids if is_list_known else None, teams=listed_teams)
+            )
 
     async def hold_names(self, certificates: Collection[Certificate], unknown_serials: Collection[str]) -> None:
         """Refuse orders for the names of certificates that turn out to be revoked, and open a review if none is."""
@@ -191,6 +195,8 @@ class RestoreReviews:
         sentences = []
         if unused:
             sentences.append(f"Valid tokens that were not used since: {format_truncated_name_list(unused)}.")
+        if review.teams:
+            sentences.append(f"Deleted teams that are back: {format_truncated_name_list(review.teams)}.")
         if held:
             sentences.append(
                 "These certificates were revoked after the backup, and are not replaced until the review is complete: "

@@ -36,6 +36,7 @@ class TeamStore:
 
     deps: NodeDeps
     owners: OwnerDirectory
+    reappeared_owners: set[str] = attrs.field(factory=set, init=False)  # until the rollback has been reported
     _write_lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
 
     @property
@@ -49,11 +50,13 @@ class TeamStore:
     async def sync_with_storage(self) -> None:
         """As the leader, update the shared map from storage, after restoring teams that a storage rollback lost.
 
+        Teams that the rollback has brought back are only noted, because the shared map may be incomplete.
         Raises StorageUnavailable, StorageDenied.
         """
         async with self._write_lock:  # a concurrent change would otherwise be lost
             stored = dict(await self.read_stored_teams())
             if await self.deps.ring.storage.is_rolled_back():
+                self.reappeared_owners.update(stored.keys() - self.deps.state.teams.keys())
                 for owner, team in {*self.deps.state.teams.items()} - stored.items():
                     await self._records.put(team, owner)
                     stored[owner] = team

@@ -19,7 +19,7 @@ from acme_manager.config.model import ApiKey
 from acme_manager.domain import formats
 from acme_manager.domain.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER, Certificate
 from acme_manager.domain.invitation_code import InvitationCode
-from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin
+from acme_manager.domain.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin, Person
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.sanitize import clean_pasted_secret
 from acme_manager.domain.times import to_unix_milliseconds
@@ -275,14 +275,17 @@ class Tokens:
             await self._writer.update_keeping_secret(token, version)
             return token
 
-    async def grant_certificate(self, token_id: str, certificate: Certificate) -> Token:
-        """Give a host's token access to one more certificate, and return the updated token.
+    async def grant_certificate(self, token_id: str, certificate: Certificate, origin: CredentialOrigin) -> Token:
+        """Give a host's token access to the certificate of `origin`'s install command, and return the updated token.
 
         Raises TokenNotFound, StorageUnavailable, StorageDenied.
         """
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             names, issuers = build_token_patterns(certificate)
+            if self.cluster_supports_format(formats.OFFBOARDED_USERS):
+                later_creators = _merge_unique(token.provenance.later_creators, (origin.creator,))
+                token = attrs.evolve(token, stored_provenance=replace(token.provenance, later_creators=later_creators))
             token = attrs.evolve(
                 token,
                 domains=_merge_unique(token.domains, names),
@@ -297,12 +300,18 @@ class Tokens:
         """Limit a token to exactly the certificates with these keys. Raises the errors of `grant_certificate`."""
         await self._update_token_fields(token_id, certificates=tuple(certificates))
 
-    async def hand_over_keeping_secret(self, token_id: str, successor: CredentialOrigin) -> None:
-        """Record another person as a token's creator. Raises the errors of `grant_certificate`."""
+    async def hand_over_keeping_secret(self, token_id: str, person: Person, successor: CredentialOrigin) -> None:
+        """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificate`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            provenance = replace(token.provenance, origin=token.origin.with_creator_of(successor))
-            token = attrs.evolve(token, created_by=successor.creator, stored_provenance=provenance)
+            later_creators = (
+                successor.creator if person.has_actor_name(creator) else creator
+                for creator in token.provenance.later_creators
+            )
+            provenance = replace(token.provenance, later_creators=tuple(dict.fromkeys(later_creators)))
+            if person.has_obtained(token.origin):
+                provenance = replace(provenance, origin=token.origin.with_creator_of(successor))
+            token = attrs.evolve(token, created_by=provenance.origin.creator, stored_provenance=provenance)
             await self._writer.update_keeping_secret(token, version)
 
     async def wait_for_running_changes(self) -> None:

@@ -17,11 +17,13 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     """An open review.
 
     - `token_ids`: the tokens that came back or were reverted; None if that is unknown.
+    - `teams`: the first of the deleted teams that are known to be back.
     - `unknown_serials`: the first of the revoked certificates of which the restored data has no record.
     """
 
     restored_at: datetime
     token_ids: tuple[str, ...] | None = None
+    teams: tuple[str, ...] = ()
     unknown_serials: tuple[str, ...] = ()
 
 

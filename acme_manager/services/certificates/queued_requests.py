@@ -24,7 +24,7 @@ from acme_manager.domain.certificate import (
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.session import LoginSession, session_from_json, session_to_json
+from acme_manager.domain.session import LoginSession, compute_truncated_sha256, session_from_json, session_to_json
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.domain.token import Scope, Token, has_token_expired, token_from_json, token_to_json
 from acme_manager.errors import (
@@ -61,6 +61,7 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     approval_ids: tuple[str, ...]
     queued_at: int  # Unix milliseconds
     caller_id: str
+    secret_digest: str = ""  # tells the secrets of a stored token apart; earlier releases did not record it
     rights: dict[str, Any] = {}  # of a person without a stored token, in the form of a token
     login: dict[str, Any] = {}  # that person's session, without its ID
     edited: dict[str, Any] = {}  # the certificate before the edit; empty for a new certificate
@@ -136,6 +137,7 @@ class ApprovalRequestQueue:
             approval_ids=tuple(approval_ids),
             queued_at=to_unix_milliseconds(self._deps.clock.now()),
             caller_id=caller.id,
+            secret_digest=compute_truncated_sha256(caller.token_hash),
             edited=certificate_to_json(edited) if edited is not None else {},
         )
         if session is not None and not session.token_id:
@@ -230,6 +232,11 @@ class ApprovalRequestQueue:
                 raise AccessDenied(
                     f"the requester's token {queued.caller_id} has expired or was revoked: request the certificate "
                     "again with a valid token"
+                )
+            if queued.secret_digest not in {"", compute_truncated_sha256(token.token_hash)}:
+                raise AccessDenied(
+                    f"the requester's token {queued.caller_id} got a new secret while the request was waiting: "
+                    "request the certificate again with the new secret"
                 )
             return token
         session = session_from_json(queued.login)

@@ -218,7 +218,8 @@ class StorageReconciler:
         )
         result.seconds = round(trio.current_time() - started_at, 3)
         if rolled_back:
-            await self.restore_reviews.record_rollback(result.tokens_changed)
+            await self.restore_reviews.record_rollback(result.tokens_changed, self.teams.reappeared_owners)
+            self.teams.reappeared_owners.clear()
             self.metrics.rollbacks.inc()
             previous_keys = {"certificate": previous_certificate_keys, "token": compared_tokens.previous_ids}
             await self.rollbacks.report_rollback(previous_keys, result)

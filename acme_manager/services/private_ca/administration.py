@@ -168,7 +168,7 @@ class PrivateCaService:
             signer = certificate.issuer.rfc4514_string()
             message = (
                 f"the certificate was not signed by the CA of issuer '{issuer}', but by {signer}: revoke it through "
-                "the issuer of that CA"
+                "the issuer of that CA. If a restore has lost that CA, retire its root as lost"
             )
             raise InvalidRequest(message, "certificate")
         return await self._revoke_certificate(ca, certificate, "certificate")
@@ -196,7 +196,8 @@ class PrivateCaService:
         if unlisted and not force:
             raise InvalidRequest(
                 f"neither the server nor the CA has a record of the serial number {serial:x}. Check it for typing "
-                "errors. If it is right, for example after a restore, set 'force' to revoke it anyway",
+                "errors. If it is right, for example after a restore, set 'force' to revoke it anyway. That has no "
+                "effect if the certificate is under a root that a restore has lost: retire that root as lost instead",
                 "force",
             )
         await self._deps.ring.confirm_leadership()

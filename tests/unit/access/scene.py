@@ -377,7 +377,9 @@ async def given_offboarded_user(scene: Scene) -> None:
 
 
 async def given_restore(scene: Scene) -> None:
-    await scene.services.restore_reviews.record_rollback([token.id for token in scene.services.tokens.list_tokens()])
+    await scene.services.restore_reviews.record_rollback(
+        [token.id for token in scene.services.tokens.list_tokens()], []
+    )
 
 
 async def given_node_invitation(scene: Scene) -> None:

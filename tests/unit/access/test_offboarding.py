@@ -17,6 +17,7 @@ from acme_manager.domain.approval import ApprovalParticipant
 from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
+from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
 from tests.unit.access.test_credential_model import ISSUER, MEMBERS, PROTECTED_CERTIFICATE, TEAM, Site, bearing
@@ -44,11 +45,11 @@ class FirstChoice:
 
 
 @asynccontextmanager
-async def open_site():
+async def open_site(*, serve=False):
     """Ann has a token that a host uses, an enrolled host, an ACME account and an open install command."""
     assert MEMBERS[0] == "ann"
     site = Site(FirstChoice())
-    async with open_acme_test_server(serve=False, storage=site.storage) as acme_site:
+    async with open_acme_test_server(serve=serve, storage=site.storage) as acme_site:
         await site.connect(acme_site)
         with site.api.services.reports.subscribed():
             async with audited(site.api):
@@ -116,6 +117,33 @@ async def test_review_follows_transferred_and_deleted_certificates():
         assert "deleted.example.com" in page.id("deleted-certificates").text
 
 
+@pytest.mark.parametrize("decision", ["end", "hand_over"])
+async def test_host_to_which_a_user_added_a_certificate_counts_as_the_users(decision):
+    async with open_site() as site:
+        [host] = site.hosts
+        await site.administer("POST", f"/certificate?owner={TEAM}", {"issuer": ISSUER, "domain": "second.example.com"})
+        browser = site.browsers["bob"]
+        form = (await browser.get(f"host-add?certificate={TEAM}/{ISSUER}/second.example.com")).form("host-add")
+        code = re.search(r"/install/([\w-]+)", (await browser.submit(form)).text)[1]
+        body = {"code": code, "host": site.api.services.tokens.get_token(host.token_id).host}
+        await site.api.client.post("/api/v1/invitation/host", json=body, headers=bearing(host.bearer))
+
+        assert (await offboard(site, user="bob"))[0] == 409
+        _, result = await offboard(site, user="bob", in_use=decision)
+        assert (result["ended" if decision == "end" else "handed_over"], result["new_secrets"]) == ([host.token_id], [])
+        assert await can_download(site, host.bearer) == (decision == "hand_over")
+        assert (await site.administer("GET", "/access-review?user=bob"))["tokens"] == []
+        anns_tokens = (await site.administer("GET", "/access-review?user=ann"))["tokens"]
+        assert (host.token_id in [token["id"] for token in anns_tokens]) == (decision == "hand_over")
+
+
+async def test_lock_out_names_the_certificates_that_the_hosts_token_ordered_through_acme():
+    async with open_site(serve=True) as site:
+        await site.accounts[0].client.certificate("hidden.example.com")
+        result = await site.administer("POST", "/hosts/lock-out", {"owner": TEAM, "host": "db1"})
+        assert [key for key in result["not_revoked"] if "hidden.example.com" in key]
+
+
 async def test_readmitted_user_needs_new_eab_credentials():
     async with open_site() as site:
         await site.administrator_creates_token()
@@ -135,7 +163,7 @@ async def test_member_cannot_approve_the_order_of_her_own_acme_account():
         await site.accounts[-1].client.order(PROTECTED_CERTIFICATE["domain"])
         [request] = site.api.services.approvals.list_requests()
         assert site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ann"), request)
-        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc ben"), request)
+        assert not site.api.services.approvals.is_applicant(ApprovalParticipant(name="oidc bob"), request)
 
 
 async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(monkeypatch):
@@ -145,11 +173,13 @@ async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(m
         with services.restore_reviews.watch_reviews(sessions.request_key_reload):
             async with run_in_background(sessions.run_key_refresh_loop):
                 await trio.testing.wait_all_tasks_blocked()
+                await site.storage.put(keys.TEAM.build_path("certificates", "deleted"), {"contact": "x"}, expected=0)
                 monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
                 await site.api.world.reconciler.resync()
                 await trio.testing.wait_all_tasks_blocked()
         assert (await site.browsers["ann"].get("certificates")).goes_to.startswith("login")
-        assert (await site.administer("GET", "/restore-review"))["tokens"] == []
+        review = await site.administer("GET", "/restore-review")
+        assert (review["tokens"], review["teams"]) == ([], ["deleted"])
         assert await site.administer("GET", "/enrollments") == []
 
 
@@ -284,7 +314,7 @@ async def test_command_line(tmp_path, monkeypatch):
         await run("user readmit ann")
         assert "is not offboarded" in await run("user readmit ann", 1)
 
-        await site.api.services.restore_reviews.record_rollback([token.id])
+        await site.api.services.restore_reviews.record_rollback([token.id], [])
         assert token.id in await run("cluster review-restore")
         assert "need a review" in await run("alert list")
         await run("cluster review-restore --complete --yes")

@@ -173,7 +173,7 @@ async def test_request_is_forwarded_unchanged() -> None:
     recorder = Recorder()
     async with serving(recorder.app) as leader, open_server(replaced={"cluster": Follower(leader.url)}) as server:
         body = b'{"domain":"' + b"x" * 900_000 + b'"}'
-        target = b"/api/v1/certificate/a%2Eb%20c/%C3%A9?revoke=true&x=%20&&y"
+        target = b"/api/v1/certificate/a%2Eb%20c/%C3%A9?revoke=true&name=%20&&reason"
         head = (
             b"DELETE %b HTTP/1.1\r\nHost: public.example\r\nAuthorization: Bearer abc\r\n"
             b"X-Twice: 1\r\nX-Twice: \xe9\r\n"

@@ -146,7 +146,7 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         assert not api.services.queued_requests.list_all()
 
 
-@pytest.mark.parametrize("event", ["token revoked", "request withdrawn", "protecting team deleted"])
+@pytest.mark.parametrize("event", ["token revoked", "token rotated", "request withdrawn", "protecting team deleted"])
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
         await api.services.teams.save_team("pay", PROTECTING)
@@ -155,6 +155,9 @@ async def test_nothing_is_issued_after(event):
         pending = await shop.follow(await request_certificate(shop))
         if event == "token revoked":
             await api.services.tokens.revoke_token(token.id)
+            await approve_all(api)
+        elif event == "token rotated":
+            await api.services.tokens.rotate_secret(token.id)
             await approve_all(api)
         elif event == "request withdrawn":
             withdrawn = await shop.submit(await shop.open_confirmation(pending, "approval-withdraw"))
