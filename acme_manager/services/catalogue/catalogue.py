@@ -154,6 +154,7 @@ class CatalogueRowCache:
                     key=key,
                 )
                 self._remove_row(key)
+        await self._rows.sort_cooperatively()
         return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:

@@ -147,6 +147,8 @@ class ObservableTable(Generic[T]):
 
     async def sort_cooperatively(self) -> None:
         """Sort the records in small steps. Otherwise the first caller that needs the order would block other tasks."""
+        if self._sorted is not None:
+            return
         ordered = _SortedRecords[T]()
         keys = list(self._records)
         changed = set[str]()
