@@ -385,6 +385,7 @@ def make_services(
             certificates=lifecycle.certificates,
             owners=access.owners,
             reports=activity.reports,
+            restore_reviews=access.restore_reviews,
         ),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),

@@ -73,8 +73,14 @@ class RestoreReviews:
             await self._reviews.load_from_storage()
 
     def watch_reviews(self, listener: Callable[[], None]) -> AbstractContextManager[None]:
-        """Call `listener` whenever a review is opened, changed or completed while the block runs."""
-        return self._deps.ring.watch(_REVIEW_PREFIX, lambda _key, _value: listener())
+        """While the block runs, call `listener` whenever a review is opened or changed, and track the tokens' use."""
+
+        def on_review_changed(_key: str, review: RestoreReview | None) -> None:
+            if review is not None:
+                self._fetches.record_first_uses_after(review.restored_at)
+                listener()
+
+        return self._reviews.watch_changes(on_review_changed)
 
     def get_open_review(self) -> RestoreReview | None:
         """Return the review that waits for an administrator, if there is one."""

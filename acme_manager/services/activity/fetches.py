@@ -83,6 +83,7 @@ class CertificateFetchLog:
         self._ring = ring
         self._state = state
         self._clock = clock
+        self._restored_at = 0  # Unix milliseconds
         self._pending: dict[
             tuple[str, tuple[str, str, str]], CertificateFetch
         ] = {}  # by the certificate's key and the caller
@@ -113,6 +114,10 @@ class CertificateFetchLog:
             token_id, CertificateFetch(by="", address="", program="", at=to_unix_milliseconds(self._clock.now()))
         )
 
+    def record_first_uses_after(self, restored_at: datetime) -> None:
+        """Record each caller's first request after a restore of storage, however recent its previous request is."""
+        self._restored_at = to_unix_milliseconds(restored_at)
+
     def last_token_use(self, token_id: str) -> datetime | None:
         """Return a token's last use, give or take a day; None if it was unused for longer than a monthly job's
         interval.
@@ -126,7 +131,7 @@ class CertificateFetchLog:
         if (
             pending_key not in self._pending
             and len(self._pending) < _MAX_PENDING_RECORDS
-            and _merge_into_latest_fetches(fetch, recorded)
+            and _merge_into_latest_fetches(fetch, recorded, self._restored_at)
         ):
             self._pending[pending_key] = fetch
 
@@ -189,7 +194,7 @@ class CertificateFetchLog:
             recorded = self._shared.get(key) or ()
             if not self._certificate_or_token_exists(key):
                 continue
-            merged = _merge_into_latest_fetches(fetch, recorded)
+            merged = _merge_into_latest_fetches(fetch, recorded, self._restored_at)
             if merged:
                 with suppress(InvalidRequest):  # its key is too long for the map
                     self._shared.put(key, merged)
@@ -201,10 +206,13 @@ def product_from_user_agent(user_agent: str) -> str:
     return program if program.isprintable() else ""
 
 
-def _merge_into_latest_fetches(fetch: CertificateFetch, recorded: Sequence[CertificateFetch]) -> list[CertificateFetch]:
+def _merge_into_latest_fetches(
+    fetch: CertificateFetch, recorded: Sequence[CertificateFetch], restored_at: int
+) -> list[CertificateFetch]:
     """Return the latest callers including this one; empty if there is nothing to update."""
     min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
-    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recorded):
+    comparable = (other for other in recorded if not other.at <= restored_at < fetch.at)
+    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in comparable):
         return []
     others = [other for other in recorded if other.caller != fetch.caller]
     latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MAX_CALLERS_PER_CERTIFICATE]

@@ -88,6 +88,13 @@ class HostReportPersister:
             async with self._lock:
                 await self._load_once_per_term()
 
+    async def reload_after_rollback(self) -> None:
+        """Read the reports again if storage went back in time: a removed host is back with its tokens."""
+        if await self.deps.ring.storage.is_rolled_back():
+            self._loaded_term = None
+            with suppress(StorageDenied):  # the periodic run raises an alert
+                await self.load_reports()
+
     async def sync_to_storage(self) -> dict[str, int]:
         """Store changed reports and delete removed ones.
 

@@ -70,6 +70,7 @@ def make_activity_services(deps: NodeDeps) -> ActivityServices:
     )
 
     deps.access_changes.record_loaders[REPORT_PREFIX] = services.host_records.repeat_logged_removal
+    tasks.loaders.append(services.host_records.reload_after_rollback)
     save_hosts = services.host_records.sync_to_storage
     save_hosts_periodically = tasks.on_leader.make_periodic_loop(_HOST_SAVE_INTERVAL_SECONDS, HOSTS_WORKER, save_hosts)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.stored_entries import make_json_record_store
@@ -31,7 +32,10 @@ async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await end_sessions_and_install_commands(storage, prefix)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
-    await reviews.put(RestoreReview(restored_at=now), REVIEW_KEY)
+    earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
+    await reviews.put(
+        replace(earlier, restored_at=now, token_ids=None) if earlier else RestoreReview(restored_at=now), REVIEW_KEY
+    )
 
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:

@@ -62,6 +62,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.activity.host_reports import HostReportRegistry
 from acme_manager.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.services.bulk_operations.preview import (
@@ -599,6 +600,7 @@ class BulkMetadataChanges:
     certificates: CertificateService
     owners: OwnerDirectory
     reports: HostReportRegistry
+    restore_reviews: RestoreReviews
 
     async def change_labels(self, params: LabelParams) -> BulkChangeResult:
         """Add and remove labels. Raises InvalidRequest, NotLeader, StorageUnavailable."""
@@ -645,6 +647,7 @@ class BulkMetadataChanges:
         async def check_and_transfer(certificate: Certificate) -> None:
             moved = replace(certificate, owner=params.to)
             self._check_no_client_uses_certificate(certificate, params.to)
+            self.restore_reviews.reject_held_names(None, certificate, certificate)
             authorization.authorize_certificate(build_administrator_token(params.to), moved)
             if is_server_certificate(certificate):
                 raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred")

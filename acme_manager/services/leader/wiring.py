@@ -6,6 +6,7 @@ from functools import partial
 
 import attrs
 
+from acme_manager.services.access.restore_review import HOLD_PREFIX
 from acme_manager.services.access.wiring import AccessServices
 from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.certificate_store.versions import LEAKED_KEY_PREFIX
@@ -77,6 +78,7 @@ def make_leader_services(
     tasks.on_leader.add_loops(
         partial(persisted_entries.run_with_final_save, save_periodically),
         partial(persisted_entries.save_promptly, LEAKED_KEY_PREFIX, save_now),
+        partial(persisted_entries.save_promptly, HOLD_PREFIX, save_now),
     )
     tasks.on_leader.add_periodic_worker(SNAPSHOT_INTERVAL_SECONDS, "storage picture", snapshot.update_if_worthwhile)
     return LeaderServices(reconciler=reconciler, rollbacks=rollbacks, persisted_entries=persisted_entries)

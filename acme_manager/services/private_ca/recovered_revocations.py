@@ -1,27 +1,31 @@
 """Applies the consequences of revocations that only an agent's CRL still knows after a restore.
 
-The CRLs of a PKI engine have no reason codes. A recovered revocation therefore counts as a key compromise, unless a
-later certificate with the same key was not revoked.
+The CRLs of a PKI engine have no reason codes. A recovered revocation therefore counts as a key compromise, unless the
+certificate had been superseded: its successor existed at the time of the revocation, and was not revoked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
+from datetime import datetime, timedelta
 
 import attrs
 from cryptography import x509
 
 from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.issued import list_current_and_previous_serials
 from acme_manager.domain.keys import encode_public_key_info
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.restore_review import RestoreReviews
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.revocation.revocation import RevocationService
+from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.util.concurrency import map_concurrently
 
 _MAX_CONCURRENT_READS = 4
+_CRL_TIME_RESOLUTION = timedelta(seconds=1)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -33,36 +37,47 @@ class RecoveredRevocationHandler:
     revocations: RevocationService
     restore_reviews: RestoreReviews
 
-    async def block_keys_and_hold_names(self, serial_numbers: Collection[int]) -> None:
+    async def block_keys_and_hold_names(self, revocation_times: Mapping[int, datetime]) -> None:
         """Call this before the serial numbers are revoked, so that a retry repeats it. Raises Unavailable."""
         await self.take_over.wait_until_loaded()
-        serials = {f"{number:x}" for number in serial_numbers}
-        affected = [
-            certificate
-            async for certificate in self.deps.state.certificates.iter_records_cooperatively()
-            if not serials.isdisjoint(list_current_and_previous_serials(certificate))
-        ]
-        known_serials = {
-            serial for certificate in affected for serial in list_current_and_previous_serials(certificate)
-        }
-        await self.restore_reviews.hold_names(
-            [certificate for certificate in affected if normalize_serial(certificate.serial) in serials],
-            unknown_serials=serials - known_serials,
-        )
+        revoked_at = {f"{number:x}": time for number, time in revocation_times.items()}
+        ids = await self.revocations.unrevoked.find_certificate_ids(revoked_at.keys())  # includes deleted certificates
+        unknown_serials = set(revoked_at)
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
+            serials = list_current_and_previous_serials(certificate)
+            if not revoked_at.keys().isdisjoint(serials):
+                ids.add(certificate.id)
+                unknown_serials.difference_update(serials)
+        held = list[Certificate]()
 
-        async def block_keys(certificate: Certificate) -> None:
-            versions = await self.revocations.read_all_versions(certificate.id)
+        async def apply_revocations(id: CertificateId) -> None:
+            current = self.deps.state.certificates.get(id.key)
+            versions = await self.revocations.read_all_versions(id)
             stored_by_serial = {version.info.serial: version.stored for version in versions if version.stored}
-            current = stored_by_serial.get(normalize_serial(certificate.serial))
-            is_current_valid = normalize_serial(certificate.serial) not in serials
-            for serial in serials & stored_by_serial.keys():
+            successor = stored_by_serial.get(normalize_serial(current.serial)) if current else None
+            for serial in revoked_at.keys() & stored_by_serial.keys():
                 revoked = stored_by_serial[serial]
+                unknown_serials.discard(serial)
                 self.revocations.revoker.revoked.record_revocation(revoked)
-                if not (is_current_valid and current is not None and _have_same_key(revoked, current)):
-                    self.revocations.revoker.revoked.record_leaked_key(revoked)
+                was_superseded = successor is not None and _is_valid_successor(successor, serial, revoked_at)
+                if not was_superseded:
+                    held.append(current or revoked.certificate)
+                if not (was_superseded and successor is not None and _have_same_key(revoked, successor)):
+                    prevent_key_reuse(self.deps, self.revocations.revoker.revoked, revoked, leaked=True)
 
-        await map_concurrently(block_keys, affected, max_concurrency=_MAX_CONCURRENT_READS)
+        await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
+        await self.restore_reviews.hold_names(held, unknown_serials)
         await self.deps.access_changes.flush()
+
+
+def _is_valid_successor(current: StoredCertificate, serial: str, revoked_at: Mapping[str, datetime]) -> bool:
+    """Return True if a record's current certificate is not revoked, and is older than the revocation of `serial`.
+
+    A younger certificate was issued after the restore, possibly to the thief.
+    """
+    issued_at = from_unix_milliseconds(current.certificate.issued_at)
+    is_revoked = normalize_serial(current.certificate.serial) in revoked_at
+    return not is_revoked and issued_at < revoked_at[serial] + _CRL_TIME_RESOLUTION
 
 
 def _have_same_key(first: StoredCertificate, second: StoredCertificate) -> bool:

@@ -33,7 +33,7 @@ _MAX_COPIES_PER_RUN = 10_000
 _MAX_ENGINE_LOOKUPS = 1000  # for one agent's CRL; further serial numbers become additions, which is much faster
 _RETRY_SECONDS = 10.0
 
-BeforeRevoking = Callable[[Collection[int]], Awaitable[None]]
+BeforeRevoking = Callable[[Mapping[int, datetime]], Awaitable[None]]
 
 
 class RestoredRevocations(msgspec.Struct, frozen=True, kw_only=True):
@@ -177,7 +177,7 @@ class RevocationRecovery:
         """As the leader, revoke the serials that an earlier CRL lists and the current CRL lacks.
 
         The CA's signature on the CRL proves that they were revoked, so any agent may send it. `before_revoking` is
-        called with these serial numbers. Also raises InvalidRequest.
+        called with these serial numbers and their revocation times. Also raises InvalidRequest.
         """
         async with self._restoring:  # after a restore, all agents send the same CRL
             self._publication.invalidate()  # the agent may have got a newer CRL from another node
@@ -202,7 +202,7 @@ class RevocationRecovery:
             }
             lost = {serial: entries[serial] for serial in missing - expired}
             if lost:
-                await before_revoking(lost.keys())
+                await before_revoking(lost)
                 await self._restore_lost_revocations(signer, lost, stored)
                 _log.info(
                     "revocations restored from an agent's CRL; they were missing from the private CA's CRL. No "

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import datetime
@@ -475,6 +475,12 @@ class UnrevokedCertificates:
         paths = [path for path in self._schedule if path.rpartition("/")[2] == serial]
         copies = [(await self._records.get_by_path(path))[0] for path in paths]
         return [attrs.evolve(copy, has_copy=True) for copy in copies if copy is not None and copy.info.valid]
+
+    async def find_certificate_ids(self, serials: Container[str]) -> set[CertificateId]:
+        """As the leader, return the certificates that have a copy with one of these serial numbers."""
+        paths = [path for path in self._schedule if path.rpartition("/")[2] in serials]
+        copies = [(await self._records.get_by_path(path))[0] for path in paths]
+        return {copy.stored.certificate.id for copy in copies if copy is not None and copy.stored is not None}
 
     async def list_valid_copies(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the copies of one certificate's versions that are still valid."""

@@ -157,6 +157,36 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]
 
 
+async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prevent_a_transfer(tmp_path):
+    async with mutual_tls(tmp_path, embedded=True) as site, site.node.anonymous(**AS_ADMINISTRATOR) as admin:
+        names = ("deleted", "renewed")
+        for name in names:
+            await site.issue(name)
+        await site.issue("superseded")
+        superseded, renewed = ({"issuer": CLIENT_ISSUER, "domain": name} for name in ("superseded", "renewed"))
+        (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
+        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/deleted")).raise_for_status()
+        (await admin.put("/api/v1/team/other", json={})).raise_for_status()
+        await back_up(site)
+        for name in names:
+            (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/{name}?revoke=true")).raise_for_status()
+        (await site.api.post("/api/v1/certificate/revoke-earlier", json=superseded)).raise_for_status()
+        await run_agent(site)
+        await lose_everything_and_restore(site)
+        await eventually(lambda: serves_trust_bundle(site))
+        (await site.api.post("/api/v1/certificate/renew", json=renewed)).raise_for_status()  # nothing is on hold yet
+        await run_agent(site)
+
+        review = (await admin.get("/api/v1/restore-review")).json()
+        assert review["held_certificates"] == [f"alice/{CLIENT_ISSUER}/{name}" for name in names]
+        assert review["unknown_serials"] == []
+        transfer = await admin.post("/api/v1/operations/transfer", json={"names": ["renewed"], "to": "other"})
+        assert "is on hold" in transfer.text
+        (await admin.post("/api/v1/restore-review/complete")).raise_for_status()
+        assert "keyCompromise" in (await site.api.post("/api/v1/certificate/renew", json=renewed)).text
+        (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
+
+
 async def back_up(site: MutualTls) -> None:
     identity = x25519.Identity.generate()
     (site.folder / "backup-key.txt").write_text(str(identity))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import attrs
@@ -26,7 +27,7 @@ from tests.unit.api.served import serving
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import ADMIN
 from tests.unit.services.certificates.test_actions import csr_for
-from tests.unit.services.world import token_params
+from tests.unit.services.world import NOW, token_params
 from tests.unit.web.browser import administrator
 
 SERVER_KEY = f"{TEAM}/{ISSUER}/www.example.com"
@@ -181,6 +182,24 @@ async def test_snapshot_that_changes_no_token_ends_sessions_and_opens_a_review(m
         review = await site.administer("GET", "/restore-review")
         assert (review["tokens"], review["teams"]) == ([], ["deleted"])
         assert await site.administer("GET", "/enrollments") == []
+
+
+async def test_snapshot_brings_a_removed_host_back_and_the_review_shows_the_next_use_of_its_token(monkeypatch):
+    async with open_site() as site:
+        services = site.api.services
+        token = site.tokens[0]
+        await services.fetches.flush()
+        services.reports.remove_host(f"{TEAM}/db1")  # storage still has the host, as after a snapshot restore
+        monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        with services.restore_reviews.watch_reviews(lambda: None):
+            await site.api.world.reconciler.resync()
+            await services.restore_reviews.record_rollback([token.id], [])
+        monkeypatch.setattr(type(services.clock), "now", lambda _: NOW + timedelta(minutes=1))
+        assert await can_download(site, token.bearer)
+        await services.fetches.flush()
+        assert [entry["used_since"] for entry in (await site.administer("GET", "/restore-review"))["tokens"]] == [True]
+        await site.administer("POST", "/hosts/lock-out", {"owner": TEAM, "host": "db1"})
+        assert not await can_download(site, token.bearer)
 
 
 async def test_tokens_of_unknown_origin_are_named_but_stay_valid():
