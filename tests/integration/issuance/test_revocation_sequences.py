@@ -17,7 +17,6 @@ import httpx
 import pytest
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives.hashes import SHA256
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.run import OK, AgentRunResult
@@ -85,6 +84,7 @@ class Scenario:
     revoked: set[Client] = attrs.field(factory=set)
     known_to_offline_host: set[Client] = attrs.field(factory=set)
     roots: list[str] = attrs.field(factory=list)  # the trusted ones, oldest first
+    ended_roots: set[str] = attrs.field(factory=set)  # retired, or lost in a restore
     backup: Backup | None = None
 
     @property
@@ -158,7 +158,7 @@ class Scenario:
         answer = await self.leader.as_admin("roots/retire", fingerprint=self.roots[0], force=True)
         assert answer.status_code == (httpx.codes.CONFLICT if len(self.roots) == 1 else httpx.codes.NO_CONTENT)
         if answer.is_success:
-            del self.roots[0]
+            self.ended_roots.add(self.roots.pop(0))
 
     async def back_up(self) -> None:
         pieces = []
@@ -180,15 +180,24 @@ class Scenario:
             await restoring.prepare_storage(*reader.finish_and_verify(), replace_existing=True, is_backup_empty=False)
             await BackupReader(restoring.restore_secrets).feed_chunk(self.backup.content)
             await restoring.finish_restore()
+        self.ended_roots.update(set(self.roots) - set(self.backup.roots))
         self.roots = list(self.backup.roots)
         self.managed = set(self.backup.managed)
-        known_roots = await self._roots_in_backup()
-        self.revoked = {client for client in self.revoked if client.root in known_roots}
+        self.revoked = {client for client in self.revoked if client.root not in self.ended_roots}
 
-    async def _roots_in_backup(self) -> set[str]:
-        """A root that was created after the backup is gone, and hosts refuse all of its certificates."""
-        record = await self.bao.read(f"{self.storage.certificate_prefix}/.acme-manager/house-ca")
-        return {ca.fingerprint(SHA256()).hex() for ca in x509.load_pem_x509_certificates(record["pem"].encode())}
+    async def recover_from_restore(self) -> None:
+        """Follow the manual: repeat the rotation of the roots, let an agent send its CRLs, and complete the review."""
+        if self.ended_roots.issuperset(self.roots):
+            await self.rotate_root()
+        known_roots = {root["fingerprint"] for root in await self.leader.roots()}
+        for root in sorted(self.ended_roots):
+            if root in self.roots:
+                (await self.leader.as_admin("roots/retire", fingerprint=root, force=True)).raise_for_status()
+                self.roots.remove(root)
+            elif root not in known_roots:
+                (await self.leader.as_admin("roots/retire", fingerprint=root, lost=True)).raise_for_status()
+        await self.check()
+        await self.leader.api.services.restore_reviews.complete_review()
 
     async def change_leader(self) -> None:
         self.nodes.reverse()
@@ -280,7 +289,7 @@ async def run_steps(scenario: Scenario, steps: list[str]) -> None:
     while steps:
         async with scenario.running():
             if scenario.history:
-                await scenario.check()
+                await scenario.recover_from_restore()
             while steps and steps[0] != "restore":
                 step = steps.pop(0)
                 scenario.history.append(step)
