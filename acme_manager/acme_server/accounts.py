@@ -178,6 +178,7 @@ class AcmeClientAccountStore:
         self._state = deps.state
         self._clock = deps.clock
         self._prefix = deps.certificate_prefix
+        self._ring = deps.ring
         self._access_changes = deps.access_changes
         self._shared_accounts = SharedMapRecords(deps.ring, _ACCOUNT_PREFIX, AcmeAccount)  # by ID
         self.pending = PendingAccounts(deps.ring, deps.clock)
@@ -189,6 +190,7 @@ class AcmeClientAccountStore:
             deps.state.certificates, lambda certificate: (certificate.acme_account,) if certificate.acme_account else ()
         )
         deps.access_changes.record_loaders[_ACCOUNT_PREFIX] = self._load_account
+        deps.tasks.loaders.append(self._store_accounts_after_rollback)
 
     def subscribed(self) -> AbstractContextManager[None]:
         """Keep the indexes of accounts and tokens up to date while the block runs."""
@@ -390,6 +392,21 @@ class AcmeClientAccountStore:
         async with self._access_changes.record_change(_ACCOUNT_PREFIX + account.id, storage_key):
             await self._storage.put(storage_key, msgspec.to_builtins(account), expected=expected_version)
             self.publish_account(account)
+
+    async def _store_accounts_after_rollback(self) -> None:
+        """Store the shared accounts again if storage went back in time, or a restart would undo their deactivation."""
+        if not await self._ring.storage.is_rolled_back():
+            return
+
+        async def store_if_different(account_id: str) -> None:
+            secret = await self._storage.get(keys.ACME_ACCOUNT.build_path(self._prefix, account_id))
+            account = self._shared_accounts.get(account_id)
+            if account is not None and secret.value != msgspec.json.decode(msgspec.json.encode(account)):
+                with suppress(StaleVersion):  # a request has just changed the account
+                    await self._store_and_publish(account, secret.version)
+
+        account_ids = [account_id for account_id, _ in self._shared_accounts.items()]
+        await map_concurrently(store_if_different, account_ids, max_concurrency=_MAX_CLEANUP_CONCURRENCY)
 
     async def _load_account(self, account_id: str) -> None:
         """As a new leader, publish an account as it is in storage."""

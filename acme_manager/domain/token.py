@@ -83,15 +83,15 @@ class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """Who obtained a token's secret, and what follows from that. Requests can't set these fields.
 
     `granted_issuers` are those of the token's `issuers` that an administrator has chosen. `host` is the host that the
-    token was created for. ACME accounts of an earlier `account_generation` have ended. `later_creators` are the
-    people whose install commands have added certificates to the token of an enrolled host.
+    token was created for. ACME accounts of an earlier `account_generation` have ended. `enrolled_by` are further
+    people whose install commands were run on the host: to add a certificate, or before a rotation changed `origin`.
     """
 
     origin: CredentialOrigin
     granted_issuers: tuple[str, ...] = ()
     host: str = ""
     account_generation: int = 0
-    later_creators: tuple[str, ...] = ()
+    enrolled_by: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -95,7 +95,7 @@ class AccessReviewer:
         tokens = [
             token
             for token in all_tokens
-            if token.id in token_ids or any(map(person.has_actor_name, token.provenance.later_creators))
+            if token.id in token_ids or any(map(person.has_actor_name, token.provenance.enrolled_by))
         ]
 
         def is_obtained(account: AcmeAccountSummary) -> bool:

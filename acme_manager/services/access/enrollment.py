@@ -21,6 +21,7 @@ from acme_manager.domain.certificate import SERVER_OWNER, Certificate, certifica
 from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.request import TokenParams
+from acme_manager.domain.session import compute_truncated_sha256
 from acme_manager.domain.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.errors import (
     AcmeManagerError,
@@ -44,6 +45,7 @@ from acme_manager.util.concurrency import CooperativeIterator
 HOST_RENEWABLE_DAYS = 730
 """For how long a host may renew its token."""
 _HOST_TOKEN_DAYS = 90
+_NAMES_FIELD = "names_digest"  # of an invitation; earlier releases did not record it
 _LEAKED_CODE_ADVICE = (
     "If you did not use it, lock out the host that did on the server's Hosts page, and replace the certificate's key"
 )
@@ -76,7 +78,9 @@ class HostEnrollment:
             )
         code = InvitationCode.generate()
         expires = await self.invitations.create_invitation(
-            code.host_id, certificate.key, creator_fields=creator.to_record_fields()
+            code.host_id,
+            certificate.key,
+            creator_fields={**creator.to_record_fields(), _NAMES_FIELD: _digest_names(certificate)},
         )
         return code, expires
 
@@ -113,6 +117,11 @@ class HostEnrollment:
             raise NotFound(
                 f"the certificate '{key}' was deleted after the install command was created: request the certificate "
                 "again, and then repeat the install command"
+            )
+        if invitation.record.get(_NAMES_FIELD) not in {None, _digest_names(certificate)}:
+            raise Conflict(
+                f"the certificate '{key}' has other names than when the install command was created: create a new "
+                "install command"
             )
         return certificate
 
@@ -206,6 +215,10 @@ class HostEnrollment:
             if host and all(report.senders for report in reports.reports_of_host(token.username, host)):
                 unreported.append(token)
         return unreported
+
+
+def _digest_names(certificate: Certificate) -> str:
+    return compute_truncated_sha256(",".join(sorted(map(str, certificate.identifiers))))
 
 
 def _server_has_private_key(certificate: Certificate) -> bool:

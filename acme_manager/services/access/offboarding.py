@@ -194,7 +194,7 @@ class Offboarding:
                         token.id, origin=request.successor, purpose=purpose
                     )
                     result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
-                if reviewed.keeps_secret_without(person) or token.provenance.later_creators:
+                if reviewed.keeps_secret_without(person) or token.provenance.enrolled_by:
                     await self.tokens.hand_over_keeping_secret(token.id, person, request.successor)
             except AcmeManagerError as error:
                 if not result.new_secrets:

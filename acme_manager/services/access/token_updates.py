@@ -56,6 +56,8 @@ def derive_provenance(token: Token, old: Token | None, origin: CredentialOrigin)
         ungranted = set[str]()
     else:
         previous = old.provenance
+        if old.was_issued_to_host and old.creator not in {origin.creator, *previous.enrolled_by}:
+            previous = replace(previous, enrolled_by=(*previous.enrolled_by, old.creator))
         ungranted = {issuer.lower() for issuer in old.issuers if issuer not in previous.granted_issuers}
     granted = tuple(issuer for issuer in token.issuers if issuer.lower() not in ungranted)
     return replace(previous, origin=origin, granted_issuers=granted if origin.role is CreatorRole.ADMINISTRATOR else ())

@@ -284,8 +284,8 @@ class Tokens:
             token, version = await self._read_for_update(token_id)
             names, issuers = build_token_patterns(certificate)
             if self.cluster_supports_format(formats.OFFBOARDED_USERS):
-                later_creators = _merge_unique(token.provenance.later_creators, (origin.creator,))
-                token = attrs.evolve(token, stored_provenance=replace(token.provenance, later_creators=later_creators))
+                enrolled_by = _merge_unique(token.provenance.enrolled_by, (origin.creator,))
+                token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
             token = attrs.evolve(
                 token,
                 domains=_merge_unique(token.domains, names),
@@ -304,11 +304,11 @@ class Tokens:
         """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificate`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            later_creators = (
+            enrolled_by = (
                 successor.creator if person.has_actor_name(creator) else creator
-                for creator in token.provenance.later_creators
+                for creator in token.provenance.enrolled_by
             )
-            provenance = replace(token.provenance, later_creators=tuple(dict.fromkeys(later_creators)))
+            provenance = replace(token.provenance, enrolled_by=tuple(dict.fromkeys(enrolled_by)))
             if person.has_obtained(token.origin):
                 provenance = replace(provenance, origin=token.origin.with_creator_of(successor))
             token = attrs.evolve(token, created_by=provenance.origin.creator, stored_provenance=provenance)

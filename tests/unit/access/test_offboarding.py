@@ -21,7 +21,15 @@ from acme_manager.errors import AccessDenied, LoginDenied, StorageUnavailable
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import run_in_background
 from tests.parts.admin_cli import run_cli
-from tests.unit.access.test_credential_model import ISSUER, MEMBERS, PROTECTED_CERTIFICATE, TEAM, Site, bearing
+from tests.unit.access.test_credential_model import (
+    ISSUER,
+    MEMBERS,
+    PROTECTED_CERTIFICATE,
+    TEAM,
+    Site,
+    bearing,
+    get_account_id,
+)
 from tests.unit.acme_server.world import open_acme_test_server
 from tests.unit.api.served import serving
 from tests.unit.api.test_audit import audited, entries
@@ -200,6 +208,34 @@ async def test_snapshot_brings_a_removed_host_back_and_the_review_shows_the_next
         assert [entry["used_since"] for entry in (await site.administer("GET", "/restore-review"))["tokens"]] == [True]
         await site.administer("POST", "/hosts/lock-out", {"owner": TEAM, "host": "db1"})
         assert not await can_download(site, token.bearer)
+
+
+async def test_deactivated_account_stays_deactivated_in_storage_after_a_snapshot(monkeypatch):
+    async with open_site() as site:
+        path = keys.ACME_ACCOUNT.build_path("certificates", get_account_id(site.accounts[0]))
+        before = await site.storage.get(path)
+        await offboard(site, in_use="end")
+        await site.storage.put(path, before.value, expected=(await site.storage.get(path)).version)
+        monkeypatch.setattr(site.api.world.cluster.storage, "is_rolled_back", AsyncMock(return_value=True))
+        await site.api.world.reconciler.resync()
+        assert (await site.storage.get(path)).value["status"] == "deactivated"
+
+
+async def test_install_command_is_refused_for_a_later_certificate_with_other_names():
+    async with open_site() as site:
+        await site.administer("DELETE", f"/certificate/{ISSUER}/www.example.com?owner={TEAM}&revoke=true")
+        request = {"issuer": ISSUER, "domain": "www.example.com", "san": "ceo.example.com"}
+        await site.administer("POST", f"/certificate?owner={TEAM}", request)
+        body = {"code": site.commands[-1].code, "host": "web9"}
+        response = await site.api.client.post("/api/v1/invitation/host", json=body)
+        assert (response.status_code, "other names" in await response.get_data(as_text=True)) == (409, True)
+
+
+async def test_host_stays_in_the_review_of_its_enroller_after_a_rotation():
+    async with open_site() as site:
+        rotated = await site.administer("POST", f"/token/{site.hosts[0].token_id}/rotate")
+        await offboard(site, in_use="end")
+        assert not await can_download(site, rotated["token"])
 
 
 async def test_tokens_of_unknown_origin_are_named_but_stay_valid():

@@ -124,6 +124,7 @@ def make_partial_deps(
     fields = {"context": context, "clock": clock, "certificate_prefix": "certificates", "token_prefix": "tokens"}
     base = SimpleNamespace(storage=storage, ring=cluster, state=state or ClusterState(cluster), **fields)
     base.access_changes = AccessChangeLog(storage, cluster, base.state, "certificates")
+    base.tasks = SimpleNamespace(loaders=[])
     base.make_record_store = partial(NodeDeps.make_record_store, base)
     return cast("NodeDeps", base)
 
