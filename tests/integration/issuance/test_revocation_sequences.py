@@ -235,6 +235,10 @@ class Scenario:
         result = await self.run_agent("offline")
         assert result.exit_code == OK, result
         self.known_to_offline_host = set(self.revoked)
+        reviews = self.leader.api.services.restore_reviews
+        if reviews.get_open_review():  # this host's older CRLs can list what the other host has dropped
+            assert "restore" in self.history
+            await reviews.complete_review()
 
     async def accepted_by(self, host_name: str) -> set[Client]:
         files = self.folder / host_name / "certificates" / CLIENT_ISSUER
