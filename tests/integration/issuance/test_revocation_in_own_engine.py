@@ -223,6 +223,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     )
     assert leaf.serial_number in await leader.listed_serials()
 
+    await leader.api.services.restore_reviews.complete_review()  # the recovered revocations have opened a review
     await leader.issue("in-use")
     [old] = await leader.roots()
     assert_refused(await leader.as_admin("roots"), 409, "root/rotate/internal")

@@ -152,6 +152,7 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
             script = [f"acme-manager issuer add-root {CLIENT_ISSUER}", *commands]
             await run_commands("\n".join(f"{command} --yes" for command in script), site)
             await run_agent(site)
+        with case("restore review"):
             await run_commands("acme-manager cluster review-restore --complete --yes", site)
             newest = await site.issue("newest")
             assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]

@@ -31,6 +31,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/services/dane/test_tlsa_monitor.py",
     "integration/test_runbook_advice.py",
     "integration/issuance/test_identity_scan.py",
+    "integration/issuance/test_revocation_survives_restore.py",
 )
 UNTESTED = {
     "two leaders": "storage lets only one leader write",
