@@ -25,9 +25,12 @@ def reject_ignored_query_parameters(request: ApiRequest, handler: Callable[..., 
         return
     is_destructive = description.destructive or request.method == "DELETE"
     known_names = description.query_parameter_names
+    path_parameters = request.view_args or {}
     for name, values in request.args.lists():
-        repeats_path = set(values) == {(request.view_args or {}).get(name)}  # the CLI sends such parameters
-        if name not in known_names and not repeats_path and (is_destructive or _PREVIEW_PARAMETER.fullmatch(name)):
+        # The CLI repeats parts of the path, such as `issuer`, in the query string.
+        repeats_path_parameter = all(value == path_parameters.get(name) for value in values)
+        is_ignored = name not in known_names and not repeats_path_parameter
+        if is_ignored and (is_destructive or _PREVIEW_PARAMETER.fullmatch(name)):
             accepted = f"It accepts only: {', '.join(known_names)}" if known_names else "It accepts none"
             body_hint = ". Other options are fields of the JSON body" if description.body else ""
             raise InvalidRequest(

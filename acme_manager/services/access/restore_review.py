@@ -108,7 +108,7 @@ class RestoreReviews:
             )
 
     async def hold_names(self, certificates: Collection[Certificate], unknown_serials: Collection[str]) -> None:
-        """Refuse orders for the names of certificates that turn out to be revoked, and open a review if none is."""
+        """Put the names of certificates that turn out to be revoked on hold. Open a review unless one is open."""
         if not certificates and not unknown_serials:
             return
         async with self._lock:

@@ -211,8 +211,9 @@ def _merge_into_latest_fetches(
 ) -> list[CertificateFetch]:
     """Return the latest callers including this one; empty if there is nothing to update."""
     min_interval_ms = _RECORD_INTERVAL_MS if fetch.by else _TOKEN_RECORD_INTERVAL / timedelta(milliseconds=1)
-    comparable = (other for other in recorded if not other.at <= restored_at < fetch.at)
-    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in comparable):
+    # A request from before the restore must not hide the first request after the restore.
+    recent = [other for other in recorded if other.at > restored_at] if fetch.at > restored_at else recorded
+    if any(other.caller == fetch.caller and fetch.at < other.at + min_interval_ms for other in recent):
         return []
     others = [other for other in recorded if other.caller != fetch.caller]
     latest = sorted([fetch, *others], key=lambda entry: entry.at, reverse=True)[:_MAX_CALLERS_PER_CERTIFICATE]

@@ -18,8 +18,9 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     """An open review.
 
     - `token_ids`: the tokens that came back or were reverted; None if that is unknown.
-    - `teams`: the first of the deleted teams that are known to be back.
-    - `unknown_serials`: the first of the revoked certificates of which the restored data has no record.
+    - `teams`: deleted teams that the restore has brought back. A long list is truncated.
+    - `unknown_serials`: the serial numbers of revoked certificates that the restored data lacks. A long list is
+      truncated.
     """
 
     restored_at: datetime
@@ -33,13 +34,12 @@ async def record_restore(storage: Storage, prefix: str, now: datetime) -> None:
     await end_sessions_and_install_commands(storage, prefix)
     reviews = make_json_record_store(storage, prefix, keys.RESTORE_REVIEW, RestoreReview)
     earlier, _ = await reviews.get(REVIEW_KEY)  # a review that was open at the time of the backup
-    await reviews.put(
-        replace(earlier, restored_at=now, token_ids=None) if earlier else RestoreReview(restored_at=now), REVIEW_KEY
-    )
+    review = earlier or RestoreReview(restored_at=now)
+    await reviews.put(replace(review, restored_at=now, token_ids=None), REVIEW_KEY)
 
 
 async def end_sessions_and_install_commands(storage: Storage, prefix: str) -> None:
-    """End what can't be reviewed: sessions may have ended since, and install commands been used or cancelled."""
+    """End all sessions and install commands, because the restored data doesn't show which of them had ended."""
     for path in await storage.list(keys.INVITATION.build_path(prefix)):
         await storage.purge(path)
     await storage.purge(keys.SESSION_KEY.build_path(prefix))

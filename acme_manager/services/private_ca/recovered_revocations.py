@@ -59,10 +59,12 @@ class RecoveredRevocationHandler:
                 revoked = stored_by_serial[serial]
                 unknown_serials.discard(serial)
                 self.revocations.revoker.revoked.record_revocation(revoked)
-                was_superseded = successor is not None and _is_valid_successor(successor, serial, revoked_at)
-                if not was_superseded:
+                if successor is not None and _is_valid_successor(successor, serial, revoked_at):
+                    is_key_in_valid_use = _have_same_key(revoked, successor)
+                else:
+                    is_key_in_valid_use = False
                     held.append(current or revoked.certificate)
-                if not (was_superseded and successor is not None and _have_same_key(revoked, successor)):
+                if not is_key_in_valid_use:
                     prevent_key_reuse(self.deps, self.revocations.revoker.revoked, revoked, leaked=True)
 
         await map_concurrently(apply_revocations, ids, max_concurrency=_MAX_CONCURRENT_READS)
