@@ -85,5 +85,6 @@ def reason_option(default: str | None = None) -> Callable[[Function], Function]:
         default=default,
         show_default=True,
         metavar="REASON",
-        help="The revocation reason (RFC 5280), such as keyCompromise, superseded or cessationOfOperation.",
+        help="The revocation reason (RFC 5280), such as keyCompromise, superseded or cessationOfOperation. With "
+        "keyCompromise, the CA may revoke every certificate that has the key.",
     )

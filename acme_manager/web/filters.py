@@ -59,7 +59,8 @@ REVOCATION_REASON_TEXTS: Mapping[RevocationReason, tuple[str, str]] = {
     RevocationReason.unspecified: ("Unspecified", "None of the other reasons applies."),
     RevocationReason.keyCompromise: (
         "Key compromise",
-        "The private key has leaked, or may have leaked. Public CAs will not issue certificates for this key again.",
+        "The private key has leaked, or may have leaked. The CA may block the key, and revoke every certificate with "
+        "that key.",
     ),
     RevocationReason.superseded: ("Superseded", "The certificate has been replaced by another certificate."),
     RevocationReason.cessationOfOperation: (

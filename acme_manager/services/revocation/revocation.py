@@ -39,7 +39,7 @@ from acme_manager.errors import (
     StorageUnavailable,
     Unavailable,
 )
-from acme_manager.ports.issuance import IssuanceStep, Issuer
+from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
@@ -50,14 +50,14 @@ from acme_manager.services.certificate_store.versions import (
     with_certificate_details,
 )
 from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
+from acme_manager.services.revocation.shared_keys import have_same_key
+from acme_manager.services.revocation.signing import RevocationSigner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import raise_on_timeout
 
 _log = structlog.get_logger(__name__)
-
-_WRONG_ACCOUNT_PROBLEMS = frozenset({"unauthorized", "accountDoesNotExist"})
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -67,6 +67,7 @@ class Revoker:
     deps: NodeDeps
     progress: IssuanceStepPublisher
     revoked: RevokedSerials
+    signer: RevocationSigner
 
     async def revoke(
         self, stored: StoredCertificate, reason: int | None = None, *, key_compromised: bool = False
@@ -74,7 +75,7 @@ class Revoker:
         """Revoke a certificate at the CA that issued it, and return whether it was valid until then.
 
         `key_compromised` marks the private key as leaked, whatever `reason` says. Raises the errors of Issuer.revoke
-        and Cluster.confirm, and IssuerUnavailable if the CA takes too long.
+        and Cluster.confirm, StorageUnavailable, and IssuerUnavailable if the CA takes too long.
         """
         if not stored.cert:
             _log.warning(
@@ -94,23 +95,11 @@ class Revoker:
             f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
         )
         with raise_on_timeout(timeout, timeout_error) as scope:
-            was_valid = await _revoke_with_account_or_key(issuer, stored, reason, scope.deadline)
+            was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
         with suppress(Unavailable, InvalidRequest):  # if this fails, the CA is asked again later
             self.revoked.record_revocation(stored)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
         return was_valid
-
-
-async def _revoke_with_account_or_key(
-    issuer: Issuer, stored: StoredCertificate, reason: int | None, deadline: float
-) -> bool:
-    try:
-        return await issuer.revoke_certificate(stored.cert, reason, deadline=deadline)
-    except IssuanceFailed as error:
-        # Another account may have ordered it, or ours may be gone: the certificate's own key can revoke it too.
-        if not stored.private_key or error.problem is None or error.problem.code not in _WRONG_ACCOUNT_PROBLEMS:
-            raise
-        return await issuer.revoke_certificate(stored.cert, reason, private_key=stored.private_key, deadline=deadline)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -187,6 +176,26 @@ class RevocationService:
         await self._revoke_or_queue(id, to_revoke, reason)
         await self.versions.destroy_versions(id, to_revoke)
         return skipped_serials
+
+    async def reject_compromise_of_current_key(self, id: CertificateId) -> None:
+        """Raise InvalidRequest if a valid earlier version has the key of the current version, which is to stay.
+
+        Call this before revoking the earlier versions for `keyCompromise`. A host's own key is accepted, because
+        `prevent_key_reuse` has the host replace that key. Also raises StorageUnavailable.
+        """
+        versions = await self._read_accessible_versions(id)
+        current = versions[0].stored if versions and versions[0].info.valid else None
+        if current is None or not current.private_key:
+            return
+        for version in versions:
+            is_earlier = version.info.valid and version.info.serial != versions[0].info.serial
+            if is_earlier and version.stored is not None and have_same_key(version.stored, current):
+                raise InvalidRequest(
+                    f"nothing was changed: the current version of '{id.key}' has the same key as an earlier version, "
+                    "so the reason keyCompromise applies to the current version too. Run 'acme-manager certificate "
+                    "replace-key', or choose another reason",
+                    "reason",
+                )
 
     async def revoke_other_serials(self, id: CertificateId, serials: AbstractSet[str], reason: int | None) -> bool:
         """Revoke the given serial numbers, except the current certificate. Return True if any is no longer valid.
@@ -423,7 +432,7 @@ class UnrevokedCertificates:
     async def queue_for_retry(self, version: LoadedVersion, reason: int | None, error: AcmeManagerError) -> None:
         """Save a certificate whose revocation failed, and schedule a retry.
 
-        Its private key is saved only if the CA did not respond: after a refusal, the key has already failed to help.
+        Its private key is saved only if the CA did not respond: after a refusal, the key can't or must not help.
         """
         refused = is_revocation_refused(error)
         info = replace(version.info, unrevoked=str(error))

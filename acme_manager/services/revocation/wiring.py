@@ -5,6 +5,8 @@ from __future__ import annotations
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.services.revocation.revocation import RevocationService, Revoker, UnrevokedCertificates
+from acme_manager.services.revocation.shared_keys import SharedKeyFinder
+from acme_manager.services.revocation.signing import RevocationSigner
 from acme_manager.services.runtime.dependencies import NodeDeps
 
 _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
@@ -13,11 +15,11 @@ _RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or f
 def build_revocation_service(deps: NodeDeps, progress: IssuanceStepPublisher) -> RevocationService:
     """Create the revocation service, and schedule the retries of failed revocations."""
     revoked = RevokedSerials(deps.ring, deps.clock)
-    revoker = Revoker(deps=deps, progress=progress, revoked=revoked)
+    versions = CertificateVersionStore(deps=deps, revoked=revoked)
+    signer = RevocationSigner(shared_keys=SharedKeyFinder(deps=deps, versions=versions))
+    revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer)
     unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke)
     unrevoked.register_metrics()
-    revocations = RevocationService(
-        revoker=revoker, versions=CertificateVersionStore(deps=deps, revoked=revoked), unrevoked=unrevoked
-    )
+    revocations = RevocationService(revoker=revoker, versions=versions, unrevoked=unrevoked)
     deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
     return revocations

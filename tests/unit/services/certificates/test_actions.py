@@ -838,7 +838,7 @@ async def test_a_certificate_that_our_account_may_not_revoke_is_revoked_with_its
                 raise IssuanceFailed("no", AcmeProblemDocument("urn:ietf:params:acme:error:unauthorized"))
 
         world.ca.revoke_certificate = revoke  # type: ignore[method-assign, assignment]
-        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise)
+        await world.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.cessationOfOperation)
         assert signed == ["", with_key.private_key]
         with pytest.raises(IssuanceFailed):
             await world.removal.delete(CertificateId("alice", name="own"), revoke=True)

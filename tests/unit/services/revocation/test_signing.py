@@ -1,0 +1,210 @@
+"""A CA that behaves like Let's Encrypt blocks a key only if the key is compromised, or of no further use."""
+
+from __future__ import annotations
+
+import base64
+import math
+import random
+from contextlib import suppress
+
+import attrs
+import pytest
+import structlog.testing
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.domain.request import RevocationReason
+from acme_manager.errors import AcmeProblemDocument, InvalidRequest, IssuanceFailed
+from tests.fakes.ca import MemoryCa
+from tests.unit.services.certificates.test_actions import csr_for
+from tests.unit.services.world import ALICE, certificate_params, open_world
+
+BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
+EXAMPLE = CertificateId("alice", "test", "example.com")
+COMPROMISE = RevocationReason.keyCompromise
+
+
+def serial_of(pem):
+    return f"{x509.load_pem_x509_certificate(pem.encode()).serial_number:x}"
+
+
+def key_of(pem):
+    return x509.load_pem_x509_certificate(pem.encode()).public_key().public_numbers().x
+
+
+def csr_with_key(private_key):
+    builder = x509.CertificateSigningRequestBuilder(x509.Name([]))
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName("example.com")]), critical=False)
+    csr = builder.sign(load_pem_private_key(private_key.encode(), None), hashes.SHA256())
+    return base64.b64encode(csr.public_bytes(Encoding.PEM)).decode()
+
+
+def refusal(code):
+    return IssuanceFailed(code, AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}"))
+
+
+class Boulder(MemoryCa):
+    """Follows RevokeCertByKey, RevokeCertByApplicant and the bad-key-revoker."""
+
+    def __init__(self):
+        super().__init__()
+        self.keys = {}  # by serial
+        self.revoked_serials = set()
+        self.revoked_with_key = set()  # without a request for that serial
+        self.blocked_keys = set()
+        self.of_lost_account = set()
+        self.accepts_keys = True
+
+    def _sign(self, request):
+        chain = super()._sign(request)
+        self.keys[serial_of(chain)] = key_of(chain)
+        return chain
+
+    def lose_account(self):
+        self.of_lost_account = set(self.keys)
+
+    async def revoke_certificate(self, certificate, reason=None, *, private_key="", deadline=math.inf):
+        serial = serial_of(certificate)
+        was_valid = serial not in self.revoked_serials
+        if not private_key and serial in self.of_lost_account:
+            raise refusal("unauthorized")
+        if private_key and not self.accepts_keys:
+            raise refusal("malformed")
+        await super().revoke_certificate(certificate, reason, private_key=private_key)
+        self.revoked_serials.add(serial)
+        if private_key:
+            self.blocked_keys.add(self.keys[serial])
+            others = {other for other, key in self.keys.items() if key == self.keys[serial]} - self.revoked_serials
+            self.revoked_with_key |= others
+            self.revoked_serials |= others
+        return was_valid
+
+
+class Sequence:
+    """Random actions of two owners, who share keys. The observer knows only what the owners have asked for."""
+
+    def __init__(self, world, seed):
+        self.world = world
+        self.ca = world.ca
+        self.random = random.Random(seed)
+        self.current = {}  # by name
+        self.serials = {}  # of all versions, by name
+        self.private_keys = []
+        self.kept_keys = set()
+        self.compromised_keys = set()
+
+    def remember(self, stored):
+        name = stored.certificate.name
+        self.current[name] = stored
+        self.serials.setdefault(name, []).append(serial_of(stored.cert))
+        if stored.private_key:
+            self.private_keys.append(stored)
+        if stored.certificate.reuse_key:
+            self.kept_keys.add(key_of(stored.cert))
+
+    async def request(self):
+        usable = [stored for stored in self.private_keys if key_of(stored.cert) not in self.ca.blocked_keys]
+        settings = {"reuse_key": self.random.random() < 0.4}
+        if usable and self.random.random() < 0.4:
+            settings = {"csr": csr_with_key(self.random.choice(usable).private_key)}
+        params = certificate_params(name=f"c{len(self.serials)}", **settings)
+        self.remember(await self.world.certificates.request(self.random.choice([ALICE, BOB]), params))
+
+    async def act(self):
+        action = self.random.choice(["request", "renew", "renew", "rekey", "earlier", "serial", "delete", "revoke"])
+        if action == "request" or not self.current:
+            return await self.request()
+        name, stored = self.random.choice(list(self.current.items()))
+        id = stored.certificate.id
+        reason = self.random.choice([None, RevocationReason.superseded, COMPROMISE])
+        removal = self.world.removal
+        if action == "renew" and key_of(stored.cert) not in self.ca.blocked_keys:
+            self.remember(await self.world.certificates.renew(id, "a test"))
+        elif action == "rekey" and stored.certificate.csr:
+            params = certificate_params(name=name, csr=csr_for("example.com"))
+            self.remember(await self.world.certificates.update(ALICE if id.owner == "alice" else BOB, params))
+        elif action == "earlier":
+            await removal.revoke_replaced_versions(id)
+        elif action == "serial":
+            serial = self.random.choice(self.serials[name])
+            if reason is COMPROMISE and self.ca.keys[serial] != key_of(stored.cert):
+                self.compromised_keys.add(self.ca.keys[serial])
+            await removal.revoke_other_serials(id, {serial}, reason)
+        elif action == "delete":
+            await removal.delete(id, revoke=False)
+            del self.current[name]
+        elif action == "revoke":
+            if reason is COMPROMISE:
+                self.compromised_keys |= {self.ca.keys[serial] for serial in self.serials[name]}
+            await removal.delete(id, revoke=True, reason=reason)
+            del self.current[name]
+            if reason is COMPROMISE and stored.private_key:
+                assert key_of(stored.cert) in self.ca.blocked_keys
+        return None
+
+    def check(self):
+        assert {self.ca.keys[serial] for serial in self.ca.revoked_with_key} <= self.compromised_keys
+        assert self.ca.blocked_keys & self.kept_keys <= self.compromised_keys
+
+
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))])
+async def test_only_a_reported_compromise_revokes_other_certificates_or_blocks_a_kept_key(seed):
+    async with open_world(ca=Boulder()) as world:
+        sequence = Sequence(world, seed)
+        for step in range(40):
+            if step % 8 == 7:
+                world.ca.lose_account()
+            with suppress(IssuanceFailed, InvalidRequest):
+                await sequence.act()
+            sequence.check()
+
+
+@pytest.mark.parametrize("other", ["current", "earlier", "deleted", "revoked"])
+async def test_key_signs_for_a_lost_account_only_if_no_version_of_any_owner_needs_the_key(other):
+    async with open_world(ca=Boulder()) as world:
+        unshared = await world.certificates.request(ALICE, certificate_params(name="unshared"))
+        stored = await world.certificates.request(ALICE, certificate_params())
+        world.ca.lose_account()
+        await world.removal.delete(unshared.certificate.id, revoke=True)  # the search must notice later changes
+        shared = await world.certificates.request(BOB, certificate_params(csr=csr_with_key(stored.private_key)))
+        if other == "earlier":
+            await world.certificates.update(BOB, certificate_params(csr=csr_for("example.com")))
+        elif other != "current":
+            await world.removal.delete(shared.certificate.id, revoke=other == "revoked")
+        if other == "revoked":
+            await world.removal.delete(EXAMPLE, revoke=True)
+        else:
+            with pytest.raises(IssuanceFailed, match="another valid certificate has the same key"):
+                await world.removal.delete(EXAMPLE, revoke=True)
+        assert world.ca.has_revoked(unshared.cert)
+        assert world.ca.has_revoked(stored.cert) == (other == "revoked")
+        assert not world.ca.revoked_with_key
+
+
+async def test_compromise_of_a_reused_key_is_refused_or_announced_until_the_key_is_replaced():
+    async with open_world(ca=Boulder()) as world:
+        first = await world.certificates.request(ALICE, certificate_params(reuse_key=True))
+        current = await world.certificates.renew(EXAMPLE, "a test")
+        with pytest.raises(InvalidRequest, match="replace-key"):
+            await world.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
+        assert not world.ca.revoked
+
+        with structlog.testing.capture_logs() as logs:
+            await world.removal.revoke_other_serials(EXAMPLE, {serial_of(first.cert)}, COMPROMISE)
+        assert world.ca.revoked_serials == {serial_of(first.cert)}
+        assert any(log["log_level"] == "error" and "replace-key" in log["event"] for log in logs)
+
+        params = certificate_params(san="www.example.com", revoke=True, reason="keyCompromise")
+        replacement = await world.certificates.update(ALICE, params)
+        assert world.ca.blocked_keys == {key_of(current.cert)}
+        assert serial_of(replacement.cert) not in world.ca.revoked_serials
+
+
+async def test_account_signs_a_compromise_if_the_ca_refuses_the_key():
+    async with open_world(ca=Boulder()) as world:
+        stored = await world.certificates.request(ALICE, certificate_params())
+        world.ca.accepts_keys = False
+        await world.removal.delete(EXAMPLE, revoke=True, reason=COMPROMISE)
+        assert world.ca.revoked == [(stored.cert, COMPROMISE)]
