@@ -45,6 +45,7 @@ class VersionedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     renewal: datetime | None  # when the renewal was due; None if unknown
     has_acme_client: bool = False  # whether an ACME client has the key
     replaces: str = ""  # the serial number that the client declared as replaced
+    keeps_key: bool = False  # whether the version has a private key that renewals are to reuse
 
 
 class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +57,7 @@ class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
     destroyed: bool = False
     content: VersionedCertificate | None = None
     foreign: str = ""
+    known_expiry: datetime | None = None  # of a deleted version, from the copy that is kept for its revocation
 
 
 class CleanupRules(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,11 +84,12 @@ def plan_version_cleanup(
     *,
     revoked_serials: AbstractSet[str] = frozenset(),
     served_serials: AbstractSet[str] = frozenset(),
+    is_deployed: bool = False,
 ) -> list[CleanupDecision]:
     """Return a decision for each version that is not destroyed yet, oldest first, or one for the whole secret.
 
     `history` is oldest first. `revoked_serials` were revoked by earlier runs. `served_serials` are in use although the
-    newest version of this secret has another certificate.
+    newest version of this secret has another certificate. `is_deployed` means that a host reports any version.
     """
     foreign_version = next((version for version in history if version.foreign), None)
     if foreign_version is not None:
@@ -108,6 +111,8 @@ def plan_version_cleanup(
     for version in present:
         if version is live:
             decision = _decide_live_version_cleanup(version, rules, now, revoked_serials)
+        elif version.content is None and version is history[-1] and is_deployed:
+            decision = _build_keep_decision(version, "deleted, but a host still reports the certificate")
         elif version.content is None:
             decision = _decide_deleted_version_cleanup(version, _estimate_max_lifetime(present), now)
         else:
@@ -137,11 +142,18 @@ def find_live_version(history: Sequence[CleanupSecretVersion]) -> CleanupSecretV
     return None if newest is None or newest.deleted or newest.destroyed else newest
 
 
+def compute_earliest_destruction_time(
+    created: datetime, known_expiry: datetime | None, max_lifetime: timedelta = MAX_PUBLIC_LIFETIME
+) -> datetime:
+    """Return until when a deleted version is kept at least. A private CA's certificate can outlive `max_lifetime`."""
+    return max(created + max_lifetime, known_expiry or created)
+
+
 def _decide_deleted_version_cleanup(
     version: CleanupSecretVersion, max_lifetime: timedelta, now: datetime
 ) -> CleanupDecision:
-    """Decide about a deleted version, of which only the creation time is known."""
-    assumed_expiry = version.created + max_lifetime
+    """Decide about a deleted version, whose content can't be read."""
+    assumed_expiry = compute_earliest_destruction_time(version.created, version.known_expiry, max_lifetime)
     if assumed_expiry > now:
         return _build_keep_decision(
             version,
@@ -171,6 +183,8 @@ def _decide_live_version_cleanup(
     content = version.content
     if content is None or not rules.last_version:
         return _build_keep_decision(version, "it is the current version")
+    if content.keeps_key:
+        return _build_keep_decision(version, "it is the current version, and has the key that 'reuse_key' keeps")
     overdue = content.renewal is not None and content.renewal <= now
     if content.not_after > now and not overdue:
         return _build_keep_decision(version, "it is the current version, and not overdue for renewal")

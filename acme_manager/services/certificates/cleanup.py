@@ -33,6 +33,7 @@ from acme_manager.domain.cleanup import (
     CleanupRules,
     CleanupSecretVersion,
     VersionedCertificate,
+    compute_earliest_destruction_time,
     find_serials_used_by_acme_clients,
     plan_version_cleanup,
 )
@@ -50,7 +51,7 @@ from acme_manager.errors import (
 from acme_manager.observability.metrics import initialize_counter_labels
 from acme_manager.ports.clock import Clock
 from acme_manager.ports.storage import SecretVersionInfo, Storage
-from acme_manager.services.revocation.revocation import Revoker
+from acme_manager.services.revocation.revocation import Revoker, read_expiries_from_copies
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.jobs import Job
 from acme_manager.storage import keys
@@ -195,7 +196,8 @@ class _CleanupRun:
         try:
             # If even the current version is revoked, it has no successor.
             reason = _CESSATION_OF_OPERATION if decision.version == secret.newest else _SUPERSEDED
-            await self.cleanup.revoker.revoke(stored, reason)
+            # A request that the key signs reports a key compromise, which only a person may do.
+            await self.cleanup.revoker.revoke(attrs.evolve(stored, private_key=""), reason)
         except (IssuerUnavailable, IssuerRateLimited):
             self.unavailable_issuers.add(issuer)
             raise
@@ -215,8 +217,8 @@ class _CleanupRun:
         state = self.cleanup.deps.state
         history = await storage.list_versions(secret.key)
         newest = history[-1].version if history else 0
-        if newest != secret.newest:
-            return  # there is a newer version: the next run decides again
+        if newest != secret.newest or (history and history[-1].deleted != secret.was_deleted):
+            return  # there is a newer version, or the certificate was restored or deleted: the next run decides again
         await self.cleanup.deps.ring.confirm_leadership()
         if decisions[0].action is CleanupAction.PURGE:
             await storage.purge(secret.key)
@@ -265,6 +267,7 @@ class ScannedSecret(msgspec.Struct, frozen=True, kw_only=True):
     id: CertificateId | None = None  # if it is a certificate's
     token_id: str = ""
     newest: int = 0  # the newest version when it was read
+    was_deleted: bool = False  # whether that version was deleted then
 
     @property
     def is_at_legacy_path(self) -> bool:
@@ -357,6 +360,8 @@ class CleanupScanner:
         rules = self.get_rules()
         infos_to_read = _select_versions_to_read(infos, rules)
         history = [await self._load_version(secret.key, info, read_content=info in infos_to_read) for info in infos]
+        if secret.id is not None:
+            history = await self._add_known_expiries(secret.id, history, at)
         in_use = (
             await self._find_versions_in_use(secret.id, is_at_legacy_path=secret.is_at_legacy_path)
             if infos_to_read and secret.id
@@ -373,8 +378,21 @@ class CleanupScanner:
             at,
             revoked_serials=revoked,
             served_serials=served | (find_serials_used_by_acme_clients(contents) - revoked),
+            is_deployed=bool(in_use) and not secret.is_at_legacy_path,
         )
-        return replace(secret, newest=infos[-1].version if infos else 0), decisions
+        if infos:
+            secret = replace(secret, newest=infos[-1].version, was_deleted=infos[-1].deleted)
+        return secret, decisions
+
+    async def _add_known_expiries(
+        self, id: CertificateId, history: Sequence[CleanupSecretVersion], at: datetime
+    ) -> list[CleanupSecretVersion]:
+        """Add the expiry dates from the copies, if a deleted version is old enough to be destroyed otherwise."""
+        deleted = [version for version in history if version.deleted and not version.destroyed]
+        if all(compute_earliest_destruction_time(version.created, None) > at for version in deleted):
+            return list(history)
+        expiries = await read_expiries_from_copies(self.storage, self.certificate_prefix, id)
+        return [replace(version, known_expiry=expiries.get(version.number)) for version in history]
 
     async def _load_version(self, key: str, info: SecretVersionInfo, *, read_content: bool) -> CleanupSecretVersion:
         version = CleanupSecretVersion(
@@ -420,6 +438,7 @@ class CleanupScanner:
             renewal=None if certificate.acme_account else renewal,  # its client decides when
             has_acme_client=bool(certificate.acme_account),
             replaces=certificate.acme_replaces,
+            keeps_key=certificate.reuse_key and bool(stored.private_key),
         )
 
     async def _find_versions_in_use(self, id: CertificateId, *, is_at_legacy_path: bool) -> AbstractSet[str]:

@@ -27,6 +27,7 @@ from acme_manager.domain.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.issued import IssuedCertificate, attach_previous_certificates
+from acme_manager.domain.keys import parse_leaf_certificate
 from acme_manager.domain.request import RevocationReason
 from acme_manager.errors import (
     AcmeManagerError,
@@ -40,6 +41,7 @@ from acme_manager.errors import (
     Unavailable,
 )
 from acme_manager.ports.issuance import IssuanceStep
+from acme_manager.ports.storage import Storage
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.certificate_store.versions import (
     CertificateVersion,
@@ -496,9 +498,10 @@ class UnrevokedCertificates:
         copies = [(copy, copy.stored) for copy in (await self._records.read_all(id)).values() if copy.info.valid]
         return [copy for copy, stored in copies if stored is not None and stored.certificate.id.key == id.key]
 
-    async def list_certificates_of_owner(self, owner: str) -> Sequence[Certificate]:
-        """Return the certificates in an owner's copies that are still valid. Also raises InvalidRequest."""
-        copies = (await self._records.read_all(owner)).values()
+    async def list_certificates_of_owner(self, owner: str | None) -> Sequence[Certificate]:
+        """Return the certificates in the valid copies of an owner, or (None) of all. Also raises InvalidRequest."""
+        folder = () if owner is None else (owner,)
+        copies = (await self._records.read_all(*folder)).values()
         return [copy.stored.certificate for copy in copies if copy.stored is not None and copy.info.valid]
 
     async def remove_copy(self, id: CertificateId, serial: str) -> None:
@@ -606,6 +609,21 @@ def _copy_to_json(version: LoadedVersion) -> Mapping[str, Any]:
         "unrevoked_reason": version.reason,
         "unrevoked_error": version.info.unrevoked,
     }
+
+
+async def read_expiries_from_copies(storage: Storage, prefix: str, id: CertificateId) -> Mapping[int, datetime]:
+    """Return when the versions of a certificate that have a copy expire, by version number.
+
+    Raises StorageUnavailable, StorageDenied, InvalidRequest, and ValueError for a damaged copy.
+    """
+    folder = keys.UNREVOKED.build_path(prefix, id)
+    expiries = {}
+    for path in await storage.list(folder):
+        value = (await storage.get(path)).value if path.rpartition("/")[0] == folder else None
+        if value is not None:
+            leaf = parse_leaf_certificate(stored_certificate_from_json(value).cert)
+            expiries[int(value.get("unrevoked_version", 0))] = leaf.not_after
+    return expiries
 
 
 def is_revocation_refused(error: AcmeManagerError) -> bool:

@@ -136,13 +136,17 @@ class Sequence:
             await removal.delete(id, revoke=False)
             del self.current[name]
         elif action == "revoke":
-            if reason is COMPROMISE:
-                self.compromised_keys |= {self.ca.keys[serial] for serial in self.serials[name]}
-            await removal.delete(id, revoke=True, reason=reason)
-            del self.current[name]
-            if reason is COMPROMISE and stored.private_key:
-                assert key_of(stored.cert) in self.ca.blocked_keys
+            await self.revoke_and_delete(stored, reason)
         return None
+
+    async def revoke_and_delete(self, stored, reason):
+        name = stored.certificate.name
+        if reason is COMPROMISE:
+            self.compromised_keys |= {self.ca.keys[serial] for serial in self.serials[name]}
+        await self.world.removal.delete(stored.certificate.id, revoke=True, reason=reason)
+        del self.current[name]
+        if reason is COMPROMISE and stored.private_key:
+            assert key_of(stored.cert) in self.ca.blocked_keys
 
     def check(self):
         assert {self.ca.keys[serial] for serial in self.ca.revoked_with_key} <= self.compromised_keys
