@@ -196,6 +196,9 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
 TRANSFER_TARGET_PREFIX = "now "
 """The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
 KEY_READ_ACTION = "key.read"
+DELETE_ACTION = "certificate.delete"
+RESTORE_ACTION = "certificate.restore"
+REVOKE_ACTION = "certificate.revoke"
 CREATED_DETAIL_PREFIX = "created; "
 EDITED_DETAIL_PREFIX = "edited; "
 

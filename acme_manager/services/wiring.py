@@ -60,6 +60,7 @@ from acme_manager.services.certificate_store.shared_names import SharedNameMonit
 from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
 from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import StorageCleanup
+from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
@@ -151,6 +152,7 @@ class Services:
     authorization: CertificateAuthorizer
     certificates: CertificateService
     removal: DeletionService
+    deleted_certificates: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
     pasted_keys: PastedKeyRemover
@@ -338,6 +340,7 @@ def make_services(
         authorization=lifecycle.authorization,
         certificates=lifecycle.certificates,
         removal=lifecycle.removal,
+        deleted_certificates=lifecycle.deleted_certificates,
         client_orders=lifecycle.client_orders,
         request_choices=lifecycle.request_choices,
         pasted_keys=lifecycle.pasted_keys,

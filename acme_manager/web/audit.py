@@ -21,7 +21,14 @@ from acme_manager.api.auth import require_scope
 from acme_manager.api.downloads import get_csv_byte_order_mark
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
-from acme_manager.domain.audit import AUDIT_ACTIONS, SYSTEM_ACTOR, AuditRecord, AuditSearchCriteria
+from acme_manager.domain.audit import (
+    AUDIT_ACTIONS,
+    DELETE_ACTION,
+    REVOKE_ACTION,
+    SYSTEM_ACTOR,
+    AuditRecord,
+    AuditSearchCriteria,
+)
 from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.times import parse_timestamp, to_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
@@ -29,7 +36,6 @@ from acme_manager.domain.token import Scope
 from acme_manager.errors import InvalidRequest, StillStarting, TokenNotFound
 from acme_manager.services.audit.segments import AuditPage
 from acme_manager.web.audit_text import format_audit_detail, format_audit_title
-from acme_manager.web.certificate import DELETE_AUDIT_ACTION
 from acme_manager.web.page import (
     format_error_for_template,
     get_browser_time_zone,
@@ -45,12 +51,12 @@ routes = Blueprint("ui_audit", __name__, url_prefix="/ui")
 
 _ENTRIES_PER_PAGE = 50
 _CHANGES_FILTER = "changes"
-DELETIONS_FILTER = "deletions"
-_DELETION_ACTIONS = frozenset({DELETE_AUDIT_ACTION, "certificate.revoke"})
+_DELETIONS_FILTER = "deletions"
+_DELETION_ACTIONS = frozenset({DELETE_ACTION, REVOKE_ACTION})
 _EVENT_FILTER_OPTIONS = (
     (_CHANGES_FILTER, "Changes"),
     ("certificate", "Certificates"),
-    (DELETIONS_FILTER, "Deleted or revoked"),
+    (_DELETIONS_FILTER, "Deleted or revoked"),
     ("key", "Private keys"),
     ("approval", "Approvals"),
     ("host", "Hosts"),
@@ -182,7 +188,7 @@ def _describe_certificate(viewer: Viewer, entry: AuditRecord) -> AuditObject:
     page_url = build_certificate_page_url(certificate_id)
     if current_services().certificates.list(viewer.read_access, entry.object):
         return AuditObject(entry.object, link=page_url)
-    is_deletion = entry.action == DELETE_AUDIT_ACTION and not entry.refused
+    is_deletion = entry.action == DELETE_ACTION and not entry.refused
     if is_deletion and viewer.has_scope(Scope.DELETE, certificate_id.owner):
         return AuditObject(entry.object, restore_link=page_url)
     return AuditObject(entry.object)
@@ -208,7 +214,7 @@ def _apply_ui_audit_filters(query: AuditSearchCriteria) -> AuditSearchCriteria:
     selects the deletions and revocations of certificates, because revoking a certificate also deletes it.
     """
     is_visible = query.seen or bool
-    if query.action == DELETIONS_FILTER:
+    if query.action == _DELETIONS_FILTER:
         query = replace(query, action="", seen=lambda entry: entry.action in _DELETION_ACTIONS and is_visible(entry))
     elif query.action == _CHANGES_FILTER:
         query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE_ACTIONS and is_visible(entry))

@@ -32,7 +32,7 @@ from acme_manager.api.views.certificates import (
     read_chain_and_versions,
     require_private_key_access,
 )
-from acme_manager.domain.audit import AuditSearchCriteria, sanitize_audit_text
+from acme_manager.api.views.deleted_certificates import may_restore_certificate
 from acme_manager.domain.certificate import (
     ADDITIONAL_FIELDS,
     Certificate,
@@ -46,7 +46,7 @@ from acme_manager.domain.condition import attempt_from_json
 from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
-from acme_manager.domain.times import format_approximate_duration, parse_timestamp, to_unix_milliseconds
+from acme_manager.domain.times import format_approximate_duration, parse_timestamp
 from acme_manager.domain.titles import FLASH_PARAMETER, build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
@@ -88,8 +88,6 @@ routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
 _PENDING_ISSUANCE_FLASH_KEYS = frozenset({"requested", "renewing", "changing"})
 _ISSUED_MESSAGE = "The new certificate has been issued."
 _TABS = ("overview", "deployments", "history", "installation")
-
-DELETE_AUDIT_ACTION = "certificate.delete"
 
 
 @routes.get("/certificate")
@@ -390,19 +388,13 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
     # InvalidRequest: the ID can't be a storage path. Earlier releases recorded failed attempts under such IDs.
     with suppress(CertificateNotFound, InvalidRequest, StorageDenied), limit_storage_wait():
         version = await current_services().removal.find_restorable_version(certificate_id, viewer.read_access)
-        key = current_services().certificates.resolve_id(certificate_id).key
+        stored_id = current_services().certificates.resolve_id(certificate_id)
         record = None if version.stored is None else version.stored.certificate
-        covered = not viewer.write_access.is_restricted if record is None else viewer.write_access.covers(record)
-        query = AuditSearchCriteria(
-            action=DELETE_AUDIT_ACTION,
-            object=sanitize_audit_text(key),
-            since=to_unix_milliseconds(version.info.created),
-            seen=lambda entry: entry.object == sanitize_audit_text(key) and not entry.refused,
-        )
-        deletion = next(iter((await current_services().audit.search(query, limit=1)).entries), None)
+        deletions = await current_services().deleted_certificates.find_deletions({stored_id: version.info.created})
+        deletion = deletions.get(stored_id)
         return RestorableCertificate(
             certificate=record,
-            may_restore=viewer.has_scope(Scope.DELETE, certificate_id.owner) and covered,
+            may_restore=may_restore_certificate(viewer, certificate_id.owner, record),
             by=(deletion.purpose or deletion.actor.removeprefix("oidc ")) if deletion else "",
             at=parse_timestamp(deletion.at) if deletion else None,
         )

@@ -34,7 +34,6 @@ from acme_manager.errors import InvalidRequest
 from acme_manager.services.catalogue.row import AUTOMATION_LEVELS, FILTER_PROPERTIES, SORT_KEYS, WEAKNESSES
 from acme_manager.services.catalogue.views import CataloguePage, CatalogueQuery, FilterFacets
 from acme_manager.web.approvals import list_queued_request_rows
-from acme_manager.web.audit import DELETIONS_FILTER
 from acme_manager.web.bulk_operations import quote_owner_name
 from acme_manager.web.filters import count_conditions_by_label
 from acme_manager.web.login import set_cookie
@@ -109,7 +108,7 @@ async def show_certificates_page() -> Response:
         viewer,
         results=result,
         pending_count=sum(row.is_waiting for row in list_queued_request_rows(viewer)),
-        deletions_link="" if viewer.public else build_page_url("audit", action=DELETIONS_FILTER, q=query.q),
+        deletions_link=build_page_url("certificates-deleted", q=query.q) if viewer.has_scope(Scope.READ) else "",
         query=query,
         query_error=query_error,
         filters=filters,

@@ -18,6 +18,7 @@ from acme_manager.errors import StillStarting
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
     "certificates": "manual/operations/web-ui.html#certificates",
+    "certificates-deleted": "manual/certificates/deleted-certificates.html",
     "certificate-request": "manual/certificates/request.html",
     "findings": "manual/certificates/discovery.html",
     "hosts": "manual/deployment/agent.html",

@@ -89,6 +89,7 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
     return {
         **owner_page_urls(),
         "audit-verify": "audit-verify",
+        "certificates-deleted": "certificates-deleted",
         "host-add": "host-add",
         "hosts of a certificate": f"host-add?{urlencode({'certificate': '/'.join(SHOP.values())})}",
         "host-lock-out": "host-lock-out?owner=alice&host=web-1.example.test",

@@ -9,7 +9,12 @@ import click
 
 from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.commands import certificate_download, certificate_order, certificate_revocation
+from acme_manager.admin_cli.commands import (
+    certificate_deleted,
+    certificate_download,
+    certificate_order,
+    certificate_revocation,
+)
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
 from acme_manager.admin_cli.errors import ApiError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM
@@ -235,6 +240,7 @@ for _command in (
     certificate_revocation.replace_key,
     certificate_revocation.revoke_certificate,
     certificate_revocation.delete_certificate,
+    certificate_deleted.list_deleted_certificates,
     certificate_revocation.restore_certificate,
 ):
     group.add_command(_command)

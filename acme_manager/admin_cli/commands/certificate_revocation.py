@@ -161,8 +161,7 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
 @command(
     "restore",
     examples="""
-    # The column OBJECT has the ID
-    acme-manager audit list --action certificate.delete
+    acme-manager certificate list-deleted
     acme-manager certificate restore web/letsencrypt/www.example.com
     """,
 )
@@ -175,7 +174,7 @@ def restore_certificate(session: Session, certificate_id: str) -> None:
     """
     reference = parse_certificate_id(certificate_id)
     if reference is None:
-        search = format_command("audit", "list", "--action", "certificate.delete", certificate_id)
+        search = format_command("certificate", "list-deleted", certificate_id)
         raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", f"To find the ID, run: {search}")
     query = {"owner": reference.owner}
     record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()

@@ -13,6 +13,7 @@ from acme_manager.services.certificates.abandoned_attempts import AbandonedAttem
 from acme_manager.services.certificates.actions import AcmeClientOrders, CertificateService
 from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
+from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import DeletionService
 from acme_manager.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
@@ -33,6 +34,7 @@ class CertificateServices:
     authorization: CertificateAuthorizer
     certificates: CertificateService
     removal: DeletionService
+    deleted_certificates: DeletedCertificateList
     client_orders: AcmeClientOrders
     request_choices: RequestChoiceService
     pasted_keys: PastedKeyRemover
@@ -74,6 +76,7 @@ def build_certificate_services(
         authorization=authorization,
         certificates=certificates,
         removal=removal,
+        deleted_certificates=DeletedCertificateList(deps=deps, copies=orders.revocations.unrevoked, audit=audit),
         client_orders=AcmeClientOrders(certificates=certificates, issuing=issuing, limits=limits.rate_limits),
         request_choices=RequestChoiceService(
             deps=deps, authorization=authorization, owners=access.owners, budgets=limits.budgets, dns=deps.solvers

@@ -163,6 +163,7 @@ def _token_scenes(admin: Person, data: SampleData) -> Iterator[Scene]:
     yield Scene("token-revoke-error", admin, f"token-revoke?{token}", submit("Revoke token"), status=400)
     yield Scene("token-access-review", admin, f"access-review?token={data.token_id}")
     yield Scene("offboarding", admin, "offboarding")
+    yield Scene("certificates-deleted", admin, "certificates-deleted")
     yield Scene("restore-review", admin, "restore-review")
 
 

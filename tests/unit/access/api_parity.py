@@ -20,6 +20,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /certificates-dismiss": ["POST /alerts/{id}/dismiss"],
     # Certificates
     "GET /certificates": [SEARCH],
+    "GET /certificates-deleted": ["GET /certificates/deleted"],
     "GET /certificates-csv": [SEARCH],
     "GET /certificate": [DETAILS, "GET /certificate/attempts", "GET /approvals/queued"],
     "GET /certificate-file": ["GET /certificates/download"],

@@ -145,9 +145,14 @@ async def test_certificates_are_renewed_deleted_and_revoked_by_an_unambiguous_na
             assert (await cli.json("certificate renew site"))["serial"] != record["serial"]
             await cli.confirm("certificate revoke site --earlier-versions")
             restore = (await cli.confirm("certificate delete site")).partition("acme-manager ")[2]
+            [deleted] = await cli.json("certificate list-deleted site --owner shop")
+            assert (deleted["certificate"]["id"], deleted["restorable"]) == ("shop/site", True)
+            assert "certificate restore ID" in await cli.text("certificate list-deleted", SHOP)
+            assert await cli.json("certificate list-deleted --owner blog") == []
             assert "Restored shop/site" in await cli.text(restore)
             await cli.confirm("certificate revoke site --reason cessationOfOperation")
             await cli.run("certificate restore shop/site", expect=1)
+            assert "was revoked" in await cli.text("certificate list-deleted site")
 
 
 def build_csr(domain: str) -> bytes:

@@ -62,6 +62,7 @@ GETS: Mapping[str, Get] = {
     "ui_audit.export_audit_csv": Get(who=Role.OWNER, html=False),
     "ui_audit.show_audit_verification": Get(who=Role.ADMIN),
     "ui_certificates.show_certificates_page": Get(who=Role.PUBLIC),
+    "ui_deleted_certificates.show_deleted_certificates_page": Get(who=Role.OWNER),
     "ui_certificates.export_certificates_csv": Get(who=Role.PUBLIC, html=False),
     "ui_hosts.show_hosts_page": Get(who=Role.PUBLIC),
     "ui_hosts.show_host_page": Get(who=Role.PUBLIC, query={"owner": "{owner}", "host": "{host}"}, about_one=True),

@@ -12,11 +12,15 @@ from tests.unit.web.test_certificate_changes import EXAMPLE, NAMED, OF_EXAMPLE, 
 async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)
-        ways = "message", "audit log", "address"
+        ways = "message", "list", "audit log", "address"
         for way in ways:
             deleted = await admin.submit(await form_on(admin, "certificate-delete"), confirm="example.com")
             if way == "message":
                 page = await admin.follow(deleted)
+            elif way == "list":
+                links = (await admin.follow(deleted)).root.all("a")
+                page = await admin.get(next(link["href"] for link in links if link.text == "View all deleted"))
+                assert "API key" in page.id("deleted-list").text
             elif way == "audit log":
                 link = next(link for link in (await admin.get("audit")).root.all("a") if link.text == "Restore…")
                 page = await admin.get(link["href"])
@@ -73,7 +77,7 @@ async def test_list_and_search_without_matches_lead_to_the_deletion() -> None:
             ("certificates?q=other.example", "Search deleted certificates", False),
         ):
             (link,) = (link for link in (await admin.get(address)).root.all("a") if link.text == text)
-            assert ("Restore…" in (await admin.get(link["href"])).text) == is_found
+            assert (await admin.get(link["href"])).has_form("certificate-restore") == is_found
 
 
 async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> None:
@@ -83,6 +87,6 @@ async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> 
         await api.settle()
         links = (await admin.get("certificates?q=example.com")).root.all("a")
         (link,) = (link for link in links if link.text == "Search deleted certificates")
-        found = (await admin.get(link["href"])).id("entries").text
-        assert "Revoked a certificate" in found
-        assert "Logged in" not in found
+        page = await admin.get(link["href"])
+        assert "The certificate was revoked." in page.id("deleted-list").text
+        assert not page.has_form("certificate-restore")

@@ -1,0 +1,47 @@
+"""`acme-manager certificate list-deleted`."""
+
+from __future__ import annotations
+
+import click
+
+from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.options import limit_option, search_argument
+from acme_manager.admin_cli.output import Columns, print_note
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_command, format_time
+
+
+def _describe_restorability(entry: JsonObject) -> str:
+    if not entry["restorable"]:
+        return f"No. {entry['not_restorable_reason']}"
+    return f"Until {format_time(entry['restorable_until'])}" if entry["restorable_until"] else "No time limit"
+
+
+_COLUMNS: Columns = {
+    "ID": lambda entry: entry["certificate"]["id"],
+    "Names": "names",
+    "Deleted": lambda entry: format_time(entry["deleted_at"]),
+    "Deleted by": "deleted_by",
+    "Revoked": "revoked",
+    "Restorable": _describe_restorability,
+}
+
+
+@command(
+    "list-deleted",
+    examples="""
+    acme-manager certificate list-deleted
+    acme-manager certificate list-deleted www.example.com --owner web
+    """,
+)
+@search_argument
+@click.option("--owner", metavar="OWNER", help="Only certificates of this owner.")
+@limit_option
+@click.pass_obj
+def list_deleted_certificates(session: Session, words: tuple[str, ...], owner: str | None, limit: int | None) -> None:
+    """List deleted certificates, and whether they can be restored. Recent deletions come first."""
+    entries = session.client.get_all("/certificates/deleted", {"q": " ".join(words), "owner": owner}, limit=limit)
+    session.print_list(entries, _COLUMNS, empty="No deleted certificates.")
+    if not session.json and any(entry["restorable"] for entry in entries):
+        print_note(f"To restore a certificate, run: {format_command('certificate', 'restore', 'ID')}")

@@ -1,0 +1,101 @@
+"""`/api/v1/certificates/deleted`: the certificates that were deleted, and whether they can be restored."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from quart import Blueprint, Response
+
+from acme_manager.api.certificate_access import parse_optional_owner
+from acme_manager.api.listing import OwnerParameter
+from acme_manager.api.openapi import ANY_CALLER, describe_route
+from acme_manager.api.paging import Page, PageQuery, SearchParameter, paged_json_response, parse_page
+from acme_manager.api.request import current_request
+from acme_manager.api.schemas import CertificateReference, build_certificate_reference
+from acme_manager.api.viewer import require_viewer
+from acme_manager.api.views.deleted_certificates import list_deleted_certificates
+from acme_manager.domain.audit import format_actor_name
+from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
+from acme_manager.services.certificates.deleted_list import DeletedCertificate
+
+routes = Blueprint("deleted_certificates", __name__, url_prefix="/api/v1/certificates/deleted")
+
+_MAX_ENTRIES_PER_PAGE = 100  # each entry is read from storage
+
+
+class DeletedCertificateQuery(PageQuery, frozen=True, kw_only=True):
+    """The query string of the list of deleted certificates."""
+
+    limit: Annotated[
+        int, Meta(ge=0, description=f"Maximum number of entries per page. A page has at most {_MAX_ENTRIES_PER_PAGE}")
+    ] = 0
+    owner: OwnerParameter = ""
+    q: SearchParameter = ""
+
+
+class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A deleted certificate. A time or text that is unknown or does not apply is empty.
+
+    - `names`: all names while the certificate is valid. Afterwards only the domain, if that is part of the ID.
+    - `valid_until`: the expiry of a certificate that is still valid.
+    - `deleted_at`, `deleted_by`: from the recent part of the audit log.
+    - `revoked`: null if the storage cleanup may have destroyed the certificate without a revocation.
+    - `restorable_until`: the storage cleanup keeps the certificate at least until then. Empty if cleanup is off.
+    - `not_restorable_reason`: why `restorable` is false.
+    """
+
+    certificate: CertificateReference
+    names: list[str]
+    valid_until: str
+    deleted_at: str
+    deleted_by: str
+    revoked: bool | None
+    restorable: bool
+    restorable_until: str
+    not_restorable_reason: str
+
+
+@routes.get("")
+@describe_route(
+    {200: list[DeletedCertificateResponse]},
+    query=DeletedCertificateQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 503),
+)
+async def list_deleted() -> Response:
+    """List deleted certificates.
+
+    Recent deletions come first, and the others follow in the order of their IDs. `POST /api/v1/certificate/restore`
+    restores a certificate. A token needs the scope `read`, and sees only its owner's certificates. A token whose
+    reading is limited to names or issuers sees only the matching certificates that are still valid.
+    """
+    viewer = await require_viewer()
+    requested = parse_page()
+    limit = min(requested.limit or _MAX_ENTRIES_PER_PAGE, _MAX_ENTRIES_PER_PAGE)
+    owner = parse_optional_owner(viewer) if "owner" in current_request().args else ""
+    page = await list_deleted_certificates(
+        viewer, owner=owner, search=current_request().args.get("q", ""), offset=requested.offset, limit=limit
+    )
+    return paged_json_response(map(_convert_entry, page.entries), page.total, Page(requested.offset, limit))
+
+
+def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
+    deletion = entry.deletion
+    return DeletedCertificateResponse(
+        certificate=build_certificate_reference(entry.certificate or entry.id),
+        names=entry.names,
+        valid_until=_format_optional_time(entry.valid_until),
+        deleted_at=format_rfc3339(from_unix_milliseconds(deletion.at)) if deletion else "",
+        deleted_by=format_actor_name(deletion.actor, deletion.purpose) if deletion else "",
+        revoked=entry.revoked,
+        restorable=not entry.obstacle,
+        restorable_until=_format_optional_time(entry.restorable_until),
+        not_restorable_reason=entry.obstacle,
+    )
+
+
+def _format_optional_time(time: datetime | None) -> str:
+    return "" if time is None else format_rfc3339(time)

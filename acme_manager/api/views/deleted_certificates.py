@@ -1,0 +1,32 @@
+"""The list of deleted certificates, as the API and the web UI share it."""
+
+from __future__ import annotations
+
+from acme_manager.api.request import current_services
+from acme_manager.api.viewer import Viewer
+from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.search import parse_search_terms
+from acme_manager.domain.token import Scope
+from acme_manager.services.certificates.deleted_list import DeletedCertificatePage
+
+
+async def list_deleted_certificates(
+    viewer: Viewer, *, owner: str, search: str, offset: int, limit: int
+) -> DeletedCertificatePage:
+    """Return a page of the deleted certificates that the viewer may see. `owner` narrows an administrator's list.
+
+    Raises NotAuthenticated, MissingScope, StorageUnavailable, StorageDenied.
+    """
+    viewer.require_scope(Scope.READ, viewer.owner, "")
+    access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
+    return await current_services().deleted_certificates.read_page(
+        access, parse_search_terms(search), offset=offset, limit=limit
+    )
+
+
+def may_restore_certificate(viewer: Viewer, owner: str, certificate: Certificate | None) -> bool:
+    """Return whether the viewer may restore a deleted certificate. `certificate` is None if its content is unknown."""
+    access = viewer.write_access
+    is_covered = not access.is_restricted if certificate is None else access.covers(certificate)
+    return viewer.has_scope(Scope.DELETE, owner) and is_covered

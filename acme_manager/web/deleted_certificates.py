@@ -1,0 +1,30 @@
+"""`/ui/certificates-deleted`: the list of deleted certificates, from which they can be restored."""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from acme_manager.api.request import current_request
+from acme_manager.api.views.deleted_certificates import list_deleted_certificates, may_restore_certificate
+from acme_manager.web.page import PAGE_SIZE, get_query_number, render_page
+from acme_manager.web.viewer import get_current_viewer
+
+routes = Blueprint("ui_deleted_certificates", __name__, url_prefix="/ui")
+
+
+@routes.get("/certificates-deleted")
+async def show_deleted_certificates_page() -> Response:
+    """List the deleted certificates that the viewer may see."""
+    viewer = await get_current_viewer()
+    search = current_request().args.get("q", "")
+    offset = get_query_number("offset")
+    page = await list_deleted_certificates(viewer, owner="", search=search, offset=offset, limit=PAGE_SIZE)
+    return await render_page(
+        "certificates/deleted.html",
+        viewer,
+        rows=[(entry, may_restore_certificate(viewer, entry.id.owner, entry.certificate)) for entry in page.entries],
+        q=search,
+        offset=offset,
+        limit=PAGE_SIZE,
+        total=page.total,
+    )
