@@ -101,7 +101,7 @@ class DeletedCertificateList:
                     for secret in await self._read_secrets(ids)
                     if secret.certificate is not None and access.covers(secret.certificate)
                 ]
-                secrets = visible[offset : offset + limit]
+                secrets: Sequence[_DeletedSecret] = visible[offset : offset + limit]
                 total = len(visible)
             else:
                 secrets = await self._read_secrets(ids[offset : offset + limit])

@@ -57,14 +57,15 @@ class RevocationSigner:
             # Another account may have ordered the certificate, or the account may be gone.
             if error.problem is None or error.problem.code not in _WRONG_ACCOUNT_PROBLEMS:
                 raise
-            obstacle = await self._find_reason_to_protect_key(stored)
-            if obstacle:
-                raise IssuanceFailed(
-                    f"{error}. The request was not repeated with the certificate's key, because {obstacle}, and the "
-                    "CA may then block the key and revoke every certificate with that key. Revoke the certificate "
-                    "directly at the CA or, to give up the key, replace the key with the reason keyCompromise",
-                    error.problem,
-                ) from error
+            refusal = error
+        obstacle = await self._find_reason_to_protect_key(stored)
+        if obstacle:
+            raise IssuanceFailed(
+                f"{refusal}. The request was not repeated with the certificate's key, because {obstacle}, and the "
+                "CA may then block the key and revoke every certificate with that key. Revoke the certificate "
+                "directly at the CA or, to give up the key, replace the key with the reason keyCompromise",
+                refusal.problem,
+            ) from refusal
         return await issuer.revoke_certificate(stored.cert, reason, private_key=stored.private_key, deadline=deadline)
 
     async def _find_reason_to_protect_key(self, stored: StoredCertificate) -> str:
