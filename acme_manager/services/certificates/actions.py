@@ -521,8 +521,6 @@ class CertificateService(CertificateReader):
                 _check_version(current, requested, versions)  # storage may be ahead of the shared map
             return updated
 
-        if revoke is RevocationReason.keyCompromise:
-            await self._revocations.reject_compromise_of_current_key(requested.id)
         stored = await self._write_metadata(requested.id, apply_metadata)
         if revoke is not None:
             await self._revocations.revoke_replaced(requested.id, revoke)

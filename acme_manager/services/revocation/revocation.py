@@ -52,7 +52,6 @@ from acme_manager.services.certificate_store.versions import (
     with_certificate_details,
 )
 from acme_manager.services.revocation.revoked_keys import prevent_key_reuse
-from acme_manager.services.revocation.shared_keys import have_same_key
 from acme_manager.services.revocation.signing import RevocationSigner
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -178,26 +177,6 @@ class RevocationService:
         await self._revoke_or_queue(id, to_revoke, reason)
         await self.versions.destroy_versions(id, to_revoke)
         return skipped_serials
-
-    async def reject_compromise_of_current_key(self, id: CertificateId) -> None:
-        """Raise InvalidRequest if a valid earlier version has the key of the current version, which is to stay.
-
-        Call this before revoking the earlier versions for `keyCompromise`. A host's own key is accepted, because
-        `prevent_key_reuse` has the host replace that key. Also raises StorageUnavailable.
-        """
-        versions = await self._read_accessible_versions(id)
-        current = versions[0].stored if versions and versions[0].info.valid else None
-        if current is None or not current.private_key:
-            return
-        for version in versions:
-            is_earlier = version.info.valid and version.info.serial != versions[0].info.serial
-            if is_earlier and version.stored is not None and have_same_key(version.stored, current):
-                raise InvalidRequest(
-                    f"nothing was changed: the current version of '{id.key}' has the same key as an earlier version, "
-                    "so the reason keyCompromise applies to the current version too. Run 'acme-manager certificate "
-                    "replace-key', or choose another reason",
-                    "reason",
-                )
 
     async def revoke_other_serials(self, id: CertificateId, serials: AbstractSet[str], reason: int | None) -> bool:
         """Revoke the given serial numbers, except the current certificate. Return True if any is no longer valid.

@@ -40,7 +40,7 @@ def _describe_key_use(stored: StoredCertificate) -> _KeyUse:
     )
 
 
-def have_same_key(first: StoredCertificate, second: StoredCertificate) -> bool:
+def _have_same_key(first: StoredCertificate, second: StoredCertificate) -> bool:
     """Return whether two certificates are for the same key. Raises ValueError."""
     return _describe_key_use(first).key_hash == _describe_key_use(second).key_hash
 
@@ -64,7 +64,7 @@ class SharedKeyFinder:
             newest.stored is not None
             and newest.info.valid
             and newest.stored.cert != stored.cert
-            and have_same_key(newest.stored, stored)
+            and _have_same_key(newest.stored, stored)
             for newest in await self.versions.read_newest(stored.certificate.id)
         )
 

@@ -187,16 +187,16 @@ async def test_key_signs_for_a_lost_account_only_if_no_version_of_any_owner_need
         assert not world.ca.revoked_with_key
 
 
-async def test_compromise_of_a_reused_key_is_refused_or_announced_until_the_key_is_replaced():
+@pytest.mark.parametrize("by_serial", [False, True])
+async def test_compromise_of_an_earlier_version_spares_the_current_version_and_is_announced(by_serial):
     async with open_world(ca=Boulder()) as world:
         first = await world.certificates.request(ALICE, certificate_params(reuse_key=True))
         current = await world.certificates.renew(EXAMPLE, "a test")
-        with pytest.raises(InvalidRequest, match="replace-key"):
-            await world.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
-        assert not world.ca.revoked
-
         with structlog.testing.capture_logs() as logs:
-            await world.removal.revoke_other_serials(EXAMPLE, {serial_of(first.cert)}, COMPROMISE)
+            if by_serial:
+                await world.removal.revoke_other_serials(EXAMPLE, {serial_of(first.cert)}, COMPROMISE)
+            else:
+                await world.certificates.update(ALICE, certificate_params(revoke=True, reason="keyCompromise"))
         assert world.ca.revoked_serials == {serial_of(first.cert)}
         assert any(log["log_level"] == "error" and "replace-key" in log["event"] for log in logs)
 
