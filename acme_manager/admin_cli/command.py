@@ -67,10 +67,18 @@ class Command(click.Command):
         self.params.extend(_build_global_options())
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse different values for an option that takes one value. Click would ignore all but the last."""
-        if not ctx.resilient_parsing:
-            self._reject_repeated_options(ctx, args)
-        return super().parse_args(ctx, args)
+        """Refuse different values for an option that takes one value. Click would ignore all but the last.
+
+        Also replace Click's suggestions for an unknown option, which can be destructive.
+        """
+        try:
+            if not ctx.resilient_parsing:
+                self._reject_repeated_options(ctx, args)
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            names = [name for parameter in self.get_params(ctx) for name in parameter.opts if name.startswith("--")]
+            error.possibilities = _suggest(error.option_name, names)
+            raise
 
     def _reject_repeated_options(self, ctx: click.Context, args: list[str]) -> None:
         parameters = [copy(parameter) for parameter in self.get_params(ctx)]
@@ -101,9 +109,27 @@ class Group(Command, click.Group):
         with formatter.section("Commands"):
             formatter.write_dl([(name, get_summary(command)) for name, command in self.commands.items()])
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find a command. Replace Click's suggestions for an unknown command, which can be destructive."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.exceptions.NoSuchCommand as error:
+            options = [name for parameter in self.params for name in parameter.opts if name == "--version"]
+            error.possibilities = _suggest(error.command_name, [*self.commands, *options])
+            raise
+
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
+
+
+def _suggest(typed_name: str, valid_names: list[str]) -> list[str]:
+    from acme_manager.util.suggestions import suggest_name
+
+    suggestion = suggest_name(typed_name, valid_names)
+    return [suggestion] if suggestion else []
 
 
 def _takes_one_value(parameter: click.Parameter) -> bool:

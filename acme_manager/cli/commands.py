@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import textwrap
 from collections.abc import Mapping, Sequence
 from pkgutil import resolve_name
@@ -20,9 +19,9 @@ from acme_manager.cli.goflags import (
     parse_flags,
 )
 from acme_manager.config.flag_types import Flag, list_declared_flags
+from acme_manager.util.suggestions import suggest_name
 
 _HELP_WIDTH_COLUMNS = 100
-_MIN_SUGGESTION_SIMILARITY = 0.7
 
 
 class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,8 +150,7 @@ def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
         subcommand.name: f"{command.name} {subcommand.name}" for command in commands for subcommand in command.commands
     }
     choices |= {name: command.name for command in commands for name in (command.name, *command.aliases)}
-    matches = difflib.get_close_matches(word, choices, n=1, cutoff=_MIN_SUGGESTION_SIMILARITY)
-    return choices[matches[0]] if matches else ""
+    return choices.get(suggest_name(word, choices), "")
 
 
 def _reject_invalid_flags(invocation: ParsedCommandLine, words: Sequence[str]) -> None:

@@ -6,7 +6,6 @@ in Go, a word that belongs to no flag is an error: in Go, `-cleanup true` silent
 
 from __future__ import annotations
 
-import difflib
 import re
 import sys
 from collections.abc import Sequence
@@ -24,6 +23,7 @@ from acme_manager.config.flag_types import (
     parse_go_boolean,
 )
 from acme_manager.domain.times import format_go_duration, parse_go_duration
+from acme_manager.util.suggestions import suggest_name
 
 HELP_ALL_FLAGS = frozenset({"-help-all", "--help-all"})
 HELP_FLAGS = frozenset({"-h", "--h", "-help", "--help"}) | HELP_ALL_FLAGS
@@ -112,8 +112,8 @@ def parse_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, Fl
 def _look_up_flag(flags_by_name: dict[str, Flag], name: str) -> Flag:
     if name in flags_by_name:
         return flags_by_name[name]
-    similar_names = difflib.get_close_matches(name, flags_by_name, n=1)
-    hint = f", did you mean -{similar_names[0]}?" if similar_names else "; -help-all lists all flags"
+    suggestion = suggest_name(name, flags_by_name)
+    hint = f", did you mean -{suggestion}?" if suggestion else "; -help-all lists all flags"
     raise UsageError(f"flag provided but not defined: -{name}{hint}")
 
 
