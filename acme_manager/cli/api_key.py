@@ -18,10 +18,16 @@ from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_fl
 from acme_manager.cli.prompts import NewKeyFlags, reveal_api_key_on_success, run_and_print_errors
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
-from acme_manager.config.key_rotation import ApiKeyReplacements, add_key_replacement, end_grace_periods
+from acme_manager.config.key_rotation import (
+    ApiKeyReplacements,
+    add_key_replacement,
+    end_grace_periods,
+    list_valid_api_keys,
+)
 from acme_manager.config.load import load_config
 from acme_manager.config.model import ApiKey, Config
 from acme_manager.domain import formats
+from acme_manager.domain.times import format_go_duration
 from acme_manager.domain.token import hash_secret
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.ring.settings import list_remote_member_hosts
@@ -47,6 +53,12 @@ class ApiKeyFlags(NewKeyFlags):
         "Create an additional admin API key instead of rotating one. Give the name of the person or script that "
         "will use the key: api-key NAME -new.",
     )
+    read_only: bool = flag(
+        "read-only",
+        False,
+        "With -new, create a key that can read everything that administrators see, and change nothing.",
+    )
+    dry_run: bool = flag("dry-run", False, "Show which keys would be created, replaced or revoked, and change nothing.")
     overlap: float = flag(
         "overlap",
         86400.0,
@@ -75,11 +87,15 @@ def main(words: Sequence[str]) -> int:
 
 
 def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
+    _reject_ignored_flags(flags, purpose)
     places = flags.installation_paths
     places.require_writable()
     config = load_config(
         places.config, dotenv.merge_environment(os.environ, places.read_env_variables()), allow_unverified_plugins=True
     )
+    if flags.end_old and flags.dry_run:
+        _print_old_keys(config, trio.run(_read_key_rotations, config))
+        return 0
     if flags.end_old:
         trio.run(_store_key_rotation, config, end_grace_periods, "", "api-key -end-old", "api_key.end")
         print(f"All old API keys from earlier rotations stop working on every node {_RELOAD_DELAY_TEXT}.")
@@ -98,8 +114,13 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
     else:
         purpose = purpose or config.contact or "administrator"
         _require_unused_purpose(purpose, admin_keys if flags.new else ())
-        edit = separate_secrets(text, add_api_key_to_config(text, new_hash, purpose), places.config_dir)
+        edit = separate_secrets(
+            text, add_api_key_to_config(text, new_hash, purpose, read_only=flags.read_only), places.config_dir
+        )
     changed_files = {**edit.secret_files, **({places.config: edit.text.encode()} if edit.text != text else {})}
+    if flags.dry_run:
+        _print_planned_key(flags, purpose, changed_files, is_rotation=old_key is not None)
+        return 0
     overlap_end = SystemClock().now() + timedelta(seconds=flags.overlap) if flags.overlap else None
     is_cluster_wide = False
     label = f"The new API key of {purpose}" if purpose else "The new API key"
@@ -132,6 +153,52 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
             f"You don't need to update {places.config.name} on {other_nodes}: all nodes read the new key from storage."
         )
     return 0
+
+
+def _reject_ignored_flags(flags: ApiKeyFlags, purpose: str) -> None:
+    """Raise InvalidRequest for an argument that seems to narrow the command, but would have no effect."""
+    if flags.end_old and (purpose or flags.new or flags.offline or flags.read_only):
+        raise InvalidRequest(
+            "-end-old revokes the old keys of all earlier rotations on all nodes, so it takes no PURPOSE, -new, "
+            "-offline or -read-only. Nothing was changed. To see those keys, run with only -end-old -dry-run"
+        )
+    if flags.read_only and not flags.new:
+        raise InvalidRequest("-read-only needs -new, because a rotation keeps the rights of a key. Nothing was changed")
+
+
+def _print_planned_key(flags: ApiKeyFlags, purpose: str, files: Collection[Path], *, is_rotation: bool) -> None:
+    if is_rotation:
+        overlap = 0.0 if flags.offline else flags.overlap
+        end = f"after {format_go_duration(overlap)}" if overlap else _RELOAD_DELAY_TEXT
+        print(
+            f"Would replace the API key of {purpose or DEFAULT_API_KEY_PURPOSE}. The old key would stop working {end}."
+        )
+    else:
+        print(f"Would create {'a read-only' if flags.read_only else 'an admin'} API key for {purpose}.")
+    for file in files:
+        print(f"  Would write {file}")
+    print("Nothing was changed.")
+
+
+def _print_old_keys(config: Config, replacements: ApiKeyReplacements) -> None:
+    now = SystemClock().now()
+    keys = config.common.administrators
+    remaining = list_valid_api_keys(keys, end_grace_periods(replacements), now)
+    old_keys = [key for key in list_valid_api_keys(keys, replacements, now) if key not in remaining]
+    for key in old_keys:
+        print(f"Would revoke the old API key of {_get_key_display_name(key)}.")
+    print("Nothing was changed." if old_keys else "No old API key is still valid. Nothing was changed.")
+
+
+async def _read_key_rotations(config: Config) -> ApiKeyReplacements:
+    """Return the key rotations in storage. Raises Unavailable."""
+    from prometheus_client import CollectorRegistry
+
+    from acme_manager.storage.vault import open_vault
+
+    async with open_vault(config.vault, CollectorRegistry()) as storage:
+        rotations, _ = await ApiKeyRotationStore(storage, config.vault.certificate_prefix).read_rotations()
+    return rotations
 
 
 def _replace_key_hash(config: Config, text: str, old_hash: str, new_hash: str) -> tuple[ConfigEdit, list[str]]:
@@ -244,9 +311,12 @@ def generate_api_key() -> tuple[str, str]:
     return key, hash_secret(key)
 
 
-def add_api_key_to_config(config_text: str, key_hash: str, purpose: str) -> str:
+def add_api_key_to_config(config_text: str, key_hash: str, purpose: str, *, read_only: bool = False) -> str:
     """Return the configuration text with an additional API key. Raises InvalidRequest."""
-    return append_yaml_list_item(config_text, ("common", "api_keys"), {"hash": key_hash, "purpose": purpose})
+    entry: dict[str, object] = {"hash": key_hash, "purpose": purpose}
+    if read_only:
+        entry["read_only"] = True
+    return append_yaml_list_item(config_text, ("common", "api_keys"), entry)
 
 
 def replace_key_hash_in_config(config_text: str, old_hash: str, new_hash: str) -> str:

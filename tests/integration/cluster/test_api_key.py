@@ -97,6 +97,8 @@ async def test_a_key_is_replaced_on_all_nodes_at_once_and_no_request_is_refused(
             await first.answering()
 
         with case("the old key is ended"):
+            assert "Would revoke the old API key" in await run(first, "-end-old", "-dry-run")
+            assert await opens(first, API_KEY)
             await run(first, "-end-old")
 
             async def is_refused() -> bool:

@@ -95,3 +95,25 @@ def test_key_is_added_for_a_colleague_or_after_the_last_key_is_lost(run: Run) ->
         "hash": printed_key(output),
         "purpose": "me@example.com",
     }
+
+
+def test_a_new_key_can_be_read_only_from_the_start(run: Run) -> None:
+    _, output = run("auditor", "-new", "-read-only")
+    new_entry = yaml.safe_load(Path("config.yml").read_text())["common"]["api_keys"][-1]
+    assert (new_entry["purpose"], new_entry["read_only"]) == ("auditor", True)
+    assert printed_key(output)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected_code", "expected_message"),
+    [
+        (("anna", "-dry-run"), 0, "Would replace the API key of Anna, laptop"),
+        (("ben", "-new", "--dry-run"), 0, "Would create an admin API key for ben"),
+        (("anna", "-end-old"), 1, "takes no PURPOSE"),
+        (("anna", "-read-only", "-offline"), 1, "-read-only needs -new"),
+    ],
+)
+def test_dry_runs_and_flags_that_would_be_ignored_change_nothing(run, words, expected_code, expected_message):
+    code, output = run(*words)
+    assert (code, expected_message in output) == (expected_code, True), output
+    assert Path("config.yml").read_text() == CONFIG.format(first=FIRST, second=SECOND)
