@@ -257,7 +257,7 @@ async def refuse_account() -> Response:
 
 @account_routes.delete("/pending")
 @runs_on_leader("acme_account.clear")
-@describe_admin_route({204: Nothing}, problems=(401, 404, 503))
+@describe_admin_route({204: Nothing}, problems=(401, 404, 503), preview="GET /api/v1/acme-account/pending")
 async def clear_pending_accounts() -> Response:
     """Remove all ACME clients that are waiting for approval.
 

@@ -37,6 +37,7 @@ from acme_manager.api import (
     dns,
     host_management,
     hosts,
+    impact,
     issuers,
     key_compromise,
     offboarding,
@@ -56,6 +57,7 @@ from acme_manager.api.auth import confirm_bearer_token, decode_utf8_header, has_
 from acme_manager.api.capacity import REQUEST_LIMITER_EXTENSION as SHARES
 from acme_manager.api.capacity import ConcurrentRequestLimiter, ConnectionLimits
 from acme_manager.api.forward import FORWARDER_EXTENSION, HOP_REFUSED, LeaderForwarder, always_runs_on_leader
+from acme_manager.api.ignored_input import reject_ignored_input
 from acme_manager.api.middleware import (
     RequestLogAndMetrics,
     choose_request_id,
@@ -63,7 +65,6 @@ from acme_manager.api.middleware import (
     record_request_in_audit_log,
 )
 from acme_manager.api.problems import build_problem_response
-from acme_manager.api.query_parameters import reject_ignored_query_parameters
 from acme_manager.api.request import (
     HOP_HEADER,
     NEEDS_TLS_EXTENSION,
@@ -119,6 +120,7 @@ _BLUEPRINTS = (
     restore_review.routes,
     receivers.routes,
     declarations.routes,
+    impact.routes,
     approvals.routes,
     queued_requests.routes,
     approvals.question_routes,
@@ -289,7 +291,7 @@ class ApiApplication(QuartTrio):
         if request.has_scope_extension(OVER_CAPACITY_EXTENSION) and has_bearer_authorization():
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
         handler = self.view_functions.get(request.endpoint or "")
-        reject_ignored_query_parameters(request, handler)
+        await reject_ignored_input(request)
         needs_state = request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH)
         if needs_state:
             # Wait until this node can serve the request, or has the leader's response.

@@ -203,7 +203,7 @@ async def deny_request(id: str) -> Response:
     is_body_required=False,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, *_DECISION_PROBLEMS),
-    destructive=True,
+    preview="GET /api/v1/approvals/{id}",
 )
 @runs_on_leader("approval.withdraw")
 async def withdraw_request(id: str) -> Response:

@@ -15,12 +15,12 @@ import json
 import re
 import typing
 from collections.abc import Callable, Mapping
-from itertools import islice
 from typing import Any, TypeVar
 
 import attrs
 
 from acme_manager.api.auth import require_unchanged_token
+from acme_manager.api.ignored_input import reject_ignored_fields
 from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.request import MISTAKEN_NAMES_KEY
 from acme_manager.domain.sanitize import refuse_private_keys
@@ -67,7 +67,8 @@ async def read_json_body(params_class: type[P], *, strict: bool = False) -> P:
     params = await run_in_thread_if(
         len(body) > _THREAD_THRESHOLD_BYTES, decode_json_body, body, params_class, strict=strict, ignored=ignored_keys
     )
-    request.ignored_fields = ", ".join(ignored_keys)
+    reject_ignored_fields(request, ignored_keys)
+    request.ignored_fields = ", ".join(ignored_keys[:_MAX_REPORTED_UNKNOWN_KEYS])
     for field in attrs.fields(params_class):
         if (
             field.repr and field.name != "id"
@@ -100,7 +101,7 @@ def decode_json_body(
 ) -> P:
     """Decode a JSON object into an attrs instance. Raises InvalidRequest with all validation errors.
 
-    The first unknown keys are appended to `ignored`.
+    Unknown keys are appended to `ignored`.
     """
     record = _parse_first_json_value(_decode_body_text(body))
     if record is None:
@@ -108,10 +109,8 @@ def decode_json_body(
     if not isinstance(record, dict):
         raise InvalidRequest(f"the body must be a JSON object, not {_JSON_TYPE_NAMES[type(record)]}")
     if ignored is not None:
-        ignored += islice(
-            (key[:40] for key in record if key.lower() not in _build_field_parsers(params_class)),
-            _MAX_REPORTED_UNKNOWN_KEYS,
-        )
+        known_keys = _build_field_parsers(params_class)
+        ignored += (key[:40] for key in record if key.lower() not in known_keys)
     return _convert_object_to_params(record, params_class, strict=strict)
 
 

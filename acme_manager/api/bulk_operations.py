@@ -13,7 +13,7 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import WRITE_PROBLEMS
+from acme_manager.api.openapi import OWN_PREVIEW, WRITE_PROBLEMS
 from acme_manager.api.paging import PageQuery, paged_json_response, parse_page
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
@@ -23,9 +23,10 @@ from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind,
 from acme_manager.domain.request import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
-from acme_manager.services.bulk_operations.actions import BulkChangeResult
+from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
 from acme_manager.services.certificates.cleanup import CleanupReport, Line
+from acme_manager.services.impact.model import Impact
 
 routes = Blueprint("operations", __name__, url_prefix="/api/v1/operations")
 
@@ -82,6 +83,8 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `readers`: with the reason `keyCompromise`, the tokens that can read the new keys.
     - `unable`: the first 100 certificates that can't get a key of the `new_key_type`, with the reason.
     - `per_day`: the number of certificates replaced per day, if the operation is spread over `days`.
+    - `certificates`: the IDs of the selected certificates.
+    - `impact`: the hosts and clients that the revocations affect; null if the operation revokes nothing.
     """
 
     total: int
@@ -93,6 +96,8 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     readers: list[KeyReaderTokenResponse]
     unable: list[BulkOperationFailureResponse]
     per_day: int
+    certificates: list[str]
+    impact: Impact | None
     formula: str
 
 
@@ -167,7 +172,7 @@ BulkOperationListResponse = list[BulkOperationResponse]
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
     body=OperationParams,
     problems=_BULK_WRITE_PROBLEMS,
-    destructive=True,
+    preview=OWN_PREVIEW,
 )
 async def replace() -> Response:
     """Replace certificates and their keys in bulk.
@@ -189,7 +194,7 @@ async def replace() -> Response:
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
     body=OperationParams,
     problems=_BULK_WRITE_PROBLEMS,
-    destructive=True,
+    preview=OWN_PREVIEW,
 )
 async def renew() -> Response:
     """Renew certificates in bulk.
@@ -206,7 +211,7 @@ async def renew() -> Response:
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
     body=OperationParams,
     problems=_BULK_WRITE_PROBLEMS,
-    destructive=True,
+    preview=OWN_PREVIEW,
 )
 async def revoke() -> Response:
     """Revoke and delete certificates in bulk.
@@ -224,7 +229,7 @@ async def revoke() -> Response:
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
     body=OperationParams,
     problems=_BULK_WRITE_PROBLEMS,
-    destructive=True,
+    preview=OWN_PREVIEW,
 )
 async def move() -> Response:
     """Migrate certificates to another CA in bulk.
@@ -238,7 +243,7 @@ async def move() -> Response:
 
 @routes.post("/labels")
 @runs_on_leader("certificate.label")
-@describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS, destructive=True)
+@describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
 async def label() -> Response:
     """Change the labels of certificates in bulk.
 
@@ -279,7 +284,7 @@ def _describe_filters(params: OperationParams) -> str:
 
 @routes.post("/transfer")
 @runs_on_leader("certificate.transfer")
-@describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS, destructive=True)
+@describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
 async def transfer() -> Response:
     """Transfer certificates to another owner in bulk.
 
@@ -349,7 +354,9 @@ async def pause(id: str) -> Response:
 
 @routes.post("/<id>/resume")
 @runs_on_leader("operation.resume")
-@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, destructive=True)
+@describe_admin_route(
+    {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
+)
 async def resume(id: str) -> Response:
     """Resume a paused bulk operation."""
     return await _change_operation_state(id, BulkOperationState.RUNNING)
@@ -357,7 +364,9 @@ async def resume(id: str) -> Response:
 
 @routes.post("/<id>/abort")
 @runs_on_leader("operation.abort")
-@describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, destructive=True)
+@describe_admin_route(
+    {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
+)
 async def abort(id: str) -> Response:
     """Abort a bulk operation.
 

@@ -37,7 +37,7 @@ from acme_manager.api.listing import (
     encode_certificate_metadata,
     parse_boolean_parameter,
 )
-from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.api.queued_requests import QueuedRequestResponse, QueueQuery, parse_queue_purpose, queue_or_refuse
 from acme_manager.api.request import current_request, current_services, record_certificate_fetch
 from acme_manager.api.responses import build_struct_from_attributes, json_response, stream_encoded_json_list
@@ -196,7 +196,7 @@ async def restore_certificate() -> Response:
     query=OwnerQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 429, 500),
-    destructive=True,
+    preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.revoke")
 async def revoke_earlier_versions() -> Response:
@@ -341,6 +341,7 @@ async def read_named_certificate(name: str) -> Response:
     query=DeleteCertificateByNameQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.delete")
 async def delete_certificate(issuer: str, domain: str) -> Response:
@@ -360,6 +361,7 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     query=DeleteCertificateQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 412, 429, 500),
+    preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.delete")
 async def delete_named_certificate(name: str) -> Response:
@@ -486,6 +488,7 @@ def _build_json_response(stored: StoredCertificate, status: int, still_valid: st
     query=OwnerQuery,
     security=ANY_CALLER,
     problems=(400, 401, 403, 408, 413, 500),
+    is_dry_run=True,
 )
 async def check_certificate() -> Response:
     """Check a certificate request without ordering a certificate (dry run).

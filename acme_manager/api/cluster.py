@@ -185,7 +185,7 @@ async def resync() -> Response:
 
 @resync_routes.post("/accept-storage")
 @with_audit_action("storage.accept")
-@describe_admin_route({200: LeaderResponse}, problems=(401, 409, 503), destructive=True)
+@describe_admin_route({200: LeaderResponse}, problems=(401, 409, 503), preview="GET /api/v1/cluster")
 async def accept_storage() -> Response:
     """Switch the cluster to a different storage.
 

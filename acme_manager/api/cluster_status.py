@@ -100,7 +100,7 @@ async def show_cluster() -> Response:
 
 @routes.delete("/nodes/<name>")
 @runs_on_leader("ring.forget")
-@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504))
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504), preview="GET /api/v1/cluster")
 async def remove_node(name: str) -> Response:
     """Remove a dead node from the cluster.
 

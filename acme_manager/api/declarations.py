@@ -99,6 +99,7 @@ class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
     body=DeclarationsParams,
     security=API_KEY_SCHEME,
     problems=(400, 401, 408, 409, 413, 503),
+    is_dry_run=True,
 )
 async def check_declarations() -> Response:
     """Compare teams, named tokens and certificates with the server's state (dry run).

@@ -209,7 +209,13 @@ async def get_host(owner: str, name: str) -> Response:
 
 
 @routes.delete("/<owner>/<name>")
-@describe_route({204: Nothing}, query=HostRemovalQuery, security=ANY_CALLER, problems=_ACTION_PROBLEMS)
+@describe_route(
+    {204: Nothing},
+    query=HostRemovalQuery,
+    security=ANY_CALLER,
+    problems=_ACTION_PROBLEMS,
+    preview="GET /api/v1/hosts/{owner}/{name}",
+)
 @runs_on_leader("host.dismiss")
 async def remove_host(owner: str, name: str) -> Response:
     """Remove a host.
@@ -231,7 +237,9 @@ async def remove_host(owner: str, name: str) -> Response:
 
 
 @routes.post("/dismiss-offline")
-@describe_route({200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS, destructive=True)
+@describe_route(
+    {200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS, preview="GET /api/v1/hosts?status=offline"
+)
 @runs_on_leader("host.dismiss")
 async def remove_offline_hosts() -> Response:
     """Remove all offline hosts from the list.
@@ -341,7 +349,7 @@ async def list_open_enrollments() -> Response:
 
 @enrollment_routes.delete("/<id>")
 @runs_on_leader("host.cancel_invitation")
-@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504))
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 409, 503, 504), preview="GET /api/v1/enrollments")
 async def cancel_enrollment(id: str) -> Response:
     """Cancel an install command, so that no host can use it."""
     await cancel_install_command(Viewer.from_api_key(require_api_key()), id)

@@ -14,7 +14,14 @@ from acme_manager.api.auth import describe_admin_route, require_scope, require_t
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.certificate_access import OwnerQuery, parse_optional_owner
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, describe_route
+from acme_manager.api.openapi import (
+    API_KEY_SCHEME,
+    BEARER_SCHEME,
+    IMPACT_PREVIEW,
+    OWN_PREVIEW,
+    WRITE_PROBLEMS,
+    describe_route,
+)
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
@@ -95,7 +102,7 @@ class HostLockOutResponse(msgspec.Struct, frozen=True, kw_only=True):
     query=OwnerQuery,
     security=(BEARER_SCHEME, API_KEY_SCHEME),
     problems=(*WRITE_PROBLEMS, 403, 404, 409, 429),
-    destructive=True,
+    preview=IMPACT_PREVIEW,
 )
 @runs_on_leader("certificate.replace_key")
 async def replace_key() -> Response:
@@ -145,7 +152,7 @@ async def replace_key() -> Response:
     {200: HostLockOutResponse, 202: HostLockOutResponse},
     body=LockOutParams,
     problems=(*WRITE_PROBLEMS, 403, 404, 409),
-    destructive=True,
+    preview=OWN_PREVIEW,
 )
 async def lock_out_host() -> Response:
     """Lock out a compromised host.

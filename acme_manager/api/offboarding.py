@@ -177,7 +177,10 @@ async def show_access_review() -> Response:
 @routes.post("/users/offboard")
 @runs_on_leader("user.offboard")
 @describe_admin_route(
-    {200: OffboardingResponse}, body=OffboardingParams, problems=(*WRITE_PROBLEMS, 403, 409), destructive=True
+    {200: OffboardingResponse},
+    body=OffboardingParams,
+    problems=(*WRITE_PROBLEMS, 403, 409),
+    preview="GET /api/v1/access-review",
 )
 async def offboard_user() -> Response:
     """Offboard a person.
@@ -223,7 +226,9 @@ async def list_offboarded_users() -> Response:
 
 @routes.post("/users/readmit")
 @runs_on_leader("user.readmit")
-@describe_admin_route({204: Nothing}, body=ReadmissionParams, problems=(*WRITE_PROBLEMS, 403, 404), destructive=True)
+@describe_admin_route(
+    {204: Nothing}, body=ReadmissionParams, problems=(*WRITE_PROBLEMS, 403, 404), preview="GET /api/v1/users/offboarded"
+)
 async def readmit_offboarded_user() -> Response:
     """Let an offboarded SSO user log in again.
 

@@ -30,6 +30,8 @@ BEARER_SCHEME = "bearer"
 API_KEY_SCHEME = "apiKey"
 ANY_CALLER = (API_KEY_SCHEME, BEARER_SCHEME)
 WRITE_PROBLEMS = (400, 401, 408, 413, 503, 504)  # error statuses of every write that runs on the leader
+IMPACT_PREVIEW = "POST /api/v1/impact"
+OWN_PREVIEW = "the field `preview`"
 
 PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {
     "AcmeKeyResponse": "AcmeKeyAnswer",
@@ -163,8 +165,9 @@ class describe_route:  # noqa: N801 used as a decorator
     """A decorator that gives the OpenAPI document the details that a handler's signature lacks.
 
     A caller needs one of the schemes in `security`; if `security` is empty, the route is public. If a response has
-    several types, `Accept` selects the type. A `destructive` route revokes, overwrites or releases something, or acts
-    in bulk. Like every DELETE route, it refuses unknown query parameters.
+    several types, `Accept` selects the type. A route that deletes, revokes, overwrites or releases something,
+    or acts in bulk, is destructive: `preview` names the request that shows what the route would do, and the route
+    refuses unknown input. `is_dry_run` marks a POST route that changes nothing.
     """
 
     responses: Mapping[int, Any]
@@ -175,7 +178,8 @@ class describe_route:  # noqa: N801 used as a decorator
     form: type[msgspec.Struct] | None = None
     query: type[msgspec.Struct] | None = None
     deprecated: bool = False
-    destructive: bool = False
+    preview: str = ""
+    is_dry_run: bool = False
 
     def __call__(self, handler: _F) -> _F:
         """Attach this description to the handler."""
@@ -310,6 +314,10 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
             | {str(status): self._build_problem_response(status) for status in route_description.problem_statuses},
             "security": [{scheme: []} for scheme in route_description.security],
         }
+        if route_description.preview:
+            document["description"] = (
+                f"{document['description']}\n\nFor a preview, use {route_description.preview}.".lstrip()
+            )
         if route_description.deprecated:
             document["deprecated"] = True
         body_types = {

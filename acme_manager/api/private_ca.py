@@ -11,7 +11,14 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import describe_admin_route, require_token_or_api_key
 from acme_manager.api.bodies import read_json_body, read_request_body
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.openapi import (
+    API_KEY_SCHEME,
+    BEARER_SCHEME,
+    IMPACT_PREVIEW,
+    WRITE_PROBLEMS,
+    Nothing,
+    describe_route,
+)
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.domain.ca_hierarchy import find_root_certificates
@@ -88,7 +95,7 @@ class RootCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 @routes.post("/<name>/revocations")
 @runs_on_leader("issuer.revoke")
 @describe_admin_route(
-    {200: Revoked}, body=PrivateCaRevokeParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), destructive=True
+    {200: Revoked}, body=PrivateCaRevokeParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), preview=IMPACT_PREVIEW
 )
 async def revoke_by_serial_or_pem(name: str) -> Response:
     """Revoke any certificate of a private CA.
@@ -169,7 +176,7 @@ async def add_root(name: str) -> Response:
 @routes.post("/<name>/roots/retire")
 @runs_on_leader("issuer.retire_root")
 @describe_admin_route(
-    {204: Nothing}, body=RetireRootParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), destructive=True
+    {204: Nothing}, body=RetireRootParams, problems=(*WRITE_PROBLEMS, 404, 409, 500), preview=IMPACT_PREVIEW
 )
 async def retire_root(name: str) -> Response:
     """Retire a root certificate of a private CA.

@@ -71,7 +71,11 @@ async def list_queued_requests() -> Response:
 
 @routes.delete("")
 @describe_route(
-    {204: Nothing}, query=CertificateLookupQuery, security=ANY_CALLER, problems=(400, 401, 403, 404, 503, 504)
+    {204: Nothing},
+    query=CertificateLookupQuery,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 503, 504),
+    preview="GET /api/v1/approvals/queued",
 )
 @runs_on_leader("certificate.dismiss")
 async def cancel_queued_request() -> Response:

@@ -126,7 +126,7 @@ async def put_receiver(name: str) -> Response:
 
 @routes.delete("/<name>")
 @runs_on_leader("receiver.delete")
-@describe_admin_route({204: Nothing}, problems=(401, 404, 409, 503))
+@describe_admin_route({204: Nothing}, problems=(401, 404, 409, 503), preview="GET /api/v1/receivers/{name}")
 async def delete_receiver(name: str) -> Response:
     """Delete a notification receiver, and destroy its URL. Incidents that are open at the receiver stay open."""
     await delete_receiver_with_audit(name)

@@ -83,7 +83,7 @@ async def show_restore_review() -> Response:
 
 @routes.post("/complete")
 @runs_on_leader("storage.review")
-@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 503, 504), destructive=True)
+@describe_admin_route({204: Nothing}, problems=(401, 403, 404, 503, 504), preview="GET /api/v1/restore-review")
 async def complete_review() -> Response:
     """Complete the review of a restore.
 

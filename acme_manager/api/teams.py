@@ -13,7 +13,7 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing
+from acme_manager.api.openapi import IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing
 from acme_manager.api.paging import PageQuery, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import json_response
@@ -97,7 +97,9 @@ async def get_team(owner: str) -> Response:
 
 @routes.put("/<owner>")
 @runs_on_leader("team.change")
-@describe_admin_route({204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409), destructive=True)
+@describe_admin_route(
+    {204: Nothing}, body=TeamParams, problems=(*WRITE_PROBLEMS, 409), preview="POST /api/v1/declarations/check"
+)
 async def change_team(owner: str) -> Response:
     """Create a team, or change its settings.
 
@@ -118,7 +120,7 @@ async def change_team(owner: str) -> Response:
 
 @routes.delete("/<owner>")
 @runs_on_leader("team.remove")
-@describe_admin_route({204: Nothing}, query=TeamDeletionQuery, problems=(400, 401, 404, 503))
+@describe_admin_route({204: Nothing}, query=TeamDeletionQuery, problems=(400, 401, 404, 503), preview=IMPACT_PREVIEW)
 async def remove_team(owner: str) -> Response:
     """Delete a team.
 

@@ -20,7 +20,14 @@ from acme_manager.api.auth import (
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import parse_boolean_parameter
-from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.openapi import (
+    API_KEY_SCHEME,
+    BEARER_SCHEME,
+    IMPACT_PREVIEW,
+    WRITE_PROBLEMS,
+    Nothing,
+    describe_route,
+)
 from acme_manager.api.paging import PageQuery, SearchParameter, paginate_as_json
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
@@ -194,7 +201,7 @@ async def create_token() -> Response:
     body=TokenParams,
     query=NewSecretQuery,
     problems=(*WRITE_PROBLEMS, 404, 409, 412, 500),
-    destructive=True,
+    preview=IMPACT_PREVIEW,
 )
 async def replace_token() -> Response:
     """Update an API token and replace its secret.
@@ -228,7 +235,7 @@ async def replace_token() -> Response:
     {200: TokenWithSecretResponse},
     query=NewSecretQuery,
     problems=(400, 401, 403, 404, 409, 412, 500, 503, 504),
-    destructive=True,
+    preview=IMPACT_PREVIEW,
 )
 async def rotate_token(token_id: str) -> Response:
     """Rotate the secret of an API token.
@@ -364,7 +371,7 @@ async def read_token(token_id: str) -> Response:
 
 @routes.delete("/<token_id>")
 @runs_on_leader("token.revoke")
-@describe_admin_route({204: Nothing}, problems=(*WRITE_PROBLEMS, 404, 409, 412, 500))
+@describe_admin_route({204: Nothing}, problems=(*WRITE_PROBLEMS, 404, 409, 412, 500), preview=IMPACT_PREVIEW)
 async def revoke_token(token_id: str) -> Response:
     """Revoke an API token.
 

@@ -176,22 +176,23 @@ class Viewer:
         )
 
 
-def authenticate_api_caller() -> Viewer:
+def authenticate_api_caller(*, is_dry_run: bool = False) -> Viewer:
     """Return the caller of an API route, even if its token's only scope is `report`. A token takes precedence.
 
-    Raises NotAuthenticated, and ReadOnlyRole for a write with a read-only key.
+    Raises NotAuthenticated, and ReadOnlyRole for a write with a read-only key. `is_dry_run` marks a POST request that
+    changes nothing.
     """
     if "X-API-Key" in current_request().headers and not has_bearer_authorization():
-        return Viewer.from_api_key(require_api_key())
+        return Viewer.from_api_key(require_api_key(is_dry_run=is_dry_run))
     return Viewer.from_token(require_any_token())
 
 
-async def require_viewer() -> Viewer:
+async def require_viewer(*, is_dry_run: bool = False) -> Viewer:
     """Return the caller of an API route, with the rights that it has in the web UI.
 
     Raises MissingScope for a token whose only scope is `report`, and the errors of `authenticate_api_caller`.
     """
-    viewer = authenticate_api_caller()
+    viewer = authenticate_api_caller(is_dry_run=is_dry_run)
     if viewer.token is not None:
         refuse_report_only_token(viewer.token)
     await current_services().certificates.prepare_name_index(viewer.read_access)

@@ -48,8 +48,9 @@ from acme_manager.services.alerts.wiring import make_alert_services
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.wiring import make_audit_log
 from acme_manager.services.backup.backup import LastBackupMonitor
-from acme_manager.services.bulk_operations.actions import BulkMetadataChanges, BulkOperations
+from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.key_compromise import KeyCompromiseActions
+from acme_manager.services.bulk_operations.metadata_changes import BulkMetadataChanges
 from acme_manager.services.bulk_operations.wiring import build_bulk_operations
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.certificate_metrics import CertificateMetrics
@@ -71,6 +72,8 @@ from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.health.checks import ConfiguredPlugins
 from acme_manager.services.health.isolation import IsolationMonitor
 from acme_manager.services.health.wiring import make_health_services
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.wiring import build_impact_analyzer
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
@@ -189,6 +192,7 @@ class Services:
     operations: BulkOperations
     emergencies: KeyCompromiseActions
     host_access: HostAccessInspector
+    impact: ImpactAnalyzer
     quick_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     preflight: PreflightChecker
@@ -286,8 +290,17 @@ def make_services(
     )
     lifecycle = build_certificate_services(deps, issuing, limits, access, audit)
     renewal = build_renewal_services(deps, lifecycle.certificates, issuing.store, limits.budgets)
+    host_access = HostAccessInspector(
+        deps=deps,
+        reports=activity.reports,
+        enrollment=access.host_enrollment,
+        revocations=revocations,
+        audit=audit,
+        acme_clients=acme_clients,
+    )
+    impact = build_impact_analyzer(deps, activity, host_access, acme_clients)
     operations = build_bulk_operations(
-        deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit
+        deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit, impact
     )
     leader = make_leader_services(deps, issuing, lifecycle, operations, access)
     catalogue = build_catalogue_services(deps, activity, renewal.plans)
@@ -373,14 +386,8 @@ def make_services(
         ),
         operations=operations,
         emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
-        host_access=HostAccessInspector(
-            deps=deps,
-            reports=activity.reports,
-            enrollment=access.host_enrollment,
-            revocations=revocations,
-            audit=audit,
-            acme_clients=acme_clients,
-        ),
+        host_access=host_access,
+        impact=impact,
         quick_changes=BulkMetadataChanges(
             deps=deps,
             issuing=issuing,
@@ -397,6 +404,7 @@ def make_services(
             store=issuing.store,
             take_over=issuing.take_over,
             revocations=revocations,
+            impact=impact,
             recovered_revocations=RecoveredRevocationHandler(
                 deps=deps, take_over=issuing.take_over, revocations=revocations, restore_reviews=access.restore_reviews
             ),

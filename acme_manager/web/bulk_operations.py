@@ -46,7 +46,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import format_certificate_title
 from acme_manager.errors import InvalidRequest
 from acme_manager.services.alerts.grouping import mask_names_and_numbers
-from acme_manager.services.bulk_operations.actions import BulkChangeResult
+from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.util.concurrency import PeriodicYielder

@@ -59,6 +59,7 @@ from acme_manager.errors import (
 from acme_manager.services.activity.attempts import RUNNING
 from acme_manager.services.catalogue.views import CatalogueEntry
 from acme_manager.services.certificate_store.versions import distinct_valid_versions
+from acme_manager.services.impact.model import ImpactAction
 from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.storage.records import limit_storage_wait
 from acme_manager.web.approvals import build_approval_rows_for_queued_request
@@ -342,7 +343,10 @@ def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mappi
 async def show_revoke_earlier_versions_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before the earlier versions of a certificate are revoked."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
-    return await render_page("certificates/revoke_earlier.html", viewer, certificate=certificate, failure=error)
+    impact = await current_services().impact.analyze_certificate(certificate, ImpactAction.REVOKE_EARLIER)
+    return await render_page(
+        "certificates/revoke_earlier.html", viewer, certificate=certificate, impact=impact, failure=error
+    )
 
 
 @show_revoke_earlier_versions_form.on_submit("certificate.revoke")

@@ -36,9 +36,10 @@ from acme_manager.errors import (
     ApprovalPending,
     InvalidRequest,
 )
-from acme_manager.services.access.host_access import HostToken, can_request_certificates
+from acme_manager.services.access.host_access import HostToken
 from acme_manager.services.catalogue.host_queries import DeploymentPage
 from acme_manager.services.certificates.choices import RequestFormChoices
+from acme_manager.services.impact.model import ImpactAction
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.private_ca.purposes import CertificatePurpose
 from acme_manager.web.approvals import parse_approval_purpose, queue_for_approval
@@ -260,7 +261,7 @@ async def _render_certificate_removal_form(
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     deployments = await _query_affected_hosts(certificate, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
-    configured_hosts = {host.report.host for host, deployment in deployments.deployments if deployment.installed.listed}
+    action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
     return await render_certificate_form(
         "certificates/remove.html",
         viewer,
@@ -270,9 +271,8 @@ async def _render_certificate_removal_form(
         certificate=certificate,
         is_revoking=revoking,
         is_from_private_ca=current_services().issuers.is_private_ca(certificate.actual_issuer),
-        deployments=deployments,
+        impact=await current_services().impact.analyze_certificate(certificate, action),
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},
-        requesting_hosts={host for host in configured_hosts if can_request_certificates(tokens[host])},
         labels=FIELD_LABELS,
     )
 

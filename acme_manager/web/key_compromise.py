@@ -20,6 +20,7 @@ from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.services.access.host_access import LockOutPlan
+from acme_manager.services.impact.model import ImpactAction
 from acme_manager.web.certificate_form import FIELD_LABELS, get_authorized_certificate, render_certificate_form
 from acme_manager.web.forms import Form, form_page
 from acme_manager.web.page import redirect_to, render_page
@@ -50,6 +51,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
             if installed.listed
         ],
         key_readers=readers,
+        impact=await current_services().impact.analyze_certificate(certificate, ImpactAction.REPLACE),
         labels=FIELD_LABELS,
     )
 

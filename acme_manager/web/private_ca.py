@@ -109,6 +109,7 @@ async def show_retire_root_form(viewer: Viewer, form: Form, error: BaseException
         viewer,
         issuer_name=form["issuer"],
         root=roots[0],
+        impact=await current_services().private_cas.analyze_retirement(form["issuer"], roots[0].fingerprint),
         confirmation=_RETIRE_CONFIRMATION,
         force=form.is_checked("force"),
         failure=error,

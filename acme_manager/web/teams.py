@@ -147,9 +147,11 @@ async def show_delete_team_form(viewer: Viewer, form: Form, error: BaseException
     """Show what deleting a team would do, and ask for confirmation."""
     owner = form.sent.get("owner", "")
     oidc = current_services().settings.config.ui.oidc
+    (impact,) = await current_services().impact.analyze_team_deletions([owner])
     return await render_page(
         "teams/delete.html",
         viewer,
+        impact=impact,
         team=build_team_response(owner, current_services().teams.get_team(owner)),
         tokens=current_services().team_deletion.list_team_tokens(owner),
         approval_count=len(current_services().approvals.list_requests(owner)),

@@ -22,7 +22,6 @@ from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.acme_accounts import list_active_acme_accounts
 from acme_manager.api.views.certificates import find_visible_certificate
 from acme_manager.domain import formats
-from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate, CertificateId
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.titles import format_certificate_title
@@ -40,6 +39,7 @@ from acme_manager.errors import InvalidRequest, TokenNotFound
 from acme_manager.services.access.enrollment import HOST_RENEWABLE_DAYS
 from acme_manager.services.access.token_updates import ALL_TOKEN_FIELDS, token_to_params
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version
+from acme_manager.services.impact.model import ImpactAction
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.guides import SetupGuide, build_installation_guides
 from acme_manager.web.host_access import is_client_only_certificate
@@ -144,12 +144,13 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
 async def show_rotate_token_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Ask for confirmation before a token gets a new secret."""
     token = _get_managed_token(viewer, form)
+    (impact,) = await current_services().impact.analyze_tokens([token], ImpactAction.REPLACE)
     return await render_page(
         "tokens/rotate.html",
         viewer,
         token=token,
         token_version=compute_token_version(token),
-        hosts=current_services().host_access.list_hosts_using_token(token),
+        impact=impact,
         accounts=list_active_acme_accounts(token),
         lost_issuers=() if viewer.admin else _list_issuers_granted_only_to_token(token),
         failure=error,
@@ -227,20 +228,13 @@ async def show_revoke_token_form(viewer: Viewer, form: Form, error: BaseExceptio
     if error is None and token.host:
         return redirect_to("host-remove", id=token.id)
     version = compute_secret_version(token)
-    hosts = current_services().host_access.list_hosts_using_token(token)
-    accounts = current_services().acme_clients.get_account_ids_for_token(token.id)
-    acme_certificates = [
-        format_certificate_title(certificate)
-        for certificate in current_services().certificates.list(CertificateAccessFilter(token.username))
-        if certificate.acme_account in accounts
-    ]
+    (impact,) = await current_services().impact.analyze_tokens([token], ImpactAction.REVOKE)
     return await render_page(
         "tokens/revoke.html",
         viewer,
         token=token,
         token_version=version,
-        hosts=hosts,
-        acme_certificates=acme_certificates,
+        impact=impact,
         failure=error,
     )
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import attrs
 
 from acme_manager.domain.certificate import Certificate, CertificateId
-from acme_manager.domain.token import Scope, Token, has_token_expired
+from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.errors import InvalidRequest, NotFound
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.access_history import read_access_history
@@ -71,20 +71,23 @@ class HostAccessInspector:
     audit: AuditLog
     acme_clients: AcmeClientQueries
 
-    def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
+    def list_tokens_of_host(self, report: HostReport) -> list[Token]:
         """Return the valid tokens that a host has reported with."""
         if report.senders:
             tokens = [token for token in map(self.deps.state.tokens.get, report.senders) if token is not None]
         else:  # an earlier release stored the report
             tokens = self.enrollment.find_host_tokens(report)
         now = self.deps.clock.now()
+        return [token for token in tokens if token.username == report.owner and not has_token_expired(token, now)]
+
+    def list_valid_tokens(self, report: HostReport) -> list[HostToken]:
+        """Return the valid tokens of a host, each with the other hosts that use the token."""
         return [
             HostToken(
                 token=token,
                 shared_with=[host for host in self.list_hosts_using_token(token) if host != report.report.host],
             )
-            for token in tokens
-            if token.username == report.owner and not has_token_expired(token, now)
+            for token in self.list_tokens_of_host(report)
         ]
 
     def list_hosts_using_token(self, token: Token) -> list[str]:
@@ -160,8 +163,3 @@ class HostAccessInspector:
             for other, _ in self.reports.hosts_with_certificate(certificate.id)
             if other.key != report.key
         ]
-
-
-def can_request_certificates(tokens: Sequence[HostToken]) -> bool:
-    """Return whether one of a host's tokens allows it to request certificates."""
-    return any(Scope.CREATE in host_token.token.scope for host_token in tokens)

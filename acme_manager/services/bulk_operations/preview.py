@@ -38,10 +38,13 @@ from acme_manager.domain.rate_limits import (
     get_ca_request_rates,
 )
 from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Token
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.preflight.dns import evaluate_caa_for_names
@@ -79,7 +82,8 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     `owners` has the owners with the most certificates. `host_keys` is the number of certificates that use a caller's
     CSR. `readers` can read the new keys, if these replace compromised keys. `untold` is True if the selection is by
     ARI, and no CA announces upcoming revocations. `unable` lists the certificates that can't get the new key type, with
-    the reason. `per_day` is the number of replacements per day, if they are spread over days.
+    the reason. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
+    keys of the selection. `impact` is None unless the operation revokes certificates.
     """
 
     total: int
@@ -92,6 +96,8 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     untold: bool = False
     unable: tuple[BulkOperationFailure, ...] = ()  # at most MOST_FAILURES
     per_day: int = 0
+    certificates: Sequence[str] = ()
+    impact: Impact | None = None
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -101,7 +107,7 @@ class BulkOperationPreviewer:
     deps: NodeDeps
     authorization: CertificateAuthorizer
     budgets: CaRateLimitBudgets
-
+    impact: ImpactAnalyzer
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
     is_in_agent_config: Callable[[Certificate], bool]
 
@@ -119,9 +125,8 @@ class BulkOperationPreviewer:
         tracker = await BulkProgressTracker.create_and_scan(deps.state, operation, deps.clock)
         tracker.check_serials_unambiguous()
         tracker.check_target_issuer_allowed(self.authorization)
-        async for certificate in CooperativeIterator(
-            filter(None, map(deps.state.certificates.get, sorted(tracker.left)))
-        ):
+        selected_keys = sorted(tracker.left)
+        async for certificate in CooperativeIterator(filter(None, map(deps.state.certificates.get, selected_keys))):
             issuer = operation.to or certificate.next_issuer
             issuers[issuer] += 1
             owners[certificate.owner] += 1
@@ -154,6 +159,8 @@ class BulkOperationPreviewer:
         spread_seconds = (operation.until - operation.started_at) / 1000 if operation.until else 0.0
         return BulkOperationPreview(
             total=issuers.total(),
+            certificates=selected_keys,
+            impact=await self._analyze_impact(operation, selected_keys, tracker.beside) if operation.revokes else None,
             unable=tuple(unable[:MAX_RECORDED_FAILURES]),
             per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * _SECONDS_PER_DAY)
             if spread_seconds
@@ -177,6 +184,21 @@ class BulkOperationPreviewer:
             ),
             untold=bool(issuers_without_ari) and len(issuers_without_ari) == issuer_count,
         )
+
+    async def _analyze_impact(
+        self, operation: BulkOperation, keys: Sequence[str], keys_of_earlier_versions: Collection[str]
+    ) -> Impact:
+        """Return the impact of an operation that revokes. Of some certificates, only earlier versions are selected."""
+        action = ImpactAction.REVOKE if operation.kind is BulkOperationKind.REVOKE else ImpactAction.REPLACE
+        now = to_unix_milliseconds(self.deps.clock.now())
+        dependents: list[Dependent] = []
+        async for certificate in CooperativeIterator(filter(None, map(self.deps.state.certificates.get, keys))):
+            if certificate.key in keys_of_earlier_versions:
+                serials = operation.find_serials_to_revoke(certificate, now)
+                dependents += await self.impact.list_version_dependents(certificate, serials.__contains__, action)
+            else:
+                dependents += await self.impact.list_dependents(certificate, action)
+        return self.impact.summarize("operation", operation.kind, dependents)
 
     async def _find_issuers_without_ari(self, operation: BulkOperation) -> tuple[Sequence[str], int]:
         """Return the issuers that don't announce upcoming revocations, and the number of issuers that were checked."""

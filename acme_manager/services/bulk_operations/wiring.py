@@ -10,6 +10,7 @@ from acme_manager.services.bulk_operations.drills import ReplacementDrills
 from acme_manager.services.bulk_operations.preview import BulkOperationPreviewer
 from acme_manager.services.bulk_operations.runs import BulkOperationRunner, BulkRevocationQueue
 from acme_manager.services.certificates.wiring import CertificateServices
+from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.orders.open_orders import OpenOrders
 from acme_manager.services.renewal.renewals import RenewalScheduler
@@ -27,6 +28,7 @@ def build_bulk_operations(
     budgets: CaRateLimitBudgets,
     reports: HostReportRegistry,
     audit: AuditLog,
+    impact: ImpactAnalyzer,
 ) -> BulkOperations:
     """Build the bulk operation services, and register their runner on the leader."""
     context = deps.context
@@ -35,6 +37,7 @@ def build_bulk_operations(
         deps=deps,
         authorization=lifecycle.authorization,
         budgets=budgets,
+        impact=impact,
         seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
         is_in_agent_config=lambda certificate: any(
             installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)

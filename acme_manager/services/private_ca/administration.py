@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -11,19 +10,23 @@ from functools import partial
 import attrs
 import msgspec
 from cryptography import x509
+from msgspec.structs import replace
 
 from acme_manager.domain import formats
 from acme_manager.domain.bulk_operation import normalize_serial
-from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, find_root_certificates, is_issued_by
+from acme_manager.domain.ca_hierarchy import PrivateCaAuthority, is_issued_by
 from acme_manager.domain.certificate import Certificate, StoredCertificate
 from acme_manager.domain.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca import get_newest_root
 from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.errors import Conflict, InvalidRequest, NotFound, Unavailable
 from acme_manager.issuance.vault_pki import PkiIssuer
 from acme_manager.ports.issuance import TrustBundle
 from acme_manager.services.certificate_store.store import CertificateStore
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.model import Dependent, DependentKind, Impact, ImpactAction, build_missing_impact
 from acme_manager.services.private_ca.builtin_ca import (
     BuiltinCaMaintainer,
     add_builtin_root,
@@ -34,20 +37,20 @@ from acme_manager.services.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.services.private_ca.publication import PublishedCaState, read_engine_certificate
 from acme_manager.services.private_ca.recovered_revocations import RecoveredRevocationHandler
 from acme_manager.services.private_ca.recovery import RestoredRevocations
+from acme_manager.services.private_ca.root_usage import RootUsageFinder, chains_only_to_root
 from acme_manager.services.revocation.revocation import RevocationService
 from acme_manager.services.revocation.revoked_keys import require_new_key
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults
 from acme_manager.storage.pki import PkiEngine
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 _SERIAL_PATTERN = re.compile(r"[0-9a-f]{1,40}")  # RFC 5280 allows 20 octets
 _FINGERPRINT_PATTERN = re.compile(r"[0-9a-f]{64}")
 _SET_UP_INTERVAL_SECONDS = 3600.0
 _RECONCILE_INTERVAL_SECONDS = 600.0
 _CRL_CHECK_INTERVAL_SECONDS = 60.0
-_OLDEST_CERTIFICATES_CHECKED = 50
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +86,7 @@ class PrivateCaService:
     _store: CertificateStore
     _take_over: CertificateTakeOver
     _revocations: RevocationService
+    _impact: ImpactAnalyzer
     _recovered_revocations: RecoveredRevocationHandler
     _check_managed_certificates: Callable[[], None]  # schedules the renewal of certificates in a CRL
     _set_up_built_in_ca: Callable[[], Awaitable[object]] | None = attrs.field(default=None, init=False)
@@ -281,13 +285,13 @@ class PrivateCaService:
     async def retire_root(self, issuer: str, fingerprint: str, *, force: bool) -> PrivateCaAuthority:
         """Permanently remove a root from the trust bundle, and return it. Also raises Conflict.
 
-        Without `force`, a root is refused while current certificates chain to it.
+        Without `force`, a root is refused while current certificates chain to it, or hosts still have certificates
+        that chain to it.
         """
         ca = self.get(issuer)
         published = await ca.read_published()
         normalized = _normalize_fingerprint(fingerprint)
-        roots = [authority for authority in published.authorities if authority.is_root]
-        root = next((root for root in roots if root.fingerprint == normalized), None)
+        root = _find_root(published, normalized)
         if root is None:
             raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {normalized[:64]}")
         if not root.retired:
@@ -342,43 +346,79 @@ class PrivateCaService:
     async def _require_root_unused(
         self, ca: EnginePrivateCa, published: PublishedCaState, root: PrivateCaAuthority
     ) -> None:
-        """Raise Conflict if a current certificate depends on the root. Checking the oldest certificates is enough."""
+        """Raise Conflict if a current certificate, or a certificate on a host, depends on the root."""
+        current, dependents = await self._find_root_usage(ca, published, root)
+        if current:
+            raise Conflict(
+                f"{root.name} can't be retired: certificates in use, such as '{current[0].key}', still chain to it, "
+                "and hosts would refuse them. Wait until newly issued certificates chain to the new root, renew "
+                "the older certificates, then try again. If the old root's key has leaked, "
+                "set 'force' and renew afterwards"
+            )
+        hosts = sorted({dependent.name for dependent in dependents if dependent.kind is DependentKind.HOST})
+        if hosts:
+            raise Conflict(
+                f"{root.name} can't be retired: these hosts last reported certificates that chain to it, and would be "
+                f"refused: {format_truncated_name_list(hosts)}. Wait until their agents have installed the renewed "
+                "certificates, then try again. If the old root's key has leaked, or the hosts no longer exist, set "
+                "'force'"
+            )
+
+    async def analyze_retirement(self, issuer: str, fingerprint: str) -> Impact:
+        """Return the impact of retiring a root. Works on every node."""
+        ca = self.get(issuer)
+        published = await ca.read_published()
+        root = _find_root(published, _normalize_fingerprint(fingerprint))
+        if root is None:
+            return build_missing_impact("root", fingerprint)
+        current, dependents = await self._find_root_usage(ca, published, root)
+        impact = self._impact.summarize("root", root.fingerprint, dependents)
+        if not current:
+            return impact
+        keys = format_truncated_name_list(certificate.key for certificate in current)
+        summary = f"Current certificates chain to this root: {keys}."
+        return replace(impact, in_use=True, summary=f"{impact.summary} {summary}" if impact.in_use else summary)
+
+    async def analyze_revocations(self, issuer: str, serial_texts: Sequence[str]) -> list[Impact]:
+        """Return the impact of revoking each serial number. Works on every node. Also raises InvalidRequest."""
+        serials = [f"{parse_serial(text, 'serials'):x}" for text in serial_texts]
+        dependents_by_serial: dict[str, list[Dependent]] = {serial: [] for serial in serials}
+        async for certificate in CooperativeIterator(await self._list_valid_certificates(self.get(issuer))):
+            for serial in await self._impact.find_held_serials(certificate) & dependents_by_serial.keys():
+                dependents_by_serial[serial] += await self._impact.list_version_dependents(
+                    certificate, {serial}.__contains__, ImpactAction.REVOKE
+                )
+        return [self._impact.summarize("serial", serial, dependents_by_serial[serial]) for serial in serials]
+
+    async def _find_root_usage(
+        self, ca: EnginePrivateCa, published: PublishedCaState, root: PrivateCaAuthority
+    ) -> tuple[Sequence[Certificate], Sequence[Dependent]]:
+        """Return the current certificates under a root, and the hosts and clients with any version under the root."""
+        finder = RootUsageFinder(
+            store=self._store, revocations=self._revocations, impact=self._impact, published=published, root=root
+        )
+        certificates = await self._list_valid_certificates(ca)
+        current = await finder.list_current_certificates(certificates)
+        return current, await finder.list_dependents(certificates, current)
+
+    async def _list_valid_certificates(self, ca: EnginePrivateCa) -> list[Certificate]:
         issuers = {name for name, other in self._cas_by_issuer().items() if other is ca}
         now = self._deps.clock.now()
-        managed = list[Certificate]()
+        certificates = list[Certificate]()
         async for record in self._deps.state.certificates.iter_records_cooperatively():
             validity = get_validity_period(record) if record.actual_issuer in issuers else None
             if validity is not None and validity.end > now:
-                managed.append(record)
-        for record in heapq.nsmallest(_OLDEST_CERTIFICATES_CHECKED, managed, key=lambda record: record.issued_at):
-            if await self._chains_only_to_root(record, published, root):
-                raise Conflict(
-                    f"{root.name} can't be retired: certificates in use, such as '{record.key}', still chain to it, "
-                    "and hosts would refuse them. Wait until newly issued certificates chain to the new root, renew "
-                    "the older certificates, then try again. If the old root's key has leaked, "
-                    "set 'force' and renew afterwards"
-                )
-
-    async def _chains_only_to_root(
-        self, record: Certificate, published: PublishedCaState, root: PrivateCaAuthority
-    ) -> bool:
-        stored, _ = await self._store.read_version(record.id)
-        certificate = next(iter_certificates_in_text(stored.cert), None) if stored else None
-        if certificate is None:
-            return False
-        return _find_trusted_roots(certificate, published.authorities) == {root.certificate}
+                certificates.append(record)
+        return certificates
 
 
 def _normalize_fingerprint(text: str) -> str:
     return text.strip().lower().replace(":", "")
 
 
-def _find_trusted_roots(
-    certificate: x509.Certificate, authorities: Sequence[PrivateCaAuthority]
-) -> set[x509.Certificate]:
-    return find_root_certificates(
-        certificate, [authority.certificate for authority in authorities if not authority.retired]
-    )
+def _find_root(published: PublishedCaState, fingerprint: str) -> PrivateCaAuthority | None:
+    roots = (authority for authority in published.authorities if authority.is_root)
+    return next((root for root in roots if root.fingerprint == fingerprint), None)
 
 
 def _require_default_issuer_under_other_root(
@@ -386,7 +426,7 @@ def _require_default_issuer_under_other_root(
 ) -> None:
     """Raise Conflict if the default issuer of the operator's engine chains only to this root."""
     for default in (authority for authority in published.authorities if authority.is_default):
-        if _find_trusted_roots(default.certificate, published.authorities) == {root.certificate}:
+        if chains_only_to_root(default.certificate, published, root):
             raise Conflict(
                 f"{root.name} can't be retired: the default issuer of the PKI engine '{ca.path}' still chains to it. "
                 f"Choose a Vault issuer under another root (vault list {ca.path}/issuers), and make it the default: "

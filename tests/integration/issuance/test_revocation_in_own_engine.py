@@ -24,6 +24,7 @@ from tests.parts.faults import Answer, fault_proxy
 from tests.parts.mutual_tls import CLIENT_ISSUER, create_private_ca
 from tests.parts.openbao import OpenBao, openbao
 from tests.unit.api.test_audit import audited, entries
+from tests.unit.api.world import ADMIN
 from tests.unit.web.browser import administrator
 
 SIGN_AND_REVOKE = """
@@ -224,7 +225,7 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     assert leaf.serial_number in await leader.listed_serials()
 
     await leader.api.services.restore_reviews.complete_review()  # the recovered revocations have opened a review
-    await leader.issue("in-use")
+    in_use, *_ = await leader.issue("in-use")
     [old] = await leader.roots()
     assert_refused(await leader.as_admin("roots"), 409, "root/rotate/internal")
     assert_refused(await leader.as_admin("roots/retire", fingerprint="00"), 404, "no root")
@@ -232,12 +233,33 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     await bao.api("POST", "pki/root/rotate/internal", {"common_name": "Next", "issuer_name": "next", "key_type": "ec"})
     await bao.api("POST", "pki/root/replace", {"default": "next"})
     assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "in-use")
+    await a_host_with_an_earlier_version_keeps_the_root(leader, old["fingerprint"], in_use)
     with monkeypatch.context() as mixed_versions:
         mixed_versions.setattr(leader.api.world.cluster, "get_data_format", lambda: 16)
         assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "on all nodes")
     page = await admin.get(f"root-retire?issuer={CLIENT_ISSUER}&fingerprint={old['fingerprint']}")
+    assert "On hosts: gate" in page.text
     assert "said=root-retired" in (await admin.submit(page.form("root-retire"), typed="retire", force="on")).goes_to
     assert [root["retired"] for root in await leader.roots()] == [True, False]
+
+
+async def a_host_with_an_earlier_version_keeps_the_root(leader: CaNode, root: str, leaf: x509.Certificate) -> None:
+    async def predict(action: str, **objects) -> dict:
+        body = {"action": action, "issuer": CLIENT_ISSUER, **objects}
+        answer = await leader.client.post("/api/v1/impact", json=body, headers=ADMIN)
+        return answer.raise_for_status().json()["impacts"][0]
+
+    assert "in-use" in (await predict("retire", root=root))["summary"]
+    certificate = {"issuer": CLIENT_ISSUER, "domain": "in-use"}
+    serial = f"{leaf.serial_number:x}"
+    report = {"host": "gate", "certificates": [{**certificate, "serial": serial, "fingerprint": "earlier"}]}
+    for path, body in (("report", report), ("renew", certificate)):
+        answer = await leader.client.post(f"/api/v1/certificate/{path}", json=body, headers=leader.api.token())
+        answer.raise_for_status()
+    assert (await predict("retire", root=root))["hosts"] == ["gate"]
+    assert (await predict("revoke", serials=[serial]))["hosts"] == ["gate"]
+    assert not (await predict("revoke", serials=["1f"]))["in_use"]
+    assert_refused(await leader.as_admin("roots/retire", fingerprint=root), 409, "would be refused: gate")
 
 
 async def revoked_roots_leave_the_bundle(bao: OpenBao, node: CaNode) -> None:

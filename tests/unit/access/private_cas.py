@@ -9,9 +9,11 @@ from types import SimpleNamespace
 
 from acme_manager.domain.ca_hierarchy import PrivateCaAuthority
 from acme_manager.ports.issuance import TrustBundle
+from acme_manager.services.impact.model import build_impact
 from acme_manager.services.private_ca.administration import Revoked
 from acme_manager.services.private_ca.publication import PublishedCaState
 from tests.unit.domain.test_pem_files import make_certificate, pem
+from tests.unit.services.world import NOW
 
 ROOT = PrivateCaAuthority(issuer_id="root", certificate=make_certificate("Root", by="Root"), is_default=True)
 _CRL = "-----BEGIN X509 CRL-----\n-----END X509 CRL-----\n"
@@ -42,6 +44,12 @@ class RecordingPrivateCas:
 
     async def add_root(self, _issuer):
         self._cluster.put("private CA root added", b"1")
+
+    async def analyze_retirement(self, _issuer, fingerprint):
+        return build_impact("root", fingerprint, [], NOW)
+
+    async def analyze_revocations(self, _issuer, serials):
+        return [build_impact("serial", serial, [], NOW) for serial in serials]
 
     async def retire_root(self, _issuer, fingerprint, **_options):
         self._cluster.put(f"private CA retired {fingerprint}", b"1")

@@ -283,6 +283,14 @@ ACCESS_API = (
     Route("GET /api/v1/restore-review", OVERSEERS, given=scene.given_restore),
     Route("POST /api/v1/restore-review/complete", ADMINISTRATOR, given=scene.given_restore),
     Route("GET /api/v1/team", OVERSEERS),
+    Route(
+        "POST /api/v1/impact",
+        READERS,
+        json={"action": "revoke", "certificates": [f"shop/test/{DOMAIN}"]},
+        shows=HOST,
+        changes=False,
+        discloses=True,  # the response repeats the ID from the request
+    ),
     Route("POST /api/v1/declarations/check", OVERSEERS, json={"teams": [{"owner": "shop"}]}, changes=False),
     Route("GET /api/v1/team/<owner>", OVERSEERS, path="/api/v1/team/shop", shows="shop-staff"),
     Route("PUT /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop", json={"contact": "a@shop.example"}),

@@ -23,6 +23,7 @@ CHANGING = {"POST", "PUT", "PATCH", "DELETE"}
 EXEMPT = {
     "check.check_certificate",
     "declarations.check_declarations",
+    "impact.analyze_impact",
     "reports.take_report",
     "discovery.submit_discovered_certificates",
     "findings.take_findings",

@@ -145,7 +145,8 @@ async def test_missing_scope_error_contains_only_requested_identity(
 ) -> None:
     async with open_api() as api:
         caller = api.token(*(set(Scope) - {scope}))
-        response = await api.client.open(path, method=method, json=REQUEST_BODY, headers=caller)
+        body = {} if method == "DELETE" else REQUEST_BODY
+        response = await api.client.open(path, method=method, json=body, headers=caller)
         document = await response.get_json()
         assert response.status_code == 403
         assert document["error"] == document["err"] == f"invalid scope, missing '{scope}' scope"

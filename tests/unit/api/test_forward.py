@@ -172,7 +172,7 @@ async def test_leader_retry_after_is_passed_through() -> None:
 async def test_request_is_forwarded_unchanged() -> None:
     recorder = Recorder()
     async with serving(recorder.app) as leader, open_server(replaced={"cluster": Follower(leader.url)}) as server:
-        body = b'{"domain":"' + b"x" * 900_000 + b'"}'
+        body = b'{"revoke":' + b" " * 900_000 + b'"true"}'
         target = b"/api/v1/certificate/a%2Eb%20c/%C3%A9?revoke=true&name=%20&&reason"
         head = (
             b"DELETE %b HTTP/1.1\r\nHost: public.example\r\nAuthorization: Bearer abc\r\n"

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from acme_manager.errors import StorageDenied
-from acme_manager.services.bulk_operations import actions
+from acme_manager.services.bulk_operations import metadata_changes
 from tests.unit.api.test_audit import audited, entries
 from tests.unit.api.world import Api, open_api
 from tests.unit.services.world import ALICE, certificate_params
@@ -57,7 +57,7 @@ async def test_relabeling_reports_failed_and_remaining_certificates(monkeypatch:
         api.world.storage.fail_next.append(StorageDenied("Vault denies update"))
         result = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
         assert (result["changed"], result["failed"], *result["errors"].values()) == (1, 1, "Vault denies update")
-        monkeypatch.setattr(actions, "_BULK_CHANGE_TIMEOUT_SECONDS", 0.0)
+        monkeypatch.setattr(metadata_changes, "_BULK_CHANGE_TIMEOUT_SECONDS", 0.0)
         result = await (await api.client.post(PATH, json=everything, headers=ADMIN)).get_json()
         assert (result["changed"], result["left"]) == (0, 1)
         await trio.testing.wait_all_tasks_blocked()

@@ -140,9 +140,9 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         await report(api, reading_headers, "web", "example.com", listed=False)
         admin = await administrator(api)
         page = await admin.get(f"certificate-revoke?{QUERY}")
-        mail, web = (row.text for row in page.id("hosts").all("li"))
+        web, mail = (row.text for row in page.id("impact").all("li"))
         assert "will request a new certificate, with a new key" in mail
-        assert "requests no new certificate" in web
+        assert "keeps the revoked certificate" in web
         assert "Shared with db" in page.text
         assert shared.id not in (await (await owner(api)).get(f"certificate-revoke?{QUERY}")).body
 

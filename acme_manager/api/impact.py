@@ -1,0 +1,141 @@
+"""`/api/v1/impact`: what stops working if something is deleted, revoked, replaced or retired."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+import msgspec
+from quart import Blueprint, Response
+
+from acme_manager.api.bodies import read_json_body
+from acme_manager.api.openapi import ANY_CALLER, describe_route
+from acme_manager.api.request import current_services
+from acme_manager.api.responses import json_response
+from acme_manager.api.viewer import Viewer, require_viewer
+from acme_manager.domain.certificate import CertificateId
+from acme_manager.errors import CertificateNotFound, InvalidRequest
+from acme_manager.services.impact.model import Impact, ImpactAction, build_missing_impact
+
+routes = Blueprint("impact", __name__, url_prefix="/api/v1")
+
+_MAX_OBJECTS_PER_REQUEST = 1000
+_FIELDS_BY_ACTION = {
+    ImpactAction.DELETE: ("certificates", "tokens", "teams"),
+    ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
+    ImpactAction.REVOKE_EARLIER: ("certificates",),
+    ImpactAction.REPLACE: ("certificates", "tokens"),
+    ImpactAction.RETIRE: ("root",),
+}
+
+
+@attrs.frozen(kw_only=True)
+class ImpactParams:
+    """The body of POST `/api/v1/impact`.
+
+    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace` or `retire`.
+    - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
+      the old certificate.
+    - `tokens`: token IDs. `replace` gives the token a new secret.
+    - `teams`: the owners of teams that are deleted together with their tokens.
+    - `serials`: for `revoke`, serial numbers of the private CA `issuer`.
+    - `root`: for `retire`, the SHA-256 fingerprint of a root of the private CA `issuer`.
+    """
+
+    action: str = ""
+    certificates: tuple[str, ...] = ()
+    tokens: tuple[str, ...] = ()
+    teams: tuple[str, ...] = ()
+    issuer: str = ""
+    serials: tuple[str, ...] = ()
+    root: str = ""
+
+
+class ImpactResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """One impact for each object: certificates, tokens, teams, serial numbers, each in the order of the request."""
+
+    impacts: Sequence[Impact]
+
+
+@routes.post("/impact")
+@describe_route(
+    {200: ImpactResponse},
+    body=ImpactParams,
+    security=ANY_CALLER,
+    problems=(400, 401, 403, 404, 408, 413, 500, 503),
+    is_dry_run=True,
+)
+async def analyze_impact() -> Response:
+    """Show what stops working after a deletion, revocation, replacement or retirement (dry run).
+
+    The answer comes from the hosts' last reports, the orders of ACME clients, the downloads of the last 90 days, and
+    the token uses of the last 32 days. Nothing is changed, so a read-only API key is enough. A token can ask only about
+    the certificates that it can see. A request can name up to 1,000 objects.
+    """
+    viewer = await require_viewer(is_dry_run=True)
+    params = await read_json_body(ImpactParams, strict=True)
+    action = _validate_params(params)
+    if params.tokens or params.teams or params.issuer:
+        viewer.require_admin_or_auditor()
+    private_cas = current_services().private_cas
+    impacts = [await _analyze_certificate(viewer, key, action) for key in params.certificates]
+    impacts += await _analyze_tokens(params.tokens, action)
+    impacts += await _analyze_teams(params.teams)
+    if params.serials:
+        impacts += await private_cas.analyze_revocations(params.issuer, params.serials)
+    if params.root:
+        impacts.append(await private_cas.analyze_retirement(params.issuer, params.root))
+    return json_response(ImpactResponse(impacts=impacts))
+
+
+def _validate_params(params: ImpactParams) -> ImpactAction:
+    """Return the action. Raises InvalidRequest for an object that the action does not apply to."""
+    if params.action not in _FIELDS_BY_ACTION:
+        raise InvalidRequest(f"'action' must be one of: {', '.join(ImpactAction)}", "action")
+    action = ImpactAction(params.action)
+    for field, value in attrs.asdict(params).items():
+        if value and field not in {"action", "issuer", *_FIELDS_BY_ACTION[action]}:
+            accepted = ", ".join(_FIELDS_BY_ACTION[action])
+            raise InvalidRequest(f"the action '{action}' does not apply to '{field}', but only to: {accepted}", field)
+    if bool(params.issuer) != bool(params.serials or params.root):
+        raise InvalidRequest("'serials' and 'root' need 'issuer', and 'issuer' needs one of them", "issuer")
+    if sum(map(len, (params.certificates, params.tokens, params.teams, params.serials))) > _MAX_OBJECTS_PER_REQUEST:
+        raise InvalidRequest(f"the request names more than {_MAX_OBJECTS_PER_REQUEST} objects: send several requests")
+    for field in ("certificates", "tokens", "teams", "serials"):
+        if len(set(getattr(params, field))) < len(getattr(params, field)):
+            raise InvalidRequest(f"'{field}' names an object twice: remove the duplicate", field)
+    return action
+
+
+async def _analyze_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:
+    services = current_services()
+    certificate_id = CertificateId.from_key(key)
+    try:
+        certificate = services.certificates.get_metadata(certificate_id, viewer.read_access)
+    except CertificateNotFound:
+        sees_all_of_owner = viewer.can_see_owner(certificate_id.owner) and not viewer.read_access.is_restricted
+        if action is ImpactAction.REVOKE and (viewer.oversees or sees_all_of_owner):
+            return await services.impact.analyze_revocation_after_deletion(certificate_id)
+        return build_missing_impact("certificate", key)
+    return await services.impact.analyze_certificate(certificate, action)
+
+
+async def _analyze_tokens(token_ids: Sequence[str], action: ImpactAction) -> list[Impact]:
+    if not token_ids:
+        return []
+    services = current_services()
+    wanted_ids = set(token_ids)
+    tokens = [token for token in services.tokens.list_tokens() if token.id in wanted_ids]
+    impact_by_id = {impact.id: impact for impact in await services.impact.analyze_tokens(tokens, action)}
+    return [impact_by_id.get(token_id) or build_missing_impact("token", token_id) for token_id in token_ids]
+
+
+async def _analyze_teams(owners: Sequence[str]) -> list[Impact]:
+    if not owners:
+        return []
+    services = current_services()
+    teams = services.teams.list_teams()
+    return [
+        impact if impact.id in teams else build_missing_impact("team", impact.id)
+        for impact in await services.impact.analyze_team_deletions(owners)
+    ]

@@ -1,0 +1,1 @@
+"""The impact analysis: what stops working if something is deleted, revoked, replaced or retired."""

@@ -1,0 +1,216 @@
+"""Predicts what an action on certificates or tokens does to the hosts and clients that depend on them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from datetime import datetime
+
+import attrs
+from msgspec.structs import asdict, replace
+
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.token import Token, has_token_expired
+from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.activity.host_reports import HostReport, HostReportRegistry
+from acme_manager.services.impact.holders import Holder, HolderFinder, build_acme_client_holder
+from acme_manager.services.impact.model import (
+    Dependent,
+    DependentKind,
+    Impact,
+    ImpactAction,
+    build_impact,
+    build_missing_impact,
+)
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
+
+_REORDER_EFFECTS = {
+    DependentKind.HOST: "The agent will request a new certificate while its token is valid.",
+    DependentKind.ACME_CLIENT: "The client orders a new certificate at its next renewal.",
+}
+_DELETION_EFFECTS = {
+    DependentKind.HOST: "The agent keeps the installed files, and requests no new certificate.",
+    DependentKind.API_CLIENT: "Downloads fail, and the downloaded certificate is not renewed.",
+}
+_NEW_KEY_ORDER_EFFECT = "The agent will request a new certificate, with a new key, while its token is valid."
+_REVOCATION_EFFECT = "It keeps the revoked certificate, which peers refuse if they check revocation."
+_REPLACEMENT_EFFECT = "The agent installs the new certificate."
+_RETIREMENT_EFFECT = "Hosts refuse its certificate once they have removed the root."
+_LOST_ACCESS_EFFECTS = {
+    DependentKind.HOST: "The host gets no renewed certificate until it has a valid token.",
+    DependentKind.ACME_CLIENT: "The client can't renew until it registers again.",
+    DependentKind.API_CLIENT: "Its requests fail until it has a valid token.",
+}
+
+VersionFilter = Callable[[str], bool]  # selects versions of a certificate by their serial numbers
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class ImpactAnalyzer:
+    """Answers what stops working after an action. Read-only, and works on every node. Callers check access."""
+
+    deps: NodeDeps
+    holders: HolderFinder
+    reports: HostReportRegistry
+    fetches: CertificateFetchLog
+    acme_clients: AcmeClientQueries
+
+    async def analyze_certificate(self, certificate: Certificate, action: ImpactAction) -> Impact:
+        """Return the impact of an action on a certificate. `REPLACE` replaces the key, and revokes all versions."""
+        return self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
+
+    async def analyze_revocation_after_deletion(self, certificate_id: CertificateId) -> Impact:
+        """Return the impact of revoking a certificate that the server no longer has, but hosts may still serve."""
+        impact = await self.analyze_certificate(Certificate(**asdict(certificate_id)), ImpactAction.REVOKE)
+        return replace(impact, exists=False) if impact.in_use else build_missing_impact("certificate", impact.id)
+
+    def summarize(self, kind: str, object_id: str, dependents: Iterable[Dependent]) -> Impact:
+        """Return the impact on these dependents."""
+        return build_impact(kind, object_id, dependents, self.deps.clock.now())
+
+    async def list_dependents(self, certificate: Certificate, action: ImpactAction) -> list[Dependent]:
+        """Return the hosts and clients that an action on a certificate affects."""
+        if action is ImpactAction.REVOKE_EARLIER:
+            current_serial = normalize_serial(certificate.serial)
+            return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
+        now = self.deps.clock.now()
+        return [_predict_effect(holder, action, now) for holder in await self.list_holders(certificate)]
+
+    async def list_version_dependents(
+        self, certificate: Certificate, is_affected: VersionFilter, action: ImpactAction
+    ) -> list[Dependent]:
+        """Return the holders of unexpired versions that become invalid, through a revocation or a retired root."""
+        now = self.deps.clock.now()
+        effect = _RETIREMENT_EFFECT if action is ImpactAction.RETIRE else _REVOCATION_EFFECT
+        return [
+            holder.to_dependent(effect, now)
+            for holder in await self.list_holders(certificate)
+            if any(
+                is_affected(serial) and (expiry is None or expiry > now) for serial, expiry in holder.versions.items()
+            )
+        ]
+
+    async def find_held_serials(self, certificate: Certificate) -> set[str]:
+        """Return the serial numbers of the versions of a certificate that hosts and clients have."""
+        return {serial for holder in await self.list_holders(certificate) for serial in holder.versions}
+
+    async def list_holders(self, certificate: Certificate) -> list[Holder]:
+        """Return the hosts and clients that have any version of a certificate."""
+        holders = self.holders.iter_holders(certificate, self.deps.clock.now())
+        return [holder async for holder in CooperativeIterator(holders)]
+
+    async def analyze_tokens(self, tokens: Sequence[Token], action: ImpactAction) -> list[Impact]:
+        """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive."""
+        dependents = await self._list_token_dependents(tokens, action)
+        return [self._combine("token", token.id, [token], dependents) for token in tokens]
+
+    async def analyze_team_deletions(self, owners: Sequence[str]) -> list[Impact]:
+        """Return the impact of deleting each team together with its tokens."""
+        tokens_by_owner: dict[str, list[Token]] = {owner: [] for owner in owners}
+        async for token in self.deps.state.tokens.iter_records_cooperatively():
+            if token.username in tokens_by_owner:
+                tokens_by_owner[token.username].append(token)
+        all_tokens = [token for tokens in tokens_by_owner.values() for token in tokens]
+        dependents = await self._list_token_dependents(all_tokens, ImpactAction.REVOKE)
+        return [self._combine("team", owner, tokens_by_owner[owner], dependents) for owner in owners]
+
+    async def analyze_revocation_of_tokens(self, kind: str, object_id: str, tokens: Sequence[Token]) -> Impact:
+        """Return the combined impact of revoking the tokens of one object, such as a host."""
+        return self._combine(kind, object_id, tokens, await self._list_token_dependents(tokens, ImpactAction.REVOKE))
+
+    def _combine(
+        self, kind: str, object_id: str, tokens: Sequence[Token], dependents_by_token: Mapping[str, list[Dependent]]
+    ) -> Impact:
+        dependents = {dependent for token in tokens for dependent in dependents_by_token[token.id]}
+        token_ids = sorted(token.id for token in tokens)
+        return build_impact(kind, object_id, dependents, self.deps.clock.now(), tokens=token_ids)
+
+    async def _list_token_dependents(
+        self, tokens: Sequence[Token], action: ImpactAction
+    ) -> Mapping[str, list[Dependent]]:
+        """Return the dependents by token ID, with one pass over hosts and certificates. Expired tokens have none."""
+        now = self.deps.clock.now()
+        valid_tokens = {token.id: token for token in tokens if not has_token_expired(token, now)}
+        dependents = defaultdict[str, list[Dependent]](list)
+        async for host in CooperativeIterator(list(self.reports.all_reports().values())):
+            for token_id in valid_tokens.keys() & host.senders:
+                if valid_tokens[token_id].username == host.owner:
+                    dependents[token_id].append(self._predict_loss_of_token(host, now))
+        async for token_id, dependent in self._iter_acme_dependents(valid_tokens, now):
+            if action is not ImpactAction.REPLACE:
+                dependents[token_id].append(dependent)
+        for token in valid_tokens.values():
+            last_use = self.fetches.last_token_use(token.id)
+            has_acme_accounts = bool(self.acme_clients.get_account_ids_for_token(token.id))
+            if last_use is not None and not dependents[token.id] and not has_acme_accounts:
+                dependents[token.id].append(_build_api_client_dependent(token, last_use, now))
+        return dependents
+
+    def _predict_loss_of_token(self, host: HostReport, now: datetime) -> Dependent:
+        """Return a host with the certificate that expires first on the host."""
+        holders = []
+        for installed in host.report.certificates:
+            certificate = self.deps.state.certificates.get(installed.build_certificate_key(host.owner))
+            if certificate is not None:
+                holders.append(self.holders.build_host_holder(host, installed, certificate, now))
+        if holders:
+            first_to_fail = min(holders, key=lambda holder: holder.get_earliest_expiry(now))
+            return first_to_fail.to_dependent(
+                _LOST_ACCESS_EFFECTS[DependentKind.HOST], first_to_fail.get_earliest_expiry(now)
+            )
+        return Dependent(
+            kind=DependentKind.HOST,
+            owner=host.owner,
+            name=host.report.host,
+            last_seen=from_unix_milliseconds(host.at),
+            effect=_LOST_ACCESS_EFFECTS[DependentKind.HOST],
+            outage_at=None,
+        )
+
+    async def _iter_acme_dependents(
+        self, token_ids: Collection[str], now: datetime
+    ) -> AsyncIterator[tuple[str, Dependent]]:
+        """Yield each ACME client that is bound to one of the tokens, once for each of its certificates."""
+        token_id_by_account = {
+            account: token_id
+            for token_id in token_ids
+            for account in self.acme_clients.get_account_ids_for_token(token_id)
+        }
+        if not token_id_by_account:
+            return
+        async for certificate in self.deps.state.certificates.iter_records_cooperatively():
+            if certificate.acme_account in token_id_by_account:
+                holder = build_acme_client_holder(certificate, now)
+                dependent = holder.to_dependent(
+                    _LOST_ACCESS_EFFECTS[DependentKind.ACME_CLIENT], holder.get_earliest_expiry(now)
+                )
+                yield token_id_by_account[certificate.acme_account], dependent
+
+
+def _predict_effect(holder: Holder, action: ImpactAction, now: datetime) -> Dependent:
+    """Return what deleting, revoking or replacing a certificate does to one of its holders."""
+    if action is ImpactAction.DELETE:
+        if holder.orders_again:
+            return holder.to_dependent(_REORDER_EFFECTS[holder.kind], None)
+        return holder.to_dependent(_DELETION_EFFECTS[holder.kind], holder.get_earliest_expiry(now))
+    agent_orders_again = holder.kind is DependentKind.HOST and holder.orders_again
+    if action is ImpactAction.REVOKE and agent_orders_again:
+        return holder.to_dependent(_NEW_KEY_ORDER_EFFECT, None)
+    if action is ImpactAction.REPLACE and holder.installs_new_versions:
+        return holder.to_dependent(_REPLACEMENT_EFFECT, None)
+    return holder.to_dependent(_REVOCATION_EFFECT, now)
+
+
+def _build_api_client_dependent(token: Token, last_use: datetime, now: datetime) -> Dependent:
+    return Dependent(
+        kind=DependentKind.API_CLIENT,
+        owner=token.username,
+        name=f"{token.token_name or token.purpose or token.id}, last used on {last_use:%Y-%m-%d}",
+        last_seen=last_use,
+        effect=_LOST_ACCESS_EFFECTS[DependentKind.API_CLIENT],
+        outage_at=now,
+    )

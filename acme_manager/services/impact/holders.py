@@ -1,0 +1,148 @@
+"""Finds the hosts and clients that hold a version of a certificate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from datetime import datetime
+
+import attrs
+import msgspec
+
+from acme_manager.domain.bulk_operation import normalize_serial
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.host_report import InstalledCertificate
+from acme_manager.domain.issued import find_previous_serials_in_use, iter_previous_certificates
+from acme_manager.domain.renewal_plan import get_validity_period
+from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
+from acme_manager.domain.token import Scope
+from acme_manager.services.access.host_access import HostAccessInspector
+from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
+from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport, HostReportRegistry
+from acme_manager.services.impact.model import Dependent, DependentKind
+
+UNKNOWN_SERIAL = ""  # stands for an earlier version whose serial number the server does not know
+
+
+class Holder(msgspec.Struct, frozen=True, kw_only=True):
+    """A host or client with versions of a certificate.
+
+    - `versions`: the expiry of each version that it has installed or serves, by serial number; None if unknown.
+    - `installs_new_versions`: it is online, and gets a new version without anybody's help.
+    - `orders_again`: it orders a new certificate if the server no longer has the certificate.
+    """
+
+    kind: DependentKind
+    name: str
+    certificate: Certificate
+    service: str = ""
+    last_seen: datetime | None
+    versions: Mapping[str, datetime | None]
+    installs_new_versions: bool = False
+    orders_again: bool = False
+
+    def get_earliest_expiry(self, now: datetime) -> datetime:
+        """Return when the first of its versions expires. An unknown expiry can be at any time, so it counts as now."""
+        return max(now, min(expiry or now for expiry in self.versions.values()))
+
+    def to_dependent(self, effect: str, outage_at: datetime | None) -> Dependent:
+        """Return the holder with what an action does to the holder."""
+        return Dependent(
+            kind=self.kind,
+            owner=self.certificate.owner,
+            name=self.name,
+            certificate=self.certificate.key,
+            service=self.service,
+            last_seen=self.last_seen,
+            effect=effect,
+            outage_at=outage_at,
+        )
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class HolderFinder:
+    """Finds the holders of certificates in the hosts' reports, the orders of ACME clients, and the downloads."""
+
+    reports: HostReportRegistry
+    fetches: CertificateFetchLog
+    host_access: HostAccessInspector
+
+    def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
+        """Yield all holders. Offline hosts count, because their services keep running."""
+        reporting_tokens = set[str]()
+        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+            reporting_tokens.update(f"token {token_id}" for token_id in host.senders)
+            yield self.build_host_holder(host, installed, certificate, now)
+        if certificate.acme_account:
+            yield build_acme_client_holder(certificate, now)
+        for fetch in self.fetches.latest_fetches(certificate.id):
+            if fetch.by not in reporting_tokens and not fetch.by.startswith("ACME account"):
+                yield _build_api_client_holder(fetch, certificate)
+
+    def build_host_holder(
+        self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, now: datetime
+    ) -> Holder:
+        """Return a host as the holder of a certificate that the host reports."""
+        expiry_by_serial = _map_serials_to_expiry(certificate)
+        is_current = installed.fingerprint == certificate.fingerprint
+        installed_serial = normalize_serial(certificate.serial if is_current else installed.serial)
+        versions = {installed_serial: expiry_by_serial.get(installed_serial)}
+        served = installed.served
+        if served is not None and served.shown and not served.ok:
+            served_serial = normalize_serial(served.serial)
+            versions[served_serial] = served.end or expiry_by_serial.get(served_serial)
+        last_seen = from_unix_milliseconds(host.last_reported_at(installed))
+        tokens = self.host_access.list_tokens_of_host(host)
+        is_working = bool(tokens) and last_seen >= now - UNVERIFIED_AFTER
+        return Holder(
+            kind=DependentKind.HOST,
+            name=host.report.host,
+            certificate=certificate,
+            service=installed.check,
+            last_seen=last_seen,
+            versions=versions,
+            installs_new_versions=is_working and versions.keys() == {normalize_serial(certificate.serial)},
+            orders_again=is_working and installed.listed and any(Scope.CREATE in token.scope for token in tokens),
+        )
+
+
+def _map_serials_to_expiry(certificate: Certificate) -> dict[str, datetime | None]:
+    validity = get_validity_period(certificate)
+    expiry_by_serial: dict[str, datetime | None] = {
+        previous.serial: from_unix_milliseconds(previous.expires_at)
+        for previous in iter_previous_certificates(certificate)
+    }
+    expiry_by_serial[normalize_serial(certificate.serial)] = validity.end if validity else None
+    return expiry_by_serial
+
+
+def build_acme_client_holder(certificate: Certificate, now: datetime) -> Holder:
+    """Return the ACME client that has ordered a certificate, with the versions that it has not declared as replaced."""
+    serials = {
+        normalize_serial(certificate.serial),
+        *find_previous_serials_in_use(certificate, to_unix_milliseconds(now)),
+    }
+    return Holder(
+        kind=DependentKind.ACME_CLIENT,
+        name=certificate.acme_client or f"account {certificate.acme_account}",
+        certificate=certificate,
+        last_seen=from_unix_milliseconds(certificate.issued_at) if certificate.issued_at else None,
+        versions={
+            serial: expiry for serial, expiry in _map_serials_to_expiry(certificate).items() if serial in serials
+        },
+        orders_again=True,
+    )
+
+
+def _build_api_client_holder(fetch: CertificateFetch, certificate: Certificate) -> Holder:
+    """Return a caller as the holder of the version that was current at its last download."""
+    serial = normalize_serial(certificate.serial)
+    if fetch.at < certificate.issued_at:
+        earlier = [previous for previous in iter_previous_certificates(certificate) if previous.issued_at <= fetch.at]
+        serial = max(earlier, key=lambda previous: previous.issued_at).serial if earlier else UNKNOWN_SERIAL
+    return Holder(
+        kind=DependentKind.API_CLIENT,
+        name=f"{fetch.program or fetch.by} at {fetch.address}" if fetch.address else fetch.program or fetch.by,
+        certificate=certificate,
+        last_seen=fetch.when,
+        versions={serial: _map_serials_to_expiry(certificate).get(serial)},
+    )

@@ -1,0 +1,129 @@
+"""The result of an impact analysis, with the summary that the API, the CLI and the web UI show."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.request import format_truncated_name_list
+
+MAX_LISTED_DEPENDENTS = 100
+_NOT_IN_USE_SUMMARY = "No host, ACME client or API client is known to depend on it."
+
+
+class ImpactAction(enum.StrEnum):
+    """The action whose impact is analyzed."""
+
+    DELETE = "delete"
+    REVOKE = "revoke"
+    REVOKE_EARLIER = "revoke_earlier"
+    REPLACE = "replace"
+    RETIRE = "retire"
+
+
+class DependentKind(enum.StrEnum):
+    """How the server knows about a dependent: from its reports, its orders, or its downloads."""
+
+    HOST = "host"
+    ACME_CLIENT = "acme_client"
+    API_CLIENT = "api_client"
+
+
+_SUMMARY_PREFIXES = {
+    DependentKind.HOST: "On hosts",
+    DependentKind.ACME_CLIENT: "ACME clients",
+    DependentKind.API_CLIENT: "API clients",
+}
+
+
+class Dependent(msgspec.Struct, frozen=True, kw_only=True):
+    """A host or client that an action affects.
+
+    - `certificate`: the ID of the certificate that it uses; empty if it only uses a token.
+    - `service`: the endpoint at which the agent verifies the certificate, if any.
+    - `effect`: what happens to it, as a sentence.
+    - `outage_at`: when it stops working unless somebody acts; null if it recovers automatically.
+    """
+
+    kind: DependentKind
+    owner: str
+    name: str
+    certificate: str = ""
+    service: str = ""
+    last_seen: datetime | None
+    effect: str
+    outage_at: datetime | None
+
+    @property
+    def label(self) -> str:
+        """The name with the service, such as `web1 (localhost:443)`."""
+        return f"{self.name} ({self.service})" if self.service else self.name
+
+
+class Impact(msgspec.Struct, frozen=True, kw_only=True):
+    """What an action on one object affects, according to the last reports, orders and downloads.
+
+    - `exists`: false if the server has no such object, or the caller may not see it.
+    - `dependents`: the first 100 of `dependent_count`, the earliest outage first.
+    - `hosts`: the names of the hosts among the listed dependents.
+    - `tokens`: the IDs of the tokens that stop working.
+    - `outage_at`: the earliest outage; null if every dependent recovers automatically.
+    """
+
+    kind: str
+    id: str
+    exists: bool = True
+    in_use: bool
+    summary: str
+    dependents: Sequence[Dependent] = ()
+    dependent_count: int = 0
+    hosts: Sequence[str] = ()
+    tokens: Sequence[str] = ()
+    outage_at: datetime | None = None
+
+
+def build_missing_impact(kind: str, object_id: str) -> Impact:
+    """Return the impact of an action on an object that the server does not have."""
+    return Impact(kind=kind, id=object_id, exists=False, in_use=False, summary=f"The server has no such {kind}.")
+
+
+def build_impact(
+    kind: str, object_id: str, dependents: Iterable[Dependent], now: datetime, *, tokens: Sequence[str] = ()
+) -> Impact:
+    """Return the impact on these dependents."""
+    by_urgency = sorted(
+        dependents, key=lambda dependent: (dependent.outage_at is None, dependent.outage_at or now, dependent.label)
+    )
+    listed = by_urgency[:MAX_LISTED_DEPENDENTS]
+    outage_at = by_urgency[0].outage_at if by_urgency else None
+    return Impact(
+        kind=kind,
+        id=object_id,
+        in_use=bool(by_urgency),
+        summary=_summarize(by_urgency, outage_at, now),
+        dependents=listed,
+        dependent_count=len(by_urgency),
+        hosts=list(dict.fromkeys(dependent.name for dependent in listed if dependent.kind is DependentKind.HOST)),
+        tokens=tokens,
+        outage_at=outage_at,
+    )
+
+
+def _summarize(dependents: Sequence[Dependent], outage_at: datetime | None, now: datetime) -> str:
+    if not dependents:
+        return _NOT_IN_USE_SUMMARY
+    sentences = ["In use."]
+    for kind, prefix in _SUMMARY_PREFIXES.items():
+        labels = dict.fromkeys(dependent.label for dependent in dependents if dependent.kind is kind)
+        if labels:
+            sentences.append(f"{prefix}: {format_truncated_name_list(labels)}.")
+    if outage_at is None:
+        sentences.append("No lasting outage is expected.")
+    elif outage_at <= now:
+        sentences.append("First outage: immediately.")
+    else:
+        sentences.append(f"First outage: {outage_at:%Y-%m-%d %H:%M} UTC.")
+    return " ".join(sentences)
