@@ -17,6 +17,7 @@ class Session:
     def __init__(self) -> None:
         self.context_name = ""
         self.json = False
+        self.is_dry_run = False
         self.timeout_seconds: float | None = None
         self._clients: list[ApiClient] = []
 

@@ -5,10 +5,15 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import ApiClient, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.token import find_token
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    require_listed,
+)
 from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json
+from acme_manager.admin_cli.output import Columns, print_fields, print_json
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time
 
@@ -98,10 +103,13 @@ def approve_account(session: Session, account: str, token: str) -> None:
 @group.command("deny", examples="acme-manager acme-client deny 5d41402abc4b")
 @_account_argument
 @click.option("--reason", help="An explanation for the audit log. The client does not see it.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def deny_account(session: Session, account: str, reason: str | None, yes: bool) -> None:
     """Deny a waiting ACME client."""
-    confirm(f"Refuse the requests of the ACME account {account} for 30 days?", yes=yes)
+    if session.is_dry_run:
+        accounts = session.admin_client.get("/acme-account/pending")
+        require_listed(accounts, "id", account, f"the ACME account {account} is not waiting for approval")
+    confirm_action(session, f"Refuse the requests of the ACME account {account} for 30 days", yes=yes)
     session.admin_client.post("/acme-account/refuse", {"account": account, "reason": reason})
     session.print_result({"account": account}, f"Denied the ACME account {account}.")

@@ -5,11 +5,16 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificate_lookup import parse_certificate_id
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    require_listed,
+)
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json, print_section
+from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_section
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_time, format_time_with_distance
 
@@ -93,23 +98,36 @@ def approve(session: Session, request_ids: tuple[str, ...]) -> None:
 @group.command("deny", examples="acme-manager approval deny 9b2f61c07a4d --reason 'Use checkout.example.com'")
 @_ids_argument
 @_reason_option
-@yes_option
+@confirmation_options
 @click.pass_obj
 def deny(session: Session, request_ids: tuple[str, ...], reason: str | None, yes: bool) -> None:
     """Deny requests."""
-    confirm(f"Deny {', '.join(request_ids)}? The requester can't ask again for 30 days.", yes=yes)
+    confirm_action(
+        session,
+        f"Deny {', '.join(request_ids)}",
+        yes=yes,
+        warning="The requester can't ask again for 30 days.",
+        objects=_describe_requests(session, request_ids),
+    )
     _decide(session, request_ids, "deny", reason)
 
 
 @group.command("withdraw", examples="acme-manager approval withdraw 9b2f61c07a4d")
 @_ids_argument
 @_reason_option
-@yes_option
+@confirmation_options
 @click.pass_obj
 def withdraw(session: Session, request_ids: tuple[str, ...], reason: str | None, yes: bool) -> None:
     """Withdraw your own pending request, or your team's approval. Issued certificates stay valid."""
-    confirm(f"Withdraw {', '.join(request_ids)}?", yes=yes)
+    confirm_action(
+        session, f"Withdraw {', '.join(request_ids)}", yes=yes, objects=_describe_requests(session, request_ids)
+    )
     _decide(session, request_ids, "withdraw", reason)
+
+
+def _describe_requests(session: Session, request_ids: tuple[str, ...]) -> list[str]:
+    requests = [session.client.get(build_path("approvals", request_id)) for request_id in request_ids]
+    return [f"The request of '{request['owner']}' for {request['name']} ({request['status']})" for request in requests]
 
 
 def _decide(session: Session, request_ids: tuple[str, ...], action: str, reason: str | None = None) -> None:
@@ -135,13 +153,16 @@ def list_queued_certificates(session: Session) -> None:
 
 @group.command("cancel", examples="acme-manager approval cancel checkout/letsencrypt/api.pay.example.com")
 @click.argument("certificate_id", metavar="CERTIFICATE_ID")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def cancel_queued_certificate(session: Session, certificate_id: str, yes: bool) -> None:
     """Remove a waiting certificate from the queue, so that it is not issued after the approval."""
     reference = parse_certificate_id(certificate_id)
     if reference is None:
         raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", "Run 'acme-manager approval queue'.")
-    confirm(f"Cancel the request for {reference.id}?", yes=yes)
+    if session.is_dry_run:
+        certificates = [queued["certificate"] for queued in session.client.get_all("/approvals/queued")]
+        require_listed(certificates, "id", reference.id, f"no request for {reference.id} is waiting")
+    confirm_action(session, f"Cancel the request for {reference.id}", yes=yes)
     session.client.delete("/approvals/queued", reference.query)
     session.print_result({"id": reference.id}, f"Canceled the request for {reference.id}.")

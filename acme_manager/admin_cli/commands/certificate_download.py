@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import click
 
 from acme_manager.admin_cli.client import ApiClient
-from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    end_if_dry_run,
+)
 from acme_manager.admin_cli.errors import CliError, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
-from acme_manager.admin_cli.output import confirm, is_terminal, print_json, print_note, print_or_save, read_secret
+from acme_manager.admin_cli.output import is_terminal, print_json, print_note, print_or_save, read_secret
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
 
@@ -47,7 +52,7 @@ _SECRET_PARTS = frozenset({"key", "pkcs12"})
 )
 @click.option("--password-file", type=click.Path(readable=False), metavar="FILE", help="The password for pkcs12.")
 @click.option("--legacy", is_flag=True, help="Encrypt pkcs12 for Windows Server 2016 and older, and for old devices.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def download_certificate(
     session: Session, /, part: str | None, output: str | None, password_file: str | None, legacy: bool, **options: Any
@@ -69,8 +74,10 @@ def download_certificate(
     if part is None:
         _save_pem_files(session, reference, Path(output or ""), yes=options["yes"])
         return
-    if not to_standard_output:
-        _confirm_overwrite([Path(output or "")], yes=options["yes"])
+    if to_standard_output:
+        end_if_dry_run(session, f"Print the part '{part}' of {reference.id}")
+    else:
+        _confirm_overwrite(session, [Path(output or "")], yes=options["yes"])
     if part == "pkcs12":
         content = _fetch_pkcs12(session, reference, password_file, legacy=legacy)
     elif part == "key":
@@ -109,7 +116,7 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
             "Download the key too, with an API token of the owner. If the key is kept elsewhere, remove that file, or "
             "add --part fullchain --output FILE.",
         )
-    _confirm_overwrite(files, yes=yes)
+    _confirm_overwrite(session, files, yes=yes)
     for path, content in files.items():
         write_file(path, content, private=path == key_path)
     names = list(map(str, files))
@@ -129,10 +136,11 @@ def _is_key_of_another_certificate(key_path: Path, chain: bytes) -> bool:
     return key.public_key() != x509.load_pem_x509_certificate(chain).public_key()
 
 
-def _confirm_overwrite(paths: Iterable[Path], *, yes: bool) -> None:
+def _confirm_overwrite(session: Session, paths: Collection[Path], *, yes: bool) -> None:
     existing = [str(path) for path in paths if path.is_file()]
     if existing:
-        confirm(f"Overwrite {' and '.join(existing)}?", yes=yes)
+        confirm_action(session, f"Overwrite {' and '.join(existing)}", yes=yes)
+    end_if_dry_run(session, f"Write {' and '.join(map(str, paths))}")
 
 
 def _has_token_of_owner(session: Session, reference: CertificateRef) -> bool:

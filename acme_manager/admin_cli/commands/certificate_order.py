@@ -12,15 +12,22 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
-from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
+from acme_manager.admin_cli.confirmation import (
+    IRREVERSIBLE,
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    end_if_dry_run,
+    request_impacts,
+)
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_input_file
 from acme_manager.admin_cli.options import KEY_TYPES, combine_options, list_option, normalize_key_type, omit_unset
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
-    confirm,
     is_terminal,
     print_items,
     print_json,
@@ -138,7 +145,7 @@ def request_certificate(
 @_setting_options
 @click.option("--clear", multiple=True, type=click.Choice(_CLEARABLE_SETTINGS), help="Reset a setting to its default.")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def update_certificate(
     session: Session, /, certificate: str, owner: str | None, issuer: str | None, purpose: str | None, **options: Any
@@ -169,8 +176,17 @@ def update_certificate(
     if "csr" in changes:
         cleared |= {"key_type", "reuse_key"}
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
+    differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
     if options["revoke_old"]:
-        confirm(f"Revoke the earlier versions of {reference.id}? This can't be undone.", yes=options["yes"])
+        confirm_action(
+            session,
+            f"Update {reference.id}, and revoke its earlier versions",
+            yes=options["yes"],
+            warning=IRREVERSIBLE,
+            objects=differences,
+            impacts=request_impacts(session, client, "replace", certificates=[reference.id]),
+        )
+    end_if_dry_run(session, f"Update {reference.id}", objects=differences)
     with _follow_order(session, client, reference):
         response = client.request(
             "PUT",

@@ -7,16 +7,23 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
-from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.certificate_lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate,
     parse_certificate_id,
 )
+from acme_manager.admin_cli.confirmation import (
+    IRREVERSIBLE,
+    confirm_action,
+    confirmation_options,
+    request_impacts,
+    require_existing,
+)
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
-from acme_manager.admin_cli.output import confirm, print_note, show_progress
+from acme_manager.admin_cli.output import print_note, show_progress
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
 from acme_manager.admin_cli.waiting import poll
@@ -41,7 +48,7 @@ _NEXT_STEP_BY_KEY_SOURCE = {
 @reason_option(default="keyCompromise")
 @list_option("--revoke-token", "token_ids", metavar="ID", help="First revoke this token. For administrators.")
 @no_wait_option
-@yes_option
+@confirmation_options
 @click.pass_obj
 def replace_key(
     session: Session, /, reason: str, token_ids: list[str], no_wait: bool, yes: bool, **selection: Any
@@ -53,7 +60,18 @@ def replace_key(
     """
     client = session.client
     reference = find_certificate(client, **selection)
-    confirm(f"Replace the key of {reference.id}, and revoke the old certificate? This can't be undone.", yes=yes)
+    impacts = request_impacts(session, client, "replace", certificates=[reference.id])
+    require_existing(session, impacts)
+    if token_ids:
+        impacts += request_impacts(session, client, "revoke", tokens=list(dict.fromkeys(token_ids)))
+    confirm_action(
+        session,
+        f"Replace the key of {reference.id}, and revoke the old certificate",
+        yes=yes,
+        warning=IRREVERSIBLE,
+        objects=[f"Revoke the token {token_id}" for token_id in token_ids],
+        impacts=impacts,
+    )
     earlier_attempts = client.get("/certificate/attempts", reference.query)
     result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
     for token in result.get("readers", ()):
@@ -108,7 +126,7 @@ def _wait_for_key_replacement(
 @certificate_argument
 @reason_option()
 @click.option("--earlier-versions", is_flag=True, help="Revoke only the replaced versions, and keep the certificate.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def revoke_certificate(
     session: Session, /, reason: str | None, earlier_versions: bool, yes: bool, **selection: Any
@@ -124,7 +142,10 @@ def revoke_certificate(
     client = session.client
     reference = find_certificate(client, **selection)
     if earlier_versions:
-        confirm(f"Revoke the earlier versions of {reference.id}? This can't be undone.", yes=yes)
+        impacts = request_impacts(session, client, "revoke_earlier", certificates=[reference.id])
+        require_existing(session, impacts)
+        action = f"Revoke the earlier versions of {reference.id}"
+        confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, impacts=impacts)
         client.request(
             "POST",
             "/certificate/revoke-earlier",
@@ -134,7 +155,14 @@ def revoke_certificate(
         )
         session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.id}.")
         return
-    confirm(f"Revoke and delete {reference.id}? This can't be undone.", yes=yes)
+    impacts = request_impacts(session, client, "revoke", certificates=[reference.id])
+    missing = [
+        f"The server has no current certificate {reference.id}. If it was deleted, its valid versions are revoked."
+        for impact in impacts
+        if not impact["exists"]
+    ]
+    action = f"Revoke and delete {reference.id}"
+    confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, objects=missing, impacts=impacts)
     query = {**reference.query, "revoke": True, "reason": reason}
     response = client.request("DELETE", reference.path, query=query, timeout_seconds=ORDER_TIMEOUT_SECONDS)
     still_valid = response.headers.get("still-valid", "")
@@ -145,12 +173,14 @@ def revoke_certificate(
 
 @command("delete", examples="acme-manager certificate delete old.example.com")
 @certificate_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None:
     """Delete a certificate, so that it is no longer renewed. The certificate is not revoked."""
     reference = find_certificate(session.client, **selection)
-    confirm(f"Delete {reference.id}, and stop renewing it?", yes=yes)
+    impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
+    require_existing(session, impacts)
+    confirm_action(session, f"Delete {reference.id}, and stop renewing it", yes=yes, impacts=impacts)
     response = session.client.request("DELETE", reference.path, query=reference.query)
     session.print_result(
         {"id": reference.id, "still_valid": response.headers.get("still-valid", "")},

@@ -5,12 +5,16 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.status import describe_cluster_health
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    require_listed,
+)
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
-    confirm,
     print_fields,
     print_json,
     print_line,
@@ -64,11 +68,13 @@ def show_cluster(session: Session) -> None:
 
 @group.command("remove-node", examples="acme-manager cluster remove-node node3")
 @click.argument("name", metavar="NODE")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def remove_node(session: Session, name: str, yes: bool) -> None:
     """Remove a stopped node that will not come back, so that it no longer counts as a voter."""
-    confirm(f"Remove the node {name} from the cluster?", yes=yes)
+    if session.is_dry_run:
+        require_listed(session.admin_client.get("/cluster")["nodes"], "name", name, f"the cluster has no node {name}")
+    confirm_action(session, f"Remove the node {name} from the cluster", yes=yes)
     session.admin_client.delete(build_path("cluster", "nodes", name))
     session.print_result({"name": name}, f"Removed the node {name}.")
 
@@ -88,11 +94,12 @@ def resync(session: Session) -> None:
 
 
 @group.command("accept-storage", examples="acme-manager cluster accept-storage")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def accept_storage(session: Session, yes: bool) -> None:
     """Make the cluster use the storage of the responding node, after an intended change of storage."""
-    confirm("Accept this node's storage? The cluster loses every certificate and token that is not there.", yes=yes)
+    warning = "The cluster loses every certificate and token that is not there."
+    confirm_action(session, f"Accept the storage of the node at {session.context.urls[0]}", yes=yes, warning=warning)
     result = session.admin_client.post("/operations/accept-storage", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS)
     session.print_result(result, "The cluster now uses this node's storage.")
 
@@ -124,7 +131,7 @@ def preview_cleanup(session: Session) -> None:
     """,
 )
 @click.option("--complete", is_flag=True, help="End the alert, and let the certificates on hold be replaced.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def review_restore(session: Session, complete: bool, yes: bool) -> None:
     """List the tokens that a restore may have made valid again."""
@@ -134,7 +141,16 @@ def review_restore(session: Session, complete: bool, yes: bool) -> None:
         return
     tokens = format_count(len(review["tokens"]), "token")
     held = format_count(len(review["held_certificates"]), "certificate")
-    confirm(f"Complete the review? That keeps {tokens} from before the restore valid, and releases {held}.", yes=yes)
+    confirm_action(
+        session,
+        "Complete the review",
+        yes=yes,
+        warning=f"That keeps {tokens} from before the restore valid, and releases {held}.",
+        objects=[
+            *(f"Keep the token {token['id']}" for token in review["tokens"]),
+            *(f"Release {key}" for key in review["held_certificates"]),
+        ],
+    )
     session.admin_client.post("/restore-review/complete")
     session.print_result(review, "Completed the review of the restore.")
 

@@ -5,10 +5,14 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group, complete_context_name, yes_option
+from acme_manager.admin_cli.command import Group, complete_context_name
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+)
 from acme_manager.admin_cli.contexts import Context, ContextStore
 from acme_manager.admin_cli.errors import ApiError, ExitCode, NoAccess
-from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json
+from acme_manager.admin_cli.output import Columns, print_fields, print_json
 from acme_manager.admin_cli.session import Session
 
 group = Group(
@@ -107,13 +111,13 @@ def use_context(session: Session, name: str) -> None:
 
 @group.command("delete", examples="acme-manager context delete staging")
 @_name_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def delete_context(session: Session, name: str, yes: bool) -> None:
     """Delete a context with its pin and saved credentials."""
     store = ContextStore()
     context = store.get(name)
-    confirm(f"Delete the context '{name}' and its saved credentials for {context.urls[0]}?", yes=yes)
+    confirm_action(session, f"Delete the context '{name}' and its saved credentials for {context.urls[0]}", yes=yes)
     del store.contexts[name]
     if store.current == name:
         store.current = ""

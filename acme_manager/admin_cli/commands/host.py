@@ -7,9 +7,17 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.certificate import print_deployments
 from acme_manager.admin_cli.commands.certificate_lookup import certificate_argument, find_certificate
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    dry_run_option,
+    end_if_dry_run,
+    request_impacts,
+    require_listed,
+)
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, reason_option, search_argument
 from acme_manager.admin_cli.output import (
@@ -167,9 +175,14 @@ def list_install_commands(session: Session, limit: int | None) -> None:
 
 @group.command("cancel-install", examples="acme-manager host cancel-install 0f3c9a7be2d84c1596a0b7d4e8f21c35")
 @click.argument("command_id", metavar="ID")
+@dry_run_option
 @click.pass_obj
 def cancel_install_command(session: Session, command_id: str) -> None:
     """Cancel an install command. 'acme-manager host install-commands' shows the IDs."""
+    if session.is_dry_run:
+        commands = session.admin_client.get_all("/enrollments")
+        command = require_listed(commands, "id", command_id, f"there is no usable install command {command_id}")
+        end_if_dry_run(session, f"Cancel the install command {command_id} for {command['certificate_id']}")
     session.admin_client.delete(build_path("enrollments", command_id))
     session.print_result({"id": command_id}, "Cancelled the install command.")
 
@@ -200,24 +213,29 @@ def print_upgrade_command(session: Session) -> None:
 @group.command("remove", examples="acme-manager host remove web-3 --revoke-tokens")
 @_host_argument
 @click.option("--revoke-tokens", is_flag=True, help="Also revoke the token that the host got at its enrollment.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def remove_host(session: Session, name: str, owner: str | None, revoke_tokens: bool, yes: bool) -> None:
     """Remove a host that no longer exists. Its certificates stay."""
     client = session.admin_client if revoke_tokens else session.client
     host = _find_host(client, name, owner)
     consequence = ", and revoke its tokens" if revoke_tokens else ""
-    confirm(f"Remove the host {name} of '{host['owner']}'{consequence}?", yes=yes)
+    impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
+    confirm_action(session, f"Remove the host {name} of '{host['owner']}'{consequence}", yes=yes, impacts=impacts)
     client.delete(build_path("hosts", host["owner"], name), {"revoke_tokens": revoke_tokens})
     session.print_result({"owner": host["owner"], "name": name}, f"Removed the host {name}.")
 
 
 @group.command("prune", examples="acme-manager host prune")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def prune_hosts(session: Session, yes: bool) -> None:
     """Remove all offline hosts from the list. A host reappears with its next report."""
-    confirm("Remove all offline hosts from the list?", yes=yes)
+    offline_hosts = session.client.get_all("/hosts", {"status": "offline"})
+    objects = [f"{host['name']} of '{host['owner']}'" for host in offline_hosts]
+    confirm_action(
+        session, f"Remove {format_count(len(objects), 'offline host')} from the list", yes=yes, objects=objects
+    )
     try:
         result = session.client.post("/hosts/dismiss-offline")
     except ApiError as error:
@@ -238,15 +256,14 @@ def prune_hosts(session: Session, yes: bool) -> None:
 @_host_argument
 @reason_option(default="keyCompromise")
 @click.option("--revoke-shared-tokens", is_flag=True, help="Also revoke tokens that other hosts use.")
-@click.option("--dry-run", is_flag=True, help="Show what would be revoked, and change nothing.")
-@yes_option
+@confirmation_options
 @click.pass_obj
-def lock_out_host(session: Session, /, name: str, owner: str | None, dry_run: bool, yes: bool, **options: Any) -> None:
+def lock_out_host(session: Session, /, name: str, owner: str | None, yes: bool, **options: Any) -> None:
     """Lock out a compromised host: revoke its tokens and its certificates."""
     client = session.admin_client
     body = {"owner": _find_host(client, name, owner)["owner"], "host": name, **options}
     plan = client.post("/hosts/lock-out", {**body, "preview": True})
-    if dry_run:
+    if session.is_dry_run:
         session.print_result(plan, f"{_describe_lock_out(plan)}\nNothing was changed.")
         return
     print_note(_describe_lock_out(plan))

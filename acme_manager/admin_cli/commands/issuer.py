@@ -7,14 +7,20 @@ import re
 import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.confirmation import (
+    IRREVERSIBLE,
+    confirm_action,
+    confirmation_options,
+    request_impacts,
+    require_existing,
+)
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
 from acme_manager.admin_cli.options import limit_option, output_option, search_argument
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
-    confirm,
     print_fields,
     print_json,
     print_note,
@@ -138,14 +144,17 @@ def download_trust(session: Session, name: str, crl: bool, output: str) -> None:
 @click.option("--file", "file_name", type=click.Path(readable=False), metavar="FILE", help="The certificate, in PEM.")
 @click.option("--serial", metavar="HEX", help="The certificate's serial number.")
 @click.option("--force", is_flag=True, help="Revoke a serial number that neither the server nor the CA knows.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def revoke(session: Session, name: str, file_name: str | None, serial: str | None, force: bool, yes: bool) -> None:
     """Revoke any certificate of a private CA, even if the server has no record of it."""
     if bool(file_name) == bool(serial):
         raise InvalidInput("give either --file or --serial")
     body = {"certificate": _read_pem_blocks(file_name, "CERTIFICATE")[0]} if file_name else {"serial": serial}
-    confirm(f"Revoke the certificate {file_name or serial} of {name}? This can't be undone.", yes=yes)
+    serial = serial or _read_serial(str(body["certificate"]), str(file_name))
+    impacts = request_impacts(session, session.admin_client, "revoke", issuer=name, serials=[serial])
+    action = f"Revoke the certificate {file_name or serial} of {name}"
+    confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, impacts=impacts)
     result = session.admin_client.post(build_path("issuers", name, "revocations"), {**body, "force": force})
     verb = "Already revoked:" if result["already_revoked"] else "Revoked"
     session.print_result(result, f"{verb} {result['subject'] or 'the certificate'}, serial {result['serial']}.")
@@ -169,6 +178,15 @@ def restore_revocations(session: Session, name: str, file_name: str) -> None:
     session.print_result({"restored": restored}, f"Restored {format_count(restored, 'revocation')}.")
 
 
+def _read_serial(certificate_pem: str, file_name: str) -> str:
+    from cryptography import x509
+
+    try:
+        return f"{x509.load_pem_x509_certificate(certificate_pem.encode()).serial_number:x}"
+    except ValueError:
+        raise InvalidInput(f"the certificate in {file_name} is damaged", "Export the certificate again.") from None
+
+
 def _read_pem_blocks(file_name: str, label: str) -> list[str]:
     """Return the PEM blocks with this label. Anything else in the file, such as a private key, is never sent."""
     blocks = re.findall(f"-----BEGIN {label}-----[^-]+-----END {label}-----", read_text_file(file_name))
@@ -187,11 +205,13 @@ def list_roots(session: Session, name: str) -> None:
 
 @group.command("add-root", examples="acme-manager issuer add-root private-client")
 @_issuer_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def add_root(session: Session, name: str, yes: bool) -> None:
     """Start a root rotation: create a new root for the built-in private CA."""
-    confirm(f"Create a new root for {name}? It signs after seven days, and clients must trust it by then.", yes=yes)
+    session.admin_client.get(build_path("issuers", name, "roots"))  # fails for any other issuer
+    warning = "It signs after seven days, and clients must trust it by then."
+    confirm_action(session, f"Create a new root for {name}", yes=yes, warning=warning)
     session.print_list(session.admin_client.post(build_path("issuers", name, "roots")), _ROOT_COLUMNS, empty="")
 
 
@@ -200,11 +220,14 @@ def add_root(session: Session, name: str, yes: bool) -> None:
 @click.argument("fingerprint")
 @click.option("--force", is_flag=True, help="Retire the root even if certificates under it are in use.")
 @click.option("--lost", is_flag=True, help="Retire a root that agents still trust, but that a restore has lost.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def retire_root(session: Session, /, name: str, fingerprint: str, force: bool, lost: bool, yes: bool) -> None:
     """Retire a root of a private CA, so that hosts refuse all certificates under that root."""
-    confirm(f"Retire the root {fingerprint} of {name}? This can't be undone.", yes=yes)
+    impacts = request_impacts(session, session.admin_client, "retire", issuer=name, root=fingerprint)
+    if not lost:
+        require_existing(session, impacts)
+    confirm_action(session, f"Retire the root {fingerprint} of {name}", yes=yes, warning=IRREVERSIBLE, impacts=impacts)
     body = {"fingerprint": fingerprint, "force": force}
     if lost:  # an older server refuses the field
         body["lost"] = True

@@ -5,13 +5,17 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands import operation_start
 from acme_manager.admin_cli.commands.operation_progress import print_operation, wait_for_operation
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+)
 from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Colored, Columns, confirm
+from acme_manager.admin_cli.output import Colored, Columns
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_relative_time
+from acme_manager.admin_cli.text import format_count, format_relative_time
 
 _COLUMNS: Columns = {
     "ID": "id",
@@ -85,11 +89,13 @@ def resume_operation(session: Session, operation_id: str) -> None:
 
 @group.command("abort", examples="acme-manager operation abort 7")
 @_id_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def abort_operation(session: Session, operation_id: str, yes: bool) -> None:
     """Abort a bulk operation. The remaining certificates are skipped."""
-    confirm(f"Abort the bulk operation {operation_id}? It can't be resumed.", yes=yes)
+    operation = session.admin_client.get(build_path("operations", operation_id))
+    action = f"Abort the bulk operation {operation_id}, and skip {format_count(operation['left'], 'certificate')}"
+    confirm_action(session, action, yes=yes, warning="It can't be resumed.")
     _change_state(session, operation_id, "abort")
 
 

@@ -7,10 +7,14 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
-from acme_manager.admin_cli.command import command, yes_option
+from acme_manager.admin_cli.command import command
 from acme_manager.admin_cli.commands.operation_progress import wait_for_operation
+from acme_manager.admin_cli.confirmation import (
+    confirmation_options,
+)
 from acme_manager.admin_cli.errors import ExitCode, InvalidInput
 from acme_manager.admin_cli.files import read_text_file
+from acme_manager.admin_cli.impact import describe_impact
 from acme_manager.admin_cli.options import (
     combine_options,
     list_option,
@@ -24,6 +28,7 @@ from acme_manager.admin_cli.output import confirm, print_json, print_line, print
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count, format_duration, format_value
 
+_MAX_CERTIFICATES_IN_PROMPT = 20
 _FILTER_FIELDS = ("all", "names", "owners", "issuers", "labels", "key_types", "serials", "issued_before", "ari")
 
 _selection_options = combine_options(
@@ -41,8 +46,7 @@ _selection_options = combine_options(
     ),
     click.option("--ari", is_flag=True, help="Select the certificates that their CA wants renewed early."),
     click.option("--all", is_flag=True, help="Select all certificates."),
-    click.option("--dry-run", is_flag=True, help="Show the preview, and change nothing."),
-    yes_option,
+    confirmation_options,
 )
 
 
@@ -125,7 +129,7 @@ COMMANDS = (renew, replace, revoke, move, transfer, label)
 
 
 def _build_body(options: dict[str, Any]) -> JsonObject:
-    body = {name: value for name, value in options.items() if name not in {"dry_run", "yes", "no_wait", "serial_file"}}
+    body = {name: value for name, value in options.items() if name not in {"yes", "no_wait", "serial_file"}}
     body["key_types"] = [normalize_key_type(key_type) for key_type in options["key_types"]]
     if options["serial_file"] is not None:
         serials = read_text_file(options["serial_file"]).replace(",", " ").split()
@@ -143,10 +147,10 @@ def _start_operation(session: Session, kind: str, question: str, options: dict[s
     body = _build_body(options)
     with show_progress("Preparing the preview"):
         preview = client.post(path, {**body, "preview": True}, timeout_seconds=ORDER_TIMEOUT_SECONDS)
-    if options["dry_run"] or not (preview["total"] or options["ari"]):  # ARI selects only once the CAs are queried
-        session.print_result(preview, f"{_describe_preview(preview)}\nNothing was changed.")
-        return ExitCode.SUCCESS if options["dry_run"] else ExitCode.FAILED
-    print_note(_describe_preview(preview))
+    if session.is_dry_run or not (preview["total"] or options["ari"]):  # ARI selects only once the CAs are queried
+        session.print_result(preview, f"{_describe_preview(preview, limit=None)}\nNothing was changed.")
+        return ExitCode.SUCCESS if session.is_dry_run else ExitCode.FAILED
+    print_note(_describe_preview(preview, limit=_MAX_CERTIFICATES_IN_PROMPT))
     confirm(question.format(format_count(preview["total"], "certificate")), yes=options["yes"])
     operation = client.post(path, body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
     if options["no_wait"] or "days" in body or "share" in body:
@@ -157,11 +161,22 @@ def _start_operation(session: Session, kind: str, question: str, options: dict[s
     return wait_for_operation(session, operation["id"])
 
 
-def _describe_preview(preview: JsonObject) -> str:
-    lines = [f"Selected: {format_count(preview['total'], 'certificate')}"]
+def _list_certificates(preview: JsonObject, limit: int | None) -> list[str]:
+    """Return a line for each certificate, up to a limit. An older server lists no certificates."""
+    certificate_ids = preview.get("certificates", ())
+    lines = [f"  {certificate_id}" for certificate_id in certificate_ids[:limit]]
+    if len(lines) < len(certificate_ids):
+        lines.append(f"  and {len(certificate_ids) - len(lines)} more, which --dry-run lists")
+    return lines
+
+
+def _describe_preview(preview: JsonObject, *, limit: int | None) -> str:
+    lines = [f"Selected: {format_count(preview['total'], 'certificate')}", *_list_certificates(preview, limit)]
     if preview["total"]:
         lines.append(f"By owner: {format_value(preview['owners'])}")
         lines.append(f"Estimated duration: {format_duration(preview['seconds'])}")
+        if preview.get("impact"):
+            lines += describe_impact(preview["impact"])
     lines += [f"Warning: {warning}" for warning in preview["warnings"]]
     lines += [f"Not possible for {failure['key']}: {failure['error']}" for failure in preview["unable"]]
     lines += [
@@ -178,8 +193,10 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
     body = _build_body(options)
     result = client.post(path, {**body, "preview": True})
     total = result["changed"]
-    is_applied = total > 0 and not options["dry_run"]
+    is_applied = total > 0 and not session.is_dry_run
     if is_applied:
+        for line in _list_certificates(result, _MAX_CERTIFICATES_IN_PROMPT):
+            print_note(line)
         confirm(question.format(format_count(total, "certificate")), yes=options["yes"])
         changed = 0
         with show_progress("Changing certificates") as update:
@@ -193,8 +210,11 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
     if session.json:
         print_json(result)
     else:
-        verb = "Would change" if options["dry_run"] else "Changed"
+        verb = "Would change" if session.is_dry_run else "Changed"
         print_line(f"{verb} {format_count(result['changed'], 'certificate')}.")
+        if session.is_dry_run:
+            for line in _list_certificates(result, None):
+                print_line(line)
         for key, error in result["errors"].items():
             print_line(f"Not possible for {key}: {error}")
     return ExitCode.NEEDS_ATTENTION if result["failed"] or (is_applied and result["left"]) else ExitCode.SUCCESS

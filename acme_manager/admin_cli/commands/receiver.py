@@ -7,7 +7,14 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    dry_run_option,
+    end_if_dry_run,
+)
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM
 from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
@@ -15,7 +22,6 @@ from acme_manager.admin_cli.output import (
     Colored,
     Columns,
     can_prompt,
-    confirm,
     print_fields,
     read_secret,
     show_progress,
@@ -155,6 +161,7 @@ def create_receiver(session: Session, /, name: str, **options: Any) -> None:
 @_name_argument
 @_setting_options
 @click.option("--clear", multiple=True, type=click.Choice(["owners", "quiet-hours"]), help="Remove this setting.")
+@dry_run_option
 @click.pass_obj
 def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **options: Any) -> None:
     """Change a receiver. Settings that you omit stay as they are."""
@@ -165,6 +172,12 @@ def update_receiver(session: Session, /, name: str, clear: tuple[str, ...], **op
     current = client.get(path)
     body = _select_settings({field: value for field, value in current.items() if field.replace("_", "-") not in clear})
     body.update(_select_settings(options))
+    differences = describe_changes(current, {**dict.fromkeys(_select_settings(current)), **body})
+    end_if_dry_run(
+        session,
+        f"Update the receiver '{name}'",
+        objects=[*differences, *(["a new URL"] if options["url_file"] else [])],
+    )
     if options["url_file"]:
         body.update(_read_secrets(current["type"], options))
     session.print_result(client.put(path, body), f"Updated the receiver '{name}'.")
@@ -200,12 +213,12 @@ def send_test_notification(session: Session, name: str) -> int:
 
 @group.command("delete", examples="acme-manager receiver delete ops")
 @_name_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def delete_receiver(session: Session, name: str, yes: bool) -> None:
     """Delete a receiver."""
     path = build_path("receivers", name)
     receiver = session.admin_client.get(path)
-    confirm(f"Delete the receiver '{name}' ({receiver['destination']})?", yes=yes)
+    confirm_action(session, f"Delete the receiver '{name}' ({receiver['destination']})", yes=yes)
     session.admin_client.delete(path)
     session.print_result(receiver, f"Deleted the receiver '{name}'.")

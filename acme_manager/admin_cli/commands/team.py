@@ -7,11 +7,19 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    dry_run_option,
+    end_if_dry_run,
+    request_impacts,
+)
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
-from acme_manager.admin_cli.output import Columns, confirm, print_fields
+from acme_manager.admin_cli.output import Columns, print_fields
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command, format_count
 
@@ -136,6 +144,7 @@ def create_team(session: Session, /, name: str, **settings: Any) -> None:
     metavar="SETTING",
     help=f"Remove a setting: {', '.join(_EMPTY_SETTINGS).replace('_', '-')}.",
 )
+@dry_run_option
 @click.pass_obj
 def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settings: Any) -> None:
     """Change a team.
@@ -149,6 +158,7 @@ def update_team(session: Session, /, name: str, clear: tuple[str, ...], **settin
     client = session.admin_client
     path = build_path("team", name)
     team = client.get(path)
+    end_if_dry_run(session, f"Update the team '{name}'", objects=describe_changes(team, changes))
     client.put(path, {**{field: team[field] for field in _EMPTY_SETTINGS}, **changes})  # PUT clears some omitted fields
     session.print_result(client.get(path), f"Updated the team '{name}'.")
 
@@ -164,7 +174,7 @@ def review_team(session: Session, name: str) -> None:
 @group.command("delete", examples="acme-manager team delete shop")
 @_team_argument
 @click.option("--keep-tokens", is_flag=True, help="Don't revoke the team's tokens. They lose the team's limits.")
-@yes_option
+@confirmation_options
 @click.pass_obj
 def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> None:
     """Delete a team, and revoke its tokens.
@@ -174,10 +184,20 @@ def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> No
     client = session.admin_client
     path = build_path("team", name)
     team = client.get(path)
-    token_count = len(client.get_all("/token", {"owner": name}))
+    team_tokens = client.get_all("/token", {"owner": name})
+    token_count = len(team_tokens)
     tokens = format_count(token_count, "token")
     effect = f"keep its {tokens} without the team's limits" if keep_tokens else f"revoke its {tokens}"
     consequence = f", and {effect}" if token_count else ""
-    confirm(f"Delete the team '{name}'{consequence}?", yes=yes)
+    confirm_action(
+        session,
+        f"Delete the team '{name}'{consequence}",
+        yes=yes,
+        objects=[
+            f"Token {token['id']} {token.get('token_name') or token.get('purpose', '')}".rstrip()
+            for token in team_tokens
+        ],
+        impacts=[] if keep_tokens else request_impacts(session, client, "delete", teams=[name]),
+    )
     client.delete(path, {"revoke_tokens": not keep_tokens})
     session.print_result(team, f"Deleted the team '{name}'.")

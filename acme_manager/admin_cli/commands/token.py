@@ -12,12 +12,20 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    dry_run_option,
+    end_if_dry_run,
+    request_impacts,
+)
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
-from acme_manager.admin_cli.output import Columns, confirm, print_fields, print_json, print_line, print_note
+from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_line, print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
 
@@ -189,7 +197,7 @@ def create_token(session: Session, /, duration: str, output: str, **settings: An
 @click.option("--duration", metavar="DURATION", help="A new lifetime from now, or 'never'. By default, expiry stays.")
 @click.option("--end-acme-accounts", is_flag=True, help="Also end the token's ACME accounts. Use this after a leak.")
 @_secret_output_option
-@yes_option
+@confirmation_options
 @click.pass_obj
 def rotate_token(
     session: Session, /, reference: str, duration: str | None, end_acme_accounts: bool, output: str, yes: bool
@@ -204,7 +212,13 @@ def rotate_token(
             client.request, "PUT", "/token", body={"id": token["id"], "duration": _encode_duration(duration)}
         )
     _print_acme_accounts(client, token, are_ending=end_acme_accounts)
-    confirm(f"Rotate {_describe_token(token)}? The old secret stops working immediately.", yes=yes)
+    confirm_action(
+        session,
+        f"Rotate {_describe_token(token)}",
+        yes=yes,
+        warning="The old secret stops working immediately.",
+        impacts=request_impacts(session, client, "revoke" if end_acme_accounts else "replace", tokens=[token["id"]]),
+    )
     _issue_secret(session, lambda: send(query={"end_acme_accounts": end_acme_accounts}).json(), output, "Rotated")
 
 
@@ -270,6 +284,7 @@ def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str,
 @_setting_options
 @click.option("--clear", multiple=True, type=click.Choice([*_EMPTY_VALUES_BY_SETTING]), help="Remove this setting.")
 @click.option("--restrict-reading", is_flag=True, help="Make an older token's patterns also limit what it can read.")
+@dry_run_option
 @click.pass_obj
 def update_token(
     session: Session, /, reference: str, clear: tuple[str, ...], restrict_reading: bool, **settings: Any
@@ -285,6 +300,10 @@ def update_token(
     if not changes and renewable_for is None and not restrict_reading:
         raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
     token = find_token(client, reference)
+    other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
+    end_if_dry_run(
+        session, f"Update {_describe_token(token)}", objects=describe_changes(token, {**changes, **other_changes})
+    )
     if changes:
         _warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
     if renewable_for is not None:
@@ -309,11 +328,17 @@ def review_token(session: Session, reference: str) -> None:
 
 @group.command("revoke", examples="acme-manager token revoke shop-ci")
 @_token_argument
-@yes_option
+@confirmation_options
 @click.pass_obj
 def revoke_token(session: Session, reference: str, yes: bool) -> None:
     """Revoke a token. The owner's certificates stay, and are still renewed."""
     token = find_token(session.admin_client, reference)
-    confirm(f"Revoke {_describe_token(token)}? Everything that uses the token loses access.", yes=yes)
+    confirm_action(
+        session,
+        f"Revoke {_describe_token(token)}",
+        yes=yes,
+        warning="Everything that uses the token loses access.",
+        impacts=request_impacts(session, session.admin_client, "revoke", tokens=[token["id"]]),
+    )
     session.admin_client.delete(build_path("token", token["id"]))
     session.print_result(token, f"Revoked {_describe_token(token)}.")

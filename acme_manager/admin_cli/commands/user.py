@@ -7,8 +7,11 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group, yes_option
+from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
+from acme_manager.admin_cli.confirmation import (
+    confirmation_options,
+)
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 from acme_manager.admin_cli.options import limit_option, list_option
 from acme_manager.admin_cli.output import Columns, confirm, print_json, print_line, print_note
@@ -50,10 +53,9 @@ _name_argument = click.argument("name", metavar="NAME")
     "--in-use", type=click.Choice(["hand-over", "end"]), help="What happens to the other credentials that are in use."
 )
 @click.option("--force", is_flag=True, help="Offboard a person of whom the server has no record.")
-@click.option("--dry-run", is_flag=True, help="Show what the person has obtained, and change nothing.")
-@yes_option
+@confirmation_options
 @click.pass_obj
-def offboard_user(session: Session, /, name: str, key_holder: bool, dry_run: bool, yes: bool, **options: Any) -> None:
+def offboard_user(session: Session, /, name: str, key_holder: bool, yes: bool, **options: Any) -> None:
     """End a person's sessions, tokens, ACME accounts and install commands.
 
     The command first shows everything that the person has obtained, including the private keys that they could have
@@ -62,7 +64,7 @@ def offboard_user(session: Session, /, name: str, key_holder: bool, dry_run: boo
     client = session.admin_client
     person = {"api_key" if key_holder else "user": name}
     review = client.get("/access-review", person)
-    if dry_run:
+    if session.is_dry_run:
         session.print_details(review, print_access_review)
         print_note("Nothing was changed.")
         return

@@ -1,0 +1,110 @@
+"""Shows what a destructive command is about to do, and then asks for confirmation or ends the dry run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+
+import click
+
+from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.command import yes_option
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
+from acme_manager.admin_cli.impact import describe_impact
+from acme_manager.admin_cli.options import combine_options
+from acme_manager.admin_cli.output import confirm, print_note
+from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.text import format_value
+
+IRREVERSIBLE = "This can't be undone."
+_ACCESS_STATUSES = {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
+
+
+def _store_dry_run(ctx: click.Context, _parameter: click.Parameter, is_set: bool) -> None:
+    ctx.ensure_object(Session).is_dry_run = is_set
+
+
+dry_run_option = click.option(
+    "--dry-run",
+    is_flag=True,
+    expose_value=False,
+    callback=_store_dry_run,
+    help="Show what the command would do, and change nothing.",
+)
+confirmation_options = combine_options(dry_run_option, yes_option)
+
+
+def confirm_action(
+    session: Session,
+    action: str,
+    *,
+    yes: bool,
+    warning: str = "",
+    objects: Sequence[str] = (),
+    impacts: Sequence[JsonObject] = (),
+) -> None:
+    """Show an action's objects and impact, and return if the action is confirmed. A dry run ends the command here.
+
+    `action` is an imperative sentence without its period. Raises CliError as `confirm` does.
+    """
+    end_if_dry_run(session, action, warning=warning, objects=objects, impacts=impacts)
+    for line in _describe_details(objects, [impact for impact in impacts if impact["in_use"]]):
+        print_note(line)
+    confirm(f"{action}? {warning}".rstrip(), yes=yes)
+
+
+def end_if_dry_run(
+    session: Session, action: str, *, warning: str = "", objects: Sequence[str] = (), impacts: Sequence[JsonObject] = ()
+) -> None:
+    """With `--dry-run`, print what the command would do, and end the command successfully."""
+    if not session.is_dry_run:
+        return
+    heading = f"Would {action[0].lower()}{action[1:]}. {warning}".rstrip()
+    session.print_result(
+        {"dry_run": True, "action": action, "objects": objects, "impacts": impacts},
+        "\n".join([heading, *_describe_details(objects, impacts), "Nothing was changed."]),
+    )
+    raise click.exceptions.Exit(ExitCode.SUCCESS)
+
+
+def request_impacts(session: Session, client: ApiClient, action: str, **objects: object) -> list[JsonObject]:
+    """Return the impact of an action. Raises CliError only for a dry run, because the action needs no analysis."""
+    try:
+        response = client.post("/impact", {"action": action, **objects}, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    except ApiError as error:
+        if session.is_dry_run:
+            raise
+        if error.status not in _ACCESS_STATUSES:  # the action itself reports those
+            print_note(f"Warning: the server could not tell what this affects: {error.message}", "yellow")
+        return []
+    impacts: list[JsonObject] = response["impacts"]
+    return impacts
+
+
+def require_existing(session: Session, impacts: Sequence[JsonObject]) -> None:
+    """Raise CliError in a dry run of an action that would fail, because its object does not exist."""
+    for impact in impacts:
+        if session.is_dry_run and not impact["exists"]:
+            raise CliError(f"the {impact['kind']} {impact['id']} does not exist")
+
+
+def require_listed(items: Sequence[JsonObject], field: str, value: str, message: str) -> JsonObject:
+    """Return the item with a value in a field. Raises CliError with the message if there is no such item."""
+    for item in items:
+        if item[field] == value:
+            return item
+    raise CliError(message)
+
+
+def describe_changes(current: Mapping[str, object], changes: Mapping[str, object]) -> list[str]:
+    """Return one line for each setting that gets another value."""
+    values = {name: (format_value(current.get(name)), format_value(value)) for name, value in changes.items()}
+    return [f"{name}: {old or '(none)'} -> {new or '(none)'}" for name, (old, new) in values.items() if old != new]
+
+
+def _describe_details(objects: Sequence[str], impacts: Sequence[JsonObject]) -> list[str]:
+    lines = [f"  {text}" for text in objects]
+    for impact in impacts:
+        if impact["exists"] or impact["in_use"]:
+            lines += describe_impact(impact)
+    return lines

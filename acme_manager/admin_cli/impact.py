@@ -1,0 +1,45 @@
+"""Asks the server what stops working after an action, and describes the answer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.text import format_time
+
+_MAX_OBJECTS_PER_REQUEST = 1000
+_MAX_PRINTED_DEPENDENTS = 20
+
+
+def fetch_impacts(
+    client: ApiClient,
+    action: str,
+    *,
+    certificates: Sequence[str] = (),
+    tokens: Sequence[str] = (),
+    teams: Sequence[str] = (),
+) -> list[JsonObject]:
+    """Return the impact of an action on each object. Raises ApiError, with the status 404 from an older server."""
+    impacts: list[JsonObject] = []
+    for field, object_ids in (("certificates", certificates), ("tokens", tokens), ("teams", teams)):
+        distinct_ids = list(dict.fromkeys(object_ids))
+        for start in range(0, len(distinct_ids), _MAX_OBJECTS_PER_REQUEST):
+            body = {"action": action, field: distinct_ids[start : start + _MAX_OBJECTS_PER_REQUEST]}
+            impacts += client.post("/impact", body)["impacts"]
+    return impacts
+
+
+def describe_impact(impact: JsonObject) -> list[str]:
+    """Return the summary of an impact, followed by one line for each of the most urgent dependents."""
+    dependents = impact["dependents"][:_MAX_PRINTED_DEPENDENTS]
+    lines = [impact["summary"], *(f"  {_describe_dependent(dependent)}" for dependent in dependents)]
+    if impact["dependent_count"] > len(dependents):
+        lines.append(f"  and {impact['dependent_count'] - len(dependents)} more")
+    return lines
+
+
+def _describe_dependent(dependent: JsonObject) -> str:
+    details = ", ".join(filter(None, (dependent["service"], dependent["certificate"])))
+    name = f"{dependent['name']} ({details})" if details else dependent["name"]
+    outage = f" Outage: {format_time(dependent['outage_at'])}." if dependent["outage_at"] else ""
+    return f"{name}: {dependent['effect']}{outage}"
