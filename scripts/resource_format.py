@@ -22,11 +22,14 @@ _INTRODUCTION = """\
 This page lists the keys of the YAML file for `acme-manager export`, `diff` and `apply`. For an example, see
 [Configuration in Git](../operations/gitops.md). `acme-manager schema` prints the format as a JSON Schema.
 
-- The file begins with `version: 1`, and has up to three sections. Each section is a list.
+- A file has one or more YAML documents, separated by `---`. Each document begins with `version: 1`, and has up to
+  three sections. Each section is a list.
 - An omitted key is empty, 0 or `false`, also if the resource has another value on the server.
 - Text is read as it is written, including `no`, `1e3` and dates. Put a value that begins with `*` in quotes.
+- Variables are not expanded. A value such as `${NAME}` is refused, unless it is in quotes.
 - Anchors, aliases and `<<` are supported. Top-level keys that begin with `x-` are ignored, and can hold anchors.
-- The file is UTF-8, or UTF-16 with a byte order mark, and can have up to 8 MiB. JSON is accepted too.
+- The file is UTF-8, or UTF-16 with a byte order mark. JSON is accepted too.
+- A file can have up to 8 MiB and 1,000,000 keys and values, and a resource up to 500 KiB.
 """
 
 
@@ -40,7 +43,7 @@ def render_reference_page() -> str:
 
 def _render_section(kind: Kind) -> str:
     lines = [f"## `{kind.section}`", "", kind.description, "", "| Key | Type | Description |", "|---|---|---|"]
-    for field in kind.fields:
+    for field in kind.file_fields:
         required = "Required. " if field.required else ""
         lines.append(f"| `{field.key}` | {_TYPE_NAMES[field.type]} | {required}{field.description.removesuffix('.')} |")
     return "\n".join(lines) + "\n"

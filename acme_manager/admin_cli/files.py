@@ -11,21 +11,21 @@ from pathlib import Path
 from acme_manager.admin_cli.errors import CliError, InvalidInput
 
 STANDARD_STREAM = "-"
-_MAX_INPUT_BYTES = 16 * 1024 * 1024
+MAX_INPUT_BYTES = 16 * 1024 * 1024
 
 
 def read_input_file(name: str) -> bytes:
     """Return the content of a file, or of standard input if the name is `-`. Raises InvalidInput."""
     try:
         if name == STANDARD_STREAM:
-            content = sys.stdin.buffer.read(_MAX_INPUT_BYTES + 1)
+            content = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
         else:
             with Path(name).open("rb") as file:
-                content = file.read(_MAX_INPUT_BYTES + 1)
+                content = file.read(MAX_INPUT_BYTES + 1)
     except OSError as error:
         raise InvalidInput(f"can't read {name}: {error.strerror}") from None
-    if len(content) > _MAX_INPUT_BYTES:
-        raise InvalidInput(f"can't read {name}: the file is larger than {_MAX_INPUT_BYTES // 2**20} MiB")
+    if len(content) > MAX_INPUT_BYTES:
+        raise InvalidInput(f"can't read {name}: the file is larger than {MAX_INPUT_BYTES // 2**20} MiB")
     return content
 
 

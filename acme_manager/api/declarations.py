@@ -47,11 +47,22 @@ class TeamDeclaration:
 
 
 @attrs.frozen(kw_only=True)
+class TokenDeclaration(TokenParams):
+    """All settings of a named token. An omitted field is empty. `moved_from` is a previous `OWNER/NAME`."""
+
+    moved_from: str = ""
+
+
+@attrs.frozen(kw_only=True)
 class CertificateDeclaration(CertificateParams):
-    """All settings of an owner's certificate whose key the server generates. An omitted field is empty."""
+    """All settings of an owner's certificate whose key the server generates. An omitted field is empty.
+
+    `moved_from` is a previous ID of the certificate.
+    """
 
     owner: str = ""
     reuse_key: bool = False
+    moved_from: str = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -59,7 +70,7 @@ class DeclarationsParams:
     """The body of POST `/api/v1/declarations/check`. Each token needs `username` and `token_name`."""
 
     teams: tuple[TeamDeclaration, ...] = ()
-    tokens: tuple[TokenParams, ...] = ()
+    tokens: tuple[TokenDeclaration, ...] = ()
     certificates: tuple[CertificateDeclaration, ...] = ()
 
 
@@ -76,18 +87,26 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `id`: the owner of a team, the ID of an existing token, or the ID of a certificate.
     - `changed_fields`: the fields that differ from the existing object. Another spelling of a value is no difference.
     - `replaces`: the existing certificate would be reissued, or the existing token would need a new secret.
+    - `moved_from`: the ID from which the object has yet to be renamed. The other fields then describe that object.
+    - `warnings`: signs of a mistake that the server would accept, such as a new owner without a team.
     """
 
     id: str
     exists: bool
     changed_fields: list[str]
     replaces: bool
+    moved_from: str
+    warnings: list[str]
     errors: list[DeclarationErrorResponse]
 
 
 class DeclarationsCheckResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """One result for each declaration, in the order of the request."""
+    """One result for each declaration, in the order of the request.
 
+    `cluster_id` is the same on all nodes of a cluster, and differs between clusters. It is empty while storage is down.
+    """
+
+    cluster_id: str
     teams: list[DeclarationResultResponse]
     tokens: list[DeclarationResultResponse]
     certificates: list[DeclarationResultResponse]
@@ -116,12 +135,15 @@ async def check_declarations() -> Response:
                 f"'{field}' has more than {_MAX_DECLARATIONS_PER_LIST} entries: send several requests", field
             )
     services = current_services()
-    checker = DeclarationChecker(services.teams, services.tokens, services.certificates)
+    checker = DeclarationChecker(services.teams, services.tokens, services.certificates, services.certificate_moves)
     teams = await checker.check_teams((team.owner, team.to_team()) for team in params.teams)
-    tokens = await checker.check_tokens(params.tokens)
-    certificates = await checker.check_certificates((declared.owner, declared) for declared in params.certificates)
+    tokens = await checker.check_tokens([(declared, declared.moved_from) for declared in params.tokens])
+    certificates = await checker.check_certificates(
+        (declared.owner, declared, declared.moved_from) for declared in params.certificates
+    )
     return json_response(
         DeclarationsCheckResponse(
+            cluster_id=await checker.read_cluster_id(),
             teams=_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
             tokens=_build_results(params.tokens, tokens, {"owner": "username"}),
             certificates=_build_results(params.certificates, certificates, {"username": "owner"}),
@@ -149,6 +171,8 @@ def _build_results(
                 exists=result.exists,
                 changed_fields=[field_names.get(field, field) for field in result.changed_fields],
                 replaces=result.replaces,
+                moved_from=result.moved_from,
+                warnings=result.warnings,
                 errors=errors,
             )
         )

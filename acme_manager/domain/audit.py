@@ -193,6 +193,7 @@ class AuditSearchCriteria(msgspec.Struct, frozen=True, kw_only=True):
         return any(query in normalize_for_search(getattr(entry, name)) for name in _TEXT_FIELDS)
 
 
+RENAME_ACTION = "certificate.rename"
 TRANSFER_TARGET_PREFIX = "now "
 """The start of the detail of a transfer's entry for the previous owner. The certificate's new ID follows."""
 KEY_READ_ACTION = "key.read"
@@ -314,6 +315,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "certificate.transfer": AuditActionDescription(
         "Transferred a certificate to another owner", "certificate", "the new and the previous owner and name"
+    ),
+    RENAME_ACTION: AuditActionDescription(
+        "Renamed a certificate, or moved it to another owner", "certificate", "the new and the previous owner and name"
     ),
     "certificate.restore": AuditActionDescription("Restored a deleted certificate", _CERTIFICATE),
     "certificate.share": AuditActionDescription(

@@ -63,6 +63,7 @@ from acme_manager.services.certificates.choices import RequestChoiceService
 from acme_manager.services.certificates.cleanup import StorageCleanup
 from acme_manager.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.services.certificates.deletion import DeletionService
+from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.services.certificates.queued_requests import ApprovalRequestQueue
 from acme_manager.services.certificates.wiring import build_certificate_services, build_storage_cleanup
@@ -193,6 +194,7 @@ class Services:
     emergencies: KeyCompromiseActions
     host_access: HostAccessInspector
     impact: ImpactAnalyzer
+    certificate_moves: CertificateMoves
     quick_changes: BulkMetadataChanges
     cleanup: StorageCleanup
     preflight: PreflightChecker
@@ -388,6 +390,14 @@ def make_services(
         emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
         host_access=host_access,
         impact=impact,
+        certificate_moves=CertificateMoves(
+            deps=deps,
+            issuing=issuing,
+            certificates=lifecycle.certificates,
+            owners=access.owners,
+            reports=activity.reports,
+            restore_reviews=access.restore_reviews,
+        ),
         quick_changes=BulkMetadataChanges(
             deps=deps,
             issuing=issuing,

@@ -2,32 +2,59 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
 from acme_manager.admin_cli.command import command, yes_option
 from acme_manager.admin_cli.errors import CliError, ExitCode
-from acme_manager.admin_cli.files import STANDARD_STREAM, read_text_file, write_file
+from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
+from acme_manager.admin_cli.options import Function, combine_options
 from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
 from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count
+from acme_manager.admin_cli.text import escape_control_characters, format_count
 
 if TYPE_CHECKING:
-    from acme_manager.admin_cli.declarative.plan import Plan
+    from acme_manager.admin_cli.declarative.changes import Plan
 
 _DIFFERENT_EXIT_CODE = 1  # as diff(1)
-_EXPORT_HEADER = "# Teams, tokens and certificates of ACME Manager. Apply changes with: acme-manager apply -f FILE\n"
+_COMPARING_MESSAGE = "Comparing the resources with the server"
 
-_file_option = click.option(
-    "-f", "--file", "file_name", required=True, metavar="FILE", help="The YAML or JSON file. - is standard input."
-)
-_prune_option = click.option(
-    "--prune",
-    is_flag=True,
-    help="Also delete the teams, named tokens and certificates with server-generated keys that the file doesn't have. "
-    "A section that the file omits is not pruned.",
+
+def _owner_option(help_text: str) -> Callable[[Function], Function]:
+    """Return the option `--owner`. Its values are not split at commas, which the name of an owner may contain."""
+    return click.option("--owner", "owners", multiple=True, metavar="OWNER", help=f"{help_text} Can be repeated.")
+
+
+class _PlanOptions(NamedTuple):
+    """The values of `_plan_options`."""
+
+    file_names: Sequence[str]
+    prune: bool
+    owners: Sequence[str]
+    out: str | None
+
+
+_plan_options = combine_options(
+    click.option(
+        "-f",
+        "--file",
+        "file_names",
+        multiple=True,
+        metavar="PATH",
+        help="A YAML or JSON file, or a directory with such files. - is standard input. Can be repeated.",
+    ),
+    click.option(
+        "--prune",
+        is_flag=True,
+        help="Also delete the teams, named tokens and certificates with server-generated keys that no file has. A "
+        "section that all files omit is not pruned. Deleting a team revokes all its tokens.",
+    ),
+    _owner_option("Change and prune only this owner's resources, and refuse declarations for other owners."),
+    click.option("--out", metavar="PLAN", help="Save the plan in this file, for 'apply --plan'."),
 )
 
 
@@ -38,11 +65,15 @@ _prune_option = click.option(
 
     # Keep the old file if the export fails
     acme-manager export --output acme.yml
+
+    # One file per team
+    acme-manager export --owner web --output teams/web.yml
     """,
 )
 @click.option("-o", "--output", metavar="FILE", help="Write this file instead of standard output.")
+@_owner_option("Export only this owner's resources.")
 @click.pass_obj
-def export(session: Session, output: str | None) -> None:
+def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
     """Print the teams, named tokens and certificates as a file for 'apply'.
 
     The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
@@ -51,16 +82,31 @@ def export(session: Session, output: str | None) -> None:
     import json
 
     from acme_manager.admin_cli.declarative.model import CERTIFICATE, KINDS, TOKEN
-    from acme_manager.admin_cli.declarative.server_state import build_export_document, fetch_resources
+    from acme_manager.admin_cli.declarative.parser import MAX_FILE_CHARACTERS
+    from acme_manager.admin_cli.declarative.server_state import (
+        build_export_document,
+        check_owners_exist,
+        fetch_resources,
+    )
     from acme_manager.admin_cli.declarative.yaml_syntax import format_yaml
 
     existing = {kind.section: fetch_resources(session.admin_client, kind) for kind in KINDS}
+    check_owners_exist(owners, existing)
+    existing = {section: resources.select_owners(owners) for section, resources in existing.items()}
     document = build_export_document({section: resources.described for section, resources in existing.items()})
-    text = json.dumps(document, indent=2) + "\n" if session.json else _EXPORT_HEADER + format_yaml(document)
+    text = (
+        json.dumps(document, indent=2) + "\n" if session.json else _format_export_header(owners) + format_yaml(document)
+    )
     if output and output != STANDARD_STREAM:
         write_file(Path(output), text.encode(), private=False)
     else:
         print_line(text.removesuffix("\n"))
+    if len(text) > MAX_FILE_CHARACTERS:
+        print_note(
+            f"Warning: 'apply' reads up to {MAX_FILE_CHARACTERS // 2**20} MiB per file, and this export is larger. "
+            "Export several files with --owner.",
+            "yellow",
+        )
     if existing[TOKEN.section].others:
         print_note(
             f"Not exported: {format_count(len(existing[TOKEN.section].others), 'token')} without a name or of a host. "
@@ -73,26 +119,36 @@ def export(session: Session, output: str | None) -> None:
         )
 
 
+def _format_export_header(owners: Sequence[str]) -> str:
+    arguments = ["acme-manager", "apply", "-f", "FILE"]
+    for owner in owners:
+        arguments += ["--owner", owner]
+    apply_command = escape_control_characters(shlex.join(arguments))
+    return f"# Teams, tokens and certificates of ACME Manager. Apply changes with: {apply_command}\n"
+
+
 @command(
     "diff",
     examples="""
     acme-manager diff -f acme.yml
 
     # Also count resources that exist only on the server as a difference
-    acme-manager diff -f acme.yml --prune
+    acme-manager diff -f teams --prune
+
+    # Save the plan for one team's file
+    acme-manager diff -f teams/web.yml --owner web --prune --out plan.json
     """,
 )
-@_file_option
-@_prune_option
+@_plan_options
 @click.pass_obj
-def diff(session: Session, file_name: str, prune: bool) -> int:
-    """Check a file, and show what 'apply' would change.
+def diff(session: Session, /, **plan_options: Any) -> int:
+    """Check resource files, and show what 'apply' would change.
 
     The exit code is 0 without changes, 1 with changes, and 2 or more after an error. Nothing is changed, so a read-only
     API key is enough.
     """
     try:
-        plan = _load_plan(session, file_name, prune=prune)
+        plan = _plan_files(session, _PlanOptions(**plan_options))
     except CliError as error:
         if error.exit_code == _DIFFERENT_EXIT_CODE:
             raise CliError(error.message, error.advice, exit_code=ExitCode.USAGE) from None
@@ -106,12 +162,20 @@ def diff(session: Session, file_name: str, prune: bool) -> int:
     examples="""
     acme-manager apply -f acme.yml
 
-    # In a CI job: don't ask, delete what the file no longer has, and keep secrets out of the log
-    acme-manager apply -f acme.yml --yes --prune --token-dir new-tokens
+    # In a team's CI job: don't ask, delete what the team's file no longer has, and keep secrets out of the log
+    acme-manager apply -f teams/web.yml --owner web --yes --prune --token-dir new-tokens
+
+    # Apply exactly the plan that 'diff --out' has saved
+    acme-manager apply --plan plan.json
     """,
 )
-@_file_option
-@_prune_option
+@_plan_options
+@click.option(
+    "--plan",
+    "plan_file",
+    metavar="PLAN",
+    help="Apply this saved plan instead of resource files. Fails if the server has changed since the plan was saved.",
+)
 @click.option(
     "--token-dir",
     metavar="DIRECTORY",
@@ -120,10 +184,19 @@ def diff(session: Session, file_name: str, prune: bool) -> int:
 @click.option("--dry-run", is_flag=True, help="Only show the plan. Unlike 'diff', exit with 0 if there are changes.")
 @yes_option
 @click.pass_obj
-def apply(session: Session, file_name: str, prune: bool, token_dir: str | None, dry_run: bool, yes: bool) -> int:
-    """Create and update teams, named tokens and certificates as a file describes them.
+def apply(
+    session: Session,
+    /,
+    *,
+    plan_file: str | None,
+    token_dir: str | None,
+    dry_run: bool,
+    yes: bool,
+    **plan_options: Any,
+) -> int:
+    """Create, rename and update teams, named tokens and certificates as resource files describe them.
 
-    The command shows its plan and asks for confirmation. If the file has a mistake, nothing is changed. The secret of a
+    The command shows its plan and asks for confirmation. If a file has a mistake, nothing is changed. The secret of a
     new token is shown only once. 'acme-manager export' prints a file to start from, and 'acme-manager schema' describes
     all fields.
     """
@@ -131,7 +204,15 @@ def apply(session: Session, file_name: str, prune: bool, token_dir: str | None, 
     from acme_manager.admin_cli.declarative.report import OutcomeReport, print_plan
     from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 
-    plan = _load_plan(session, file_name, prune=prune)
+    options = _PlanOptions(**plan_options)
+    if options.out is not None and not dry_run:
+        raise click.UsageError("--out saves a plan for later, so it needs --dry-run")
+    if plan_file is None:
+        plan = _plan_files(session, options)
+    elif any(options):
+        raise click.UsageError("a saved plan can't be changed: use --plan without --file, --prune, --owner and --out")
+    else:
+        plan = _verify_saved_plan(session, plan_file)
     if dry_run:
         _show_plan(session, plan)
         return ExitCode.SUCCESS
@@ -173,17 +254,48 @@ def _show_plan(session: Session, plan: Plan) -> None:
         print_plan(plan)
 
 
-def _load_plan(session: Session, file_name: str, *, prune: bool) -> Plan:
-    """Read a file and compute its plan. With `--json`, the file's mistakes are also printed as JSON."""
+def _plan_files(session: Session, options: _PlanOptions) -> Plan:
+    """Read resource files, compute their plan, and save it for `--out`. With `--json`, print mistakes as JSON too."""
+    from acme_manager.admin_cli.declarative.changes import PlanRequest
     from acme_manager.admin_cli.declarative.mistakes import InvalidFile
-    from acme_manager.admin_cli.declarative.parser import parse_resource_file
     from acme_manager.admin_cli.declarative.plan import compute_plan
+    from acme_manager.admin_cli.declarative.saved_plan import save_plan
+    from acme_manager.admin_cli.declarative.sources import read_declarations
 
+    file_names, prune, owners, out = options
+    if not file_names:
+        raise click.UsageError("Missing option '-f' / '--file'.")
+    if out in {"", STANDARD_STREAM}:
+        raise click.UsageError("--out needs the name of a file")
     try:
-        file = parse_resource_file(read_text_file(file_name), "<stdin>" if file_name == STANDARD_STREAM else file_name)
-        with show_progress("Comparing the file with the server"):
-            return compute_plan(session.admin_client, file, prune=prune)
+        request = PlanRequest(read_declarations(file_names, prune=prune), prune, owners)
+        with show_progress(_COMPARING_MESSAGE):
+            plan = compute_plan(session.admin_client, request)
     except InvalidFile as error:
         if session.json:
-            print_json({"mistakes": [{"file": error.file_name, **mistake._asdict()} for mistake in error.mistakes]})
+            print_json({"mistakes": [mistake._asdict() for mistake in error.mistakes]})
         raise
+    if out:
+        save_plan(Path(out), session.context, request, plan)
+        print_note(f"Saved the plan. To apply it: acme-manager apply --plan {shlex.quote(out)}")
+    return plan
+
+
+def _verify_saved_plan(session: Session, file_name: str) -> Plan:
+    """Return the plan in a file. Raises CliError if the plan is for another server, or the server has changed."""
+    from acme_manager.admin_cli.declarative.mistakes import InvalidFile
+    from acme_manager.admin_cli.declarative.plan import compute_plan
+    from acme_manager.admin_cli.declarative.saved_plan import read_saved_plan
+    from acme_manager.admin_cli.declarative.server_check import check_declarations
+
+    saved = read_saved_plan(file_name)
+    with show_progress(_COMPARING_MESSAGE):
+        saved.check_server(session.context, check_declarations(session.admin_client, ()).cluster_id)
+        try:
+            plan = compute_plan(session.admin_client, saved.request)
+        except InvalidFile as error:
+            raise saved.describe_outdated(
+                [f"{mistake.path}: {mistake.message}" for mistake in error.mistakes]
+            ) from None
+    saved.check_changes(plan)
+    return plan

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
+from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN, Kind
-from acme_manager.admin_cli.declarative.plan import Change
-from acme_manager.admin_cli.declarative.server_state import build_request_body
+from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
 from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, NoAccess
 from acme_manager.admin_cli.output import print_note
@@ -38,7 +38,7 @@ class PlanExecutor:
     """Applies changes, and passes each outcome to `report` as soon as it is known.
 
     A failed change doesn't stop the changes that don't depend on it. The order is: teams, whose limits must apply
-    first; certificates; tokens, whose secrets must not wait in memory for slow orders; deletions.
+    first; renames; certificates; tokens, whose secrets must not wait in memory for slow orders; deletions.
     """
 
     def __init__(self, session: Session, token_directory: TokenDirectory, report: Callable[[Outcome], None]) -> None:
@@ -46,6 +46,8 @@ class PlanExecutor:
         self._token_directory = token_directory
         self._report = report
         self._failed_teams: set[str] = set()
+        self._failed_renames: set[tuple[str, str]] = set()  # by kind and new name
+        self._version_after_rename: dict[str, str] = {}  # by the certificate's new name
         self._has_failures = False
         self._has_lost_access = False
 
@@ -53,9 +55,10 @@ class PlanExecutor:
         """Apply all changes, or report why a change was not applied."""
 
         def select(kind: Kind) -> list[Change]:
-            return [change for change in changes if change.kind is kind and change.action != "delete"]
+            return [change for change in changes if change.kind is kind and change.action not in {"rename", "delete"}]
 
         self._apply_in_order(select(TEAM))
+        self._apply_in_order([change for change in changes if change.action == "rename"])
         self._apply_concurrently(select(CERTIFICATE))
         self._apply_in_order(select(TOKEN))
         self._apply_in_order([change for change in changes if change.action == "delete"])
@@ -96,6 +99,8 @@ class PlanExecutor:
             self._has_failures = True
             if outcome.change.kind is TEAM:
                 self._failed_teams.add(outcome.change.name)
+            if outcome.change.action == "rename":
+                self._failed_renames.add((outcome.change.kind.noun, outcome.change.name))
         self._report(outcome)
 
     def _try_change(self, client: ApiClient, change: Change) -> Outcome:
@@ -117,6 +122,8 @@ class PlanExecutor:
             return "nothing is deleted until all other changes have been applied"
         if change.settings["owner"] in self._failed_teams:
             return "the owner's team could not be saved"
+        if (change.kind.noun, change.name) in self._failed_renames:
+            return f"the {change.kind.noun} could not be renamed"
         return ""
 
     def _send_change(self, client: ApiClient, change: Change) -> Outcome:
@@ -129,8 +136,10 @@ class PlanExecutor:
             _change_team(client, change)
         elif change.kind is TOKEN:
             _change_token(client, change)
+        elif change.action == "rename":
+            self._version_after_rename[change.name] = _rename_certificate(client, change)
         else:
-            _change_certificate(client, change)
+            _change_certificate(client, change, self._version_after_rename.get(change.name, ""))
         return Outcome(change, "applied")
 
 
@@ -150,7 +159,7 @@ def _describe_failure(change: Change, error: CliError) -> str:
 def _change_team(client: ApiClient, change: Change) -> None:
     path = build_path("team", change.name)
     if change.action == "delete":
-        client.delete(path)
+        client.delete(path, {"revoke_tokens": True})  # the plan has revoked all but tokens that were created since
         return
     body = build_request_body(TEAM, change.settings)
     del body["owner"]
@@ -165,27 +174,41 @@ def _issue_token_secret(client: ApiClient, change: Change) -> str:
 
 
 def _change_token(client: ApiClient, change: Change) -> None:
-    """Revoke a token, or update it and keep its secret."""
+    """Revoke a token, or rename or update it and keep its secret."""
     assert change.existing is not None
     token_id = change.existing.record["id"]
     if change.action == "delete":
         client.delete(build_path("token", token_id))
         return
-    changed = {key: change.settings[key] for key in change.changed_keys if key != "renewable_for"}
+    keys = ["name"] if change.action == "rename" else change.changed_keys
+    changed = {key: change.settings[key] for key in keys if key != "renewable_for"}
     if changed:
         client.put("/token", {"id": token_id, "keep_secret": True, **build_request_body(TOKEN, changed)})
     if "renewable_for" in change.changed_keys:
         client.put(build_path("token", token_id, "renewal"), {"renewable_for": change.settings["renewable_for"]})
 
 
-def _change_certificate(client: ApiClient, change: Change) -> None:
+def _build_version_header(existing: ExistingResource, version_after_rename: str = "") -> dict[str, str]:
+    version = version_after_rename or existing.record.get("updated_at", 0)
+    return {"If-Match": f'"{version}"'}
+
+
+def _rename_certificate(client: ApiClient, change: Change) -> str:
+    """Rename a certificate, unless it has changed since the plan. Return its new version."""
+    assert change.existing is not None
+    body = {"id": change.old_name, "new_id": change.name}
+    response = client.request("POST", "/certificate/rename", body=body, headers=_build_version_header(change.existing))
+    return str(response.json()["version"])
+
+
+def _change_certificate(client: ApiClient, change: Change, version_after_rename: str) -> None:
     """Create, update or delete a certificate, unless it has changed since the plan: an agent may have taken it over."""
     body = build_request_body(CERTIFICATE, change.settings)
     query = {"owner": body.pop("owner")}
     if change.existing is None:
         client.request("POST", "/certificate", query=query, body=body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
         return
-    headers = {"If-Match": f'"{change.existing.record.get("updated_at", 0)}"'}
+    headers = _build_version_header(change.existing, version_after_rename)
     if change.action == "delete":
         segments = [body["name"]] if body["name"] else [body["issuer"], body["domain"]]
         client.request("DELETE", build_path("certificate", *segments), query=query, headers=headers)

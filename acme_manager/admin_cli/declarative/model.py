@@ -34,11 +34,20 @@ class Field(NamedTuple):
     api_name: str = ""  # if it is not `key`
     response_name: str = ""  # if responses have another name for the field than requests
     schema: Mapping[str, Any] = {}
+    allows_blank_items: bool = False  # in other lists, the server would drop a blank item, and with it a restriction
 
     @property
     def api_key(self) -> str:
         """The name of the field in the API."""
         return self.api_name or self.key
+
+
+MOVED_FROM = Field(
+    "moved_from",
+    ValueType.TEXT,
+    "The previous OWNER/NAME, to rename the resource. For a certificate without a name: OWNER/ISSUER/DOMAIN.",
+    schema={"pattern": "^[^/]+/.+$"},
+)
 
 
 class Kind(NamedTuple):
@@ -47,11 +56,17 @@ class Kind(NamedTuple):
     noun: str
     section: str
     description: str
-    fields: tuple[Field, ...]
+    fields: tuple[Field, ...]  # the settings
+    can_move: bool = False
+
+    @property
+    def file_fields(self) -> tuple[Field, ...]:
+        """All keys that a resource can have in a file."""
+        return (*self.fields, MOVED_FROM) if self.can_move else self.fields
 
     def get_key(self, api_key: str) -> str:
         """Return the key of the field that has this name in the API, or an empty string."""
-        return next((field.key for field in self.fields if field.api_key == api_key), "")
+        return next((field.key for field in self.file_fields if field.api_key == api_key), "")
 
     def format_name(self, settings: Settings) -> str:
         """Return the name that identifies a resource: `OWNER`, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`."""
@@ -67,7 +82,12 @@ TEAM = Kind(
     "Teams: owners with members and limits.",
     (
         Field("owner", ValueType.TEXT, "The name of the team, which owns its tokens and certificates.", required=True),
-        Field("groups", ValueType.LIST, "The single sign-on groups whose members act for the team."),
+        Field(
+            "groups",
+            ValueType.LIST,
+            "The single sign-on groups whose members act for the team.",
+            allows_blank_items=True,
+        ),
         Field("contact", ValueType.TEXT, "How to reach the team, such as an email address."),
         Field("names", ValueType.LIST, "Patterns of the names that the team may request. Empty: all names."),
         Field("issuers", ValueType.LIST, "Patterns of the issuers that the team may use. Empty: all issuers."),
@@ -75,7 +95,12 @@ TEAM = Kind(
         Field("max_orders_per_week", ValueType.NUMBER, "The weekly order limit. 0: no limit."),
         Field("max_token_days", ValueType.NUMBER, "The maximum lifetime of new tokens, with renewals. 0: no limit."),
         Field("protected_names", ValueType.LIST, "Patterns of names for which other owners need this team's approval."),
-        Field("approved_names", ValueType.LIST, "Names for which this team needs no approval from other teams."),
+        Field(
+            "approved_names",
+            ValueType.LIST,
+            "Names for which this team needs no approval from other teams.",
+            allows_blank_items=True,
+        ),
     ),
 )
 
@@ -119,6 +144,7 @@ TOKEN = Kind(
         Field("rate_limit_window", ValueType.TEXT, "Overrides the period of the order rate limit, such as 1h."),
         Field("rate_limit_max_requests", ValueType.NUMBER, "Overrides the number of orders in that period."),
     ),
+    can_move=True,
 )
 
 CERTIFICATE = Kind(
@@ -146,6 +172,7 @@ CERTIFICATE = Kind(
         Field("http_challenge", ValueType.TEXT, "Overrides the issuer's HTTP challenge."),
         Field("labels", ValueType.LABELS, "Labels for searches and metrics, as name: value."),
     ),
+    can_move=True,
 )
 
 KINDS = (TEAM, TOKEN, CERTIFICATE)

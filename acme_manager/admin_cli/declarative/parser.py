@@ -8,54 +8,64 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import yaml
 
-from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
+from acme_manager.admin_cli.declarative.mistakes import MAX_MISTAKES, InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import (
     EXTENSION_PREFIX,
     FORMAT_VERSION,
     KINDS,
     MAX_NUMBER,
+    MOVED_FROM,
     Field,
     Kind,
     Settings,
     ValueType,
 )
-from acme_manager.admin_cli.declarative.yaml_syntax import MAX_DEPTH, TYPOGRAPHIC_QUOTES, parse_yaml_nodes
+from acme_manager.admin_cli.declarative.yaml_syntax import (
+    MAX_DEPTH,
+    PLACEHOLDER,
+    TYPOGRAPHIC_QUOTES,
+    parse_yaml_documents,
+)
 
 MAX_FILE_CHARACTERS = 8 * 1024 * 1024  # also with all aliases expanded
 _CHARACTERS_PER_NODE = 2  # the least that a value takes in a file
-_MAX_MISTAKES = 1000
 _STANDARD_TAG_PREFIX = "tag:yaml.org,2002:"
 _READABLE_TAGS = {
     _STANDARD_TAG_PREFIX + name for name in ("str", "int", "float", "bool", "timestamp", "value", "null", "seq", "map")
 }
 _BOOLEAN_BY_WORD = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
-_PLACEHOLDER = re.compile(r"\$\{\w+\}|\{\{ ?[\w.]+ ?\}\}")
+_MERGE_TAG = f"{_STANDARD_TAG_PREFIX}merge"
 
 
 class Declaration(NamedTuple):
     """A resource in a file. `key_lines` has the line of each key that is written."""
 
     kind: Kind
-    position: int  # in its section, from 0
+    position: int  # in its section of its document, from 0
     settings: Settings
+    moved_from: str
+    file_name: str
     line: int
     key_lines: Mapping[str, int]
+
+    @property
+    def place(self) -> str:
+        """`FILE:LINE`."""
+        return f"{self.file_name}:{self.line}"
 
     def describe_mistake(self, key: str, message: str) -> Mistake:
         """Return a mistake in one of the resource's fields, or in the whole resource if `key` is empty."""
         path = f"{self.kind.section}[{self.position}]"
-        return Mistake(self.key_lines.get(key, self.line), f"{path}.{key}" if key else path, message)
+        return Mistake(self.file_name, self.key_lines.get(key, self.line), f"{path}.{key}" if key else path, message)
 
 
-class ResourceFile(NamedTuple):
-    """The resources of a file by section. A section that the file omits is missing, and is never pruned."""
-
-    name: str
-    sections: Mapping[str, Sequence[Declaration]]
+Sections = Mapping[str, Sequence[Declaration]]
+"""Resources by section. A section that no document has is missing, and is never pruned."""
 
 
 class _Entry(NamedTuple):
@@ -63,19 +73,22 @@ class _Entry(NamedTuple):
     value: yaml.Node
 
 
-def parse_resource_file(text: str, file_name: str) -> ResourceFile:
-    """Parse the text of a file. Raises InvalidFile with all mistakes."""
+def parse_resource_file(text: str, file_name: str) -> Sections:
+    """Return the resources of all documents in the text of a file. Raises InvalidFile with all mistakes."""
     if len(text) > MAX_FILE_CHARACTERS:
-        message = f"the file is larger than {MAX_FILE_CHARACTERS // 2**20} MiB, which is the limit"
-        raise InvalidFile(file_name, [Mistake(1, "", message)])
-    root = parse_yaml_nodes(text, file_name)
-    if root is None:
-        raise InvalidFile(file_name, [Mistake(1, "", "the file is empty: create it with 'acme-manager export'")])
+        message = f"the file is larger than {MAX_FILE_CHARACTERS // 2**20} MiB, which is the limit: split the file"
+        raise InvalidFile([Mistake(file_name, 1, "", message)])
+    roots = parse_yaml_documents(text, file_name)
+    if not roots:
+        raise InvalidFile([Mistake(file_name, 1, "", "the file is empty: create it with 'acme-manager export'")])
     reader = _NodeReader(file_name)
-    sections = reader.read_sections(root)
+    sections: dict[str, list[Declaration]] = {}
+    for root in roots:
+        for section, declarations in reader.read_sections(root).items():
+            sections.setdefault(section, []).extend(declarations)
     if reader.mistakes:
-        raise InvalidFile(file_name, reader.mistakes)
-    return ResourceFile(file_name, sections)
+        raise InvalidFile(reader.mistakes)
+    return sections
 
 
 class _NodeReader:
@@ -87,7 +100,7 @@ class _NodeReader:
         self._remaining_characters = MAX_FILE_CHARACTERS
 
     def read_sections(self, root: yaml.Node) -> dict[str, list[Declaration]]:
-        """Return the resources of each section that the file has."""
+        """Return the resources of each section that a document has."""
         entries = self._read_mapping(root, "")
         if not isinstance(root, yaml.MappingNode) or not self._check_version(entries.get("version"), root):
             return {}
@@ -105,7 +118,8 @@ class _NodeReader:
     def _check_version(self, entry: _Entry | None, root: yaml.Node) -> bool:
         """Return False for a file of another version, in which other keys may be valid."""
         if entry is None:
-            self._report(_get_line(root), "version", f"is missing: begin the file with 'version: {FORMAT_VERSION}'")
+            message = f"is missing: begin the file, and each document after '---', with 'version: {FORMAT_VERSION}'"
+            self._report(_get_line(root), "version", message)
             return True
         if entry.value.value == str(FORMAT_VERSION):
             return True
@@ -115,15 +129,19 @@ class _NodeReader:
     def _read_declaration(self, kind: Kind, position: int, node: yaml.Node) -> Declaration:
         path = f"{kind.section}[{position}]"
         entries = self._read_mapping(node, path)
-        self._reject_unknown_keys(entries, [field.key for field in kind.fields], path)
+        self._reject_unknown_keys(entries, [field.key for field in kind.file_fields], path)
         settings = {field.key: field.type.value() for field in kind.fields}
-        for field in kind.fields:
+        for field in kind.file_fields:
             if field.key in entries:
                 settings[field.key] = self._read_field(field, entries[field.key], f"{path}.{field.key}")
             elif field.required and isinstance(node, yaml.MappingNode):
                 self._report(_get_line(node), f"{path}.{field.key}", f"is missing. {field.description}")
         key_lines = {key: entry.line for key, entry in entries.items()}
-        return Declaration(kind, position, settings, _get_line(node), key_lines)
+        moved_from = settings.pop(MOVED_FROM.key, "")
+        if moved_from and not re.fullmatch(MOVED_FROM.schema["pattern"], moved_from):
+            message = f"must begin with the owner, as in '{settings['owner']}/{moved_from}'"
+            self._report(key_lines[MOVED_FROM.key], f"{path}.{MOVED_FROM.key}", message)
+        return Declaration(kind, position, settings, moved_from, self._file_name, _get_line(node), key_lines)
 
     def _read_field(self, field: Field, entry: _Entry, path: str) -> Any:
         mistake_count = len(self.mistakes)
@@ -131,7 +149,7 @@ class _NodeReader:
             ValueType.TEXT: self._read_text,
             ValueType.NUMBER: self._read_number,
             ValueType.BOOLEAN: self._read_boolean,
-            ValueType.LIST: self._read_text_list,
+            ValueType.LIST: partial(self._read_text_list, allows_blank_items=field.allows_blank_items),
             ValueType.LABELS: self._read_labels,
         }[field.type]
         value = read_value(entry.value, path)
@@ -146,8 +164,9 @@ class _NodeReader:
         assert isinstance(node, yaml.ScalarNode)
         if not node.style and text.startswith(tuple(TYPOGRAPHIC_QUOTES)):
             self._report(_get_line(node), path, 'is in typographic quotes, which would be part of the value: use "')
-        elif _PLACEHOLDER.fullmatch(text):
-            self._report(_get_line(node), path, "is a placeholder, but variables are not expanded: write the value")
+        elif not node.style and PLACEHOLDER.fullmatch(text):
+            message = "is a placeholder, but variables are not expanded: write the value, or put the text in quotes"
+            self._report(_get_line(node), path, message)
         return text.strip("\n") if node.style in {"|", ">"} else text
 
     def _read_number(self, node: yaml.Node, path: str) -> int:
@@ -166,11 +185,12 @@ class _NodeReader:
             self._report(_get_line(node), path, "must be true or false")
         return _BOOLEAN_BY_WORD.get(node.value.lower(), False)
 
-    def _read_text_list(self, node: yaml.Node, path: str) -> list[str]:
+    def _read_text_list(self, node: yaml.Node, path: str, *, allows_blank_items: bool) -> list[str]:
         texts = []
         for position, item in enumerate(self._read_sequence(node, path)):
             texts.append(self._read_text(item, f"{path}[{position}]"))
-            if isinstance(item, yaml.ScalarNode) and item.style and not item.value.strip():
+            is_blank = isinstance(item, yaml.ScalarNode) and item.style and not item.value.strip()
+            if is_blank and not allows_blank_items:
                 self._report(_get_line(item), f"{path}[{position}]", "must not be empty: remove the entry")
         return texts
 
@@ -191,6 +211,7 @@ class _NodeReader:
         if not self._expect(node, yaml.MappingNode, path, "a mapping (lines of 'key: value')"):
             return {}
         entries: dict[str, _Entry] = {}
+        has_merge = False
         for key_node, value in node.value:
             self._count_characters(key_node)
             line = _get_line(key_node)
@@ -201,11 +222,12 @@ class _NodeReader:
                 self._report(line, _join_path(path, key_node.value), f"is set twice, first on line {first_line}")
             else:
                 entries[key_node.value] = _Entry(line, value)
-        merge = entries.pop("<<", None)
+                has_merge = has_merge or key_node.tag == _MERGE_TAG
+        merge = entries.pop("<<", None) if has_merge else None
         if merge is None:
             return entries
         if depth == MAX_DEPTH:
-            raise InvalidFile(self._file_name, [Mistake(merge.line, path, "'<<' merges a mapping into itself")])
+            raise InvalidFile([Mistake(self._file_name, merge.line, path, "'<<' merges a mapping into itself")])
         for source in merge.value.value if isinstance(merge.value, yaml.SequenceNode) else [merge.value]:
             for key, entry in self._read_mapping(source, path, depth + 1).items():
                 entries.setdefault(key, entry)
@@ -232,7 +254,7 @@ class _NodeReader:
         self._remaining_characters -= _CHARACTERS_PER_NODE + (len(node.value) if isinstance(node.value, str) else 0)
         if self._remaining_characters < 0:
             message = f"aliases expand the file to more than {MAX_FILE_CHARACTERS // 2**20} MiB, which is the limit"
-            raise InvalidFile(self._file_name, [Mistake(_get_line(node), "", message)])
+            raise InvalidFile([Mistake(self._file_name, _get_line(node), "", message)])
 
     def _reject_unknown_keys(self, entries: Mapping[str, _Entry], valid_keys: Collection[str], path: str) -> None:
         for key, entry in entries.items():
@@ -242,9 +264,9 @@ class _NodeReader:
                 self._report(entry.line, _join_path(path, key[:100]), f"unknown key: {advice}")
 
     def _report(self, line: int, path: str, message: str) -> None:
-        self.mistakes.append(Mistake(line, path, message))
-        if len(self.mistakes) == _MAX_MISTAKES:
-            raise InvalidFile(self._file_name, self.mistakes)
+        self.mistakes.append(Mistake(self._file_name, line, path, message))
+        if len(self.mistakes) == MAX_MISTAKES:
+            raise InvalidFile(self.mistakes)
 
 
 def _get_line(node: yaml.Node) -> int:

@@ -8,15 +8,27 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from acme_manager.admin_cli.declarative.changes import Change, Plan
 from acme_manager.admin_cli.declarative.execution import Outcome
-from acme_manager.admin_cli.declarative.plan import Change, Plan
 from acme_manager.admin_cli.errors import ExitCode
 from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
 from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
 
-_SYMBOL_BY_ACTION = {"create": "+", "update": "~", "replace": "!", "delete": "-"}
-_COLOR_BY_ACTION: dict[str, Color] = {"create": "green", "update": "yellow", "replace": "yellow", "delete": "red"}
-_PAST_TENSE_BY_ACTION = {"create": "Created", "update": "Updated", "replace": "Replaced", "delete": "Deleted"}
+_SYMBOL_BY_ACTION = {"create": "+", "rename": ">", "update": "~", "replace": "!", "delete": "-"}
+_COLOR_BY_ACTION: dict[str, Color] = {
+    "create": "green",
+    "rename": "yellow",
+    "update": "yellow",
+    "replace": "yellow",
+    "delete": "red",
+}
+_PAST_TENSE_BY_ACTION = {
+    "create": "Created",
+    "rename": "Renamed",
+    "update": "Updated",
+    "replace": "Replaced",
+    "delete": "Deleted",
+}
 _HEADING_BY_STATUS = {"failed": "Failed", "pending": "Waiting for approval", "skipped": "Skipped"}
 _MAX_LISTED_UNDECLARED = 10
 
@@ -24,7 +36,7 @@ _MAX_LISTED_UNDECLARED = 10
 def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = print_line) -> None:
     """Print each change with its fields, and a summary."""
     for change in plan.changes:
-        note = f" ({change.note})" if change.note else ""
+        note = f" ({escape_control_characters(change.note)})" if change.note else ""
         print_text(f"{_SYMBOL_BY_ACTION[change.action]} {_describe(change)}{note}", _COLOR_BY_ACTION[change.action])
         for line in _format_field_changes(change):
             print_text(f"    {line}", None)
@@ -35,7 +47,7 @@ def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = pri
         names = [f"{kind.noun} {format_value(name)}" for kind, name in plan.undeclared[:_MAX_LISTED_UNDECLARED]]
         if len(plan.undeclared) > len(names):
             names.append(f"and {len(plan.undeclared) - len(names)} more")
-        print_note(f"Not in the file, and left on the server: {', '.join(names)}.")
+        print_note(f"Not declared, and left on the server: {', '.join(names)}.")
 
 
 def _order_by_action(action_and_count: tuple[str, int]) -> int:
@@ -43,7 +55,8 @@ def _order_by_action(action_and_count: tuple[str, int]) -> int:
 
 
 def _describe(change: Change) -> str:
-    return f"{change.kind.noun} {escape_control_characters(change.name)}"
+    names = f"{change.old_name} to {change.name}" if change.old_name else change.name
+    return f"{change.kind.noun} {escape_control_characters(names)}"
 
 
 def _format_field_changes(change: Change) -> Iterator[str]:
@@ -66,18 +79,24 @@ def plan_to_json(plan: Plan, outcomes: Sequence[Outcome] | None = None) -> dict[
     outcome_by_change = {id(outcome.change): outcome for outcome in outcomes or ()}
     changes = []
     for change in plan.changes:
-        old_settings = change.existing.settings if change.existing else {}
-        document = {
-            "action": change.action,
-            "kind": change.kind.noun,
-            "name": change.name,
-            "fields": {key: {"old": old_settings.get(key), "new": change.settings[key]} for key in change.changed_keys},
-            "note": change.note,
-        }
+        document = change_to_json(change)
         if outcomes is not None:
             document |= _outcome_to_json(outcome_by_change.get(id(change)))
         changes.append(document)
     return {"changes": changes, "undeclared": [{"kind": kind.noun, "name": name} for kind, name in plan.undeclared]}
+
+
+def change_to_json(change: Change) -> dict[str, Any]:
+    """Return a change as a JSON object."""
+    old_settings = change.existing.settings if change.existing else {}
+    return {
+        "action": change.action,
+        "kind": change.kind.noun,
+        "name": change.name,
+        "old_name": change.old_name,
+        "fields": {key: {"old": old_settings.get(key), "new": change.settings[key]} for key in change.changed_keys},
+        "note": change.note,
+    }
 
 
 def _outcome_to_json(outcome: Outcome | None) -> dict[str, Any]:

@@ -48,7 +48,7 @@ def _build_section_schema(kind: Kind) -> dict[str, Any]:
         "items": {
             "type": "object",
             "required": [field.key for field in kind.fields if field.required],
-            "properties": {field.key: _build_field_schema(field) for field in kind.fields},
+            "properties": {field.key: _build_field_schema(field) for field in kind.file_fields},
             "additionalProperties": False,
         },
     }
@@ -56,4 +56,5 @@ def _build_section_schema(kind: Kind) -> dict[str, Any]:
 
 def _build_field_schema(field: Field) -> dict[str, Any]:
     non_empty = _NON_EMPTY_BY_TYPE[field.type] if field.required else {}
-    return {"description": field.description, **_SCHEMA_BY_TYPE[field.type], **non_empty, **field.schema}
+    items = {"items": {"type": "string"}} if field.allows_blank_items else {}
+    return {"description": field.description, **_SCHEMA_BY_TYPE[field.type], **non_empty, **items, **field.schema}

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import difflib
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from acme_manager.admin_cli.client import ApiClient, JsonObject
@@ -17,6 +18,7 @@ from acme_manager.admin_cli.declarative.model import (
     Settings,
     ValueType,
 )
+from acme_manager.admin_cli.errors import InvalidInput
 
 _LIST_PATH_BY_SECTION = {TEAM.section: "/team", TOKEN.section: "/token", CERTIFICATE.section: "/certificate/metadata"}
 _SERVER_OWNER = "acme-server"  # of the server's own certificates, which config.yml describes
@@ -36,6 +38,37 @@ class ExistingResources(NamedTuple):
 
     described: Sequence[ExistingResource]
     others: Sequence[JsonObject]
+
+    def list_owners(self) -> set[str]:
+        """Return the owners of all resources."""
+        return {*(resource.settings["owner"] for resource in self.described), *map(_get_record_owner, self.others)}
+
+    def select_owners(self, owners: Collection[str]) -> ExistingResources:
+        """Return the resources of these owners; without owners, all resources."""
+        if not owners:
+            return self
+        return ExistingResources(
+            [resource for resource in self.described if resource.settings["owner"] in owners],
+            [record for record in self.others if _get_record_owner(record) in owners],
+        )
+
+
+def _get_record_owner(record: JsonObject) -> str:
+    return str(record.get("username") or record["owner"])
+
+
+def check_owners_exist(
+    owners: Iterable[str], existing: Mapping[str, ExistingResources], declared_owners: Collection[str] = ()
+) -> None:
+    """Raise InvalidInput for a value of `--owner` that is neither on the server nor declared."""
+    known_owners = set(declared_owners).union(*(resources.list_owners() for resources in existing.values()))
+    for owner in owners:
+        if owner not in known_owners:
+            similar = difflib.get_close_matches(owner, known_owners, n=1)
+            raise InvalidInput(
+                f"--owner '{owner}' matches no team, token or certificate. Nothing was changed",
+                f"Did you mean '{similar[0]}'?" if similar else "Correct the name, or remove this --owner.",
+            )
 
 
 def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:

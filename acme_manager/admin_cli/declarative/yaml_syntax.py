@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 import yaml
 
-from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
+from acme_manager.admin_cli.declarative.mistakes import MAX_MISTAKES, InvalidFile, Mistake
 
 TYPOGRAPHIC_QUOTES = "\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a"
+PLACEHOLDER = re.compile(r"\$\{\w+\}|\{\{ ?[\w.]+ ?\}\}")
 MAX_DEPTH = 20
+MAX_VALUES = 1_000_000
 
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # ten times as fast, but not built on every platform
 _FORBIDDEN_CHARACTER = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028\u2029\ufffe\uffff]")
@@ -24,7 +27,6 @@ _HINT_BY_LINE_PATTERN = {
     r"^\s*```": "Remove the ``` lines of the pasted code block",
     r"^[ -]*\t": "Indent with spaces, not with tabs",
     r"[\s\[,]\*[.,\]]|\s\*$": 'Put a value that begins with * in quotes, like "*.example.com"',
-    r"^---": "Keep all resources in one YAML document",
     r"\w: .*: ": "Put a value that contains ': ' in quotes",
 }
 _NUMBER_IN_OTHER_PARSERS = re.compile(r"[-+]?[0-9.][0-9._]*([eE][-+]?[0-9]+)?|0o[0-7]+|[yYnN]")
@@ -32,22 +34,27 @@ _MAX_INLINE_LIST_CHARACTERS = 80
 _UNLIMITED_LINE_WIDTH = 1 << 30
 
 
-def parse_yaml_nodes(text: str, file_name: str) -> yaml.Node | None:
-    """Return the root node, or None if there is no content. Aliases are not expanded. Raises InvalidFile."""
+def parse_yaml_documents(text: str, file_name: str) -> list[yaml.Node]:
+    """Return the root node of each document that has content. Aliases are not expanded. Raises InvalidFile."""
     lines = _LINE_BREAK.split(text)
-    mistakes = [
-        Mistake(number, "", message) for number, line in enumerate(lines, 1) if (message := _check_characters(line))
-    ]
+    mistakes = list(islice(_find_character_mistakes(lines, file_name), MAX_MISTAKES))
     if mistakes:
-        raise InvalidFile(file_name, mistakes)
+        raise InvalidFile(mistakes)
     if text.lstrip().startswith("{"):
         text = _JSON_ESCAPE.sub(_join_surrogate_pair, text)
     try:
-        _check_depth(text, file_name)
-        root: yaml.Node | None = yaml.compose(text, _Loader)
+        _check_structure_limits(text, file_name)
+        roots = list(yaml.compose_all(text, _Loader))
     except yaml.MarkedYAMLError as error:
-        raise InvalidFile(file_name, [_describe_syntax_error(error, lines)]) from None
-    return root
+        raise InvalidFile([_describe_syntax_error(error, lines, file_name)]) from None
+    return [root for root in roots if not (isinstance(root, yaml.ScalarNode) and not root.value and not root.style)]
+
+
+def _find_character_mistakes(lines: list[str], file_name: str) -> Iterator[Mistake]:
+    for number, line in enumerate(lines, 1):
+        message = _check_characters(line)
+        if message:
+            yield Mistake(file_name, number, "", message)
 
 
 def _join_surrogate_pair(escape: re.Match[str]) -> str:
@@ -65,18 +72,24 @@ def _check_characters(line: str) -> str:
     return ""
 
 
-def _check_depth(text: str, file_name: str) -> None:
-    """Raise InvalidFile for deep nesting, which would overflow the stack of the parser."""
+def _check_structure_limits(text: str, file_name: str) -> None:
+    """Raise InvalidFile for deep nesting, which would overflow the stack, or for values that would fill the memory."""
     depth = 0
+    value_count = 0
     for event in yaml.parse(text, _Loader):
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
+        value_count += isinstance(event, yaml.NodeEvent)
         if depth > MAX_DEPTH:
             message = "is nested too deeply: check the indentation and the brackets"
-            assert event.start_mark is not None
-            raise InvalidFile(file_name, [Mistake(event.start_mark.line + 1, "", message)])
+        elif value_count > MAX_VALUES:
+            message = f"the file has more than {MAX_VALUES:,} keys and values, which is the limit: split the file"
+        else:
+            continue
+        assert event.start_mark is not None
+        raise InvalidFile([Mistake(file_name, event.start_mark.line + 1, "", message)])
 
 
-def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str]) -> Mistake:
+def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str], file_name: str) -> Mistake:
     mark = error.problem_mark or error.context_mark
     index = min(mark.line, len(lines) - 1) if mark else 0
     message = f"is not valid YAML: {error.problem}"
@@ -86,8 +99,8 @@ def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str]) -> Mis
         message += f" ({error.context}, from line {start_index + 1})"
     for pattern, hint in _HINT_BY_LINE_PATTERN.items():
         if any(re.search(pattern, lines[candidate][:1000]) for candidate in (index, start_index)):
-            return Mistake(index + 1, "", f"{message}. {hint}")
-    return Mistake(index + 1, "", message)
+            return Mistake(file_name, index + 1, "", f"{message}. {hint}")
+    return Mistake(file_name, index + 1, "", message)
 
 
 class _Dumper(yaml.SafeDumper):
@@ -103,6 +116,7 @@ class _Dumper(yaml.SafeDumper):
         needs_quotes = (
             not text.isprintable()
             or text.startswith(("*", *TYPOGRAPHIC_QUOTES))
+            or PLACEHOLDER.fullmatch(text)
             or _NUMBER_IN_OTHER_PARSERS.fullmatch(text)
         )
         return self.represent_scalar("tag:yaml.org,2002:str", text, '"' if needs_quotes else None)

@@ -8,13 +8,20 @@ from collections.abc import Iterable
 import attrs
 import trio
 
-from acme_manager.domain.audit import TRANSFER_TARGET_PREFIX, AuditRecord, AuditSearchCriteria, format_actor_name
+from acme_manager.domain.audit import (
+    RENAME_ACTION,
+    TRANSFER_TARGET_PREFIX,
+    AuditRecord,
+    AuditSearchCriteria,
+    format_actor_name,
+)
 from acme_manager.domain.origin import Person
 from acme_manager.services.audit.log import AuditLog
 
 _SEARCH_TIMEOUT_SECONDS = 10.0
 _PAGE_ENTRIES = 1000
 _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace", "token.hand_over"})
+_MOVE_ACTIONS = frozenset({"certificate.transfer", RENAME_ACTION})
 _ORDER_ACTIONS = frozenset({"certificate.request", "certificate.update"})
 
 
@@ -43,7 +50,7 @@ class AccessHistory:
         """Take note of the next older entry. A request that has failed on the server may still have had its effect."""
         if 400 <= entry.status < 500:
             return
-        if entry.action == "certificate.transfer" and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
+        if entry.action in _MOVE_ACTIONS and entry.detail.startswith(TRANSFER_TARGET_PREFIX):
             self._add_transfer(entry.object, entry.detail.removeprefix(TRANSFER_TARGET_PREFIX))
         if entry.action.startswith("token.") and entry.owner:
             self.owner_by_token.setdefault(entry.object, entry.owner)

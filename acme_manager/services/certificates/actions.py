@@ -200,7 +200,7 @@ class CertificateService(CertificateReader):
         if is_server_certificate(requested) and caller is not SERVER_CALLER:
             raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
         self.validate_csr_key(requested.csr)
-        self._reject_confusable_name(caller, requested)
+        self.reject_confusable_name(caller, requested)
         return requested
 
     def _check_cluster_supports_settings(self, requested: Certificate) -> None:
@@ -214,10 +214,13 @@ class CertificateService(CertificateReader):
         common = self._deps.context.settings.common
         return attrs.evolve(common, server_managed_keys=True) if caller is SERVER_CALLER else common
 
-    def _reject_confusable_name(self, caller: Token, requested: Certificate) -> None:
+    def reject_confusable_name(self, caller: Token, requested: Certificate, *, ignored_key: str = "") -> None:
         """Raise InvalidRequest if the name could be confused with that of another certificate of the same owner."""
         for similar_name in self._state.namesakes.list_confusable_names(requested.id.key):
-            similar = self._state.certificates.get(f"{requested.owner}/{similar_name}")
+            similar_key = f"{requested.owner}/{similar_name}"
+            if similar_key == ignored_key:
+                continue
+            similar = self._state.certificates.get(similar_key)
             is_visible = similar is not None and caller.read_access.covers(similar)
             problem = f"invalid 'name' parameter: '{requested.name}' is too similar to"
             if not is_visible:
@@ -313,6 +316,10 @@ class CertificateService(CertificateReader):
         stored = self._state.certificates.get(id.key)
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that errors don't reveal that a hidden certificate exists
+        return self.validate_changes(caller, params, stored)
+
+    def validate_changes(self, caller: Token, params: CertificateParams, stored: Certificate | None) -> Certificate:
+        """Validate new settings for the certificate `stored`, and return the certificate that they request."""
         requested = check_certificate_params(
             caller, params, self._get_settings_for_caller(caller), self._deps.issuers, stored
         )

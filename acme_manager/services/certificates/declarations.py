@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import attrs
 import trio
+from msgspec.structs import replace
 
 from acme_manager.domain.certificate import (
     METADATA_ONLY_FIELDS,
@@ -21,19 +22,21 @@ from acme_manager.domain.certificate import (
     CertificateId,
     CertificateParams,
 )
-from acme_manager.domain.confusables import normalize_confusable_name
+from acme_manager.domain.confusables import format_did_you_mean, normalize_confusable_name
 from acme_manager.domain.labels import split_labels
 from acme_manager.domain.request import TokenParams
 from acme_manager.domain.restrictions import build_administrator_token
 from acme_manager.domain.team import Team
 from acme_manager.domain.token import Token, format_token_expiry, has_token_expired, set_token_renewal_period
 from acme_manager.errors import AccessDenied, Conflict, InputRejected, InvalidRequest, Unavailable, ValidationError
+from acme_manager.ring.storage_guard.identity import identity_from_json
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.access.token_lifetime import check_token_lifetime
 from acme_manager.services.access.token_updates import list_changed_token_fields
 from acme_manager.services.access.token_validation import normalize_token_params
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.storage import keys
@@ -47,6 +50,8 @@ class DeclarationResult:
     exists: bool = False
     changed_fields: Sequence[str] = ()
     replaces: bool = False
+    moved_from: str = ""  # the ID from which the resource has yet to be moved
+    warnings: list[str] = attrs.field(factory=list)
     errors: list[ValidationError] = attrs.field(factory=list)
 
     @contextmanager
@@ -66,15 +71,27 @@ class DeclarationChecker:
     Approvals are not checked, because they are requested when the certificate is ordered.
     """
 
-    def __init__(self, teams: TeamStore, tokens: Tokens, certificates: CertificateService) -> None:
+    def __init__(
+        self, teams: TeamStore, tokens: Tokens, certificates: CertificateService, moves: CertificateMoves
+    ) -> None:
         self._deps = teams.deps
         self._teams = teams
         self._tokens = tokens
         self._certificates = certificates
+        self._moves = moves
         self._declared_teams: dict[str, Team] = {}
         self._existing_owners = teams.owners.list_owners()
         self._new_owners: dict[str, str] = {}  # by the form in which similar names are equal
+        self._owner_suggestions: dict[str, str] = {}
         self._issuer_metadata: dict[str, IssuerMetadataCache] = {}
+
+    async def read_cluster_id(self) -> str:
+        """Return the ID of the cluster's storage, which is the same on all nodes; empty if the ID can't be read."""
+        with suppress(Unavailable, ValueError):
+            record = (await self._deps.storage.get(keys.IDENTITY.build_path(self._deps.certificate_prefix))).value
+            if record is not None:
+                return identity_from_json(record).id
+        return ""
 
     async def check_teams(self, declarations: Iterable[tuple[str, Team]]) -> list[DeclarationResult]:
         """Return a result for each owner and team. Raises StillStarting."""
@@ -95,33 +112,42 @@ class DeclarationChecker:
             results.append(result)
         return results
 
-    async def check_tokens(self, declarations: Sequence[TokenParams]) -> list[DeclarationResult]:
-        """Return a result for each named token. Raises StillStarting, and Conflict if a node can't store names."""
+    async def check_tokens(self, declarations: Sequence[tuple[TokenParams, str]]) -> list[DeclarationResult]:
+        """Return a result for each named token and its previous `OWNER/NAME`, which may be empty.
+
+        Raises StillStarting, and Conflict if a node can't store names.
+        """
         await self._tokens.wait_for_field_support(name=bool(declarations))
         tokens_by_name = defaultdict[tuple[str, str], list[Token]](list)
         for token in self._tokens.list_tokens():
             tokens_by_name[token.username, token.token_name].append(token)
         results = []
-        for params in declarations:
+        for params, moved_from in declarations:
             await trio.lowlevel.checkpoint()
             result = DeclarationResult()
             with result.collect_errors():
                 if not params.token_name:
                     raise InvalidRequest("a declared token needs a name", "token_name")
-                await self._check_token(params, tokens_by_name[params.username, params.token_name], result)
+                old = _select_declarable_token(tokens_by_name[params.username, params.token_name])
+                old_owner, _, old_name = moved_from.partition("/")
+                source = _select_declarable_token(tokens_by_name[old_owner, old_name]) if old_name else None
+                if source is not None:
+                    _check_token_rename(source, params, is_name_taken=old is not None)
+                    result.moved_from = moved_from
+                await self._check_token(params, source or old, result)
+                self._warn_about_new_owner(params.username, result)
             results.append(result)
         return results
 
-    async def _check_token(self, params: TokenParams, namesakes: Sequence[Token], result: DeclarationResult) -> None:
+    async def _check_token(self, params: TokenParams, old: Token | None, result: DeclarationResult) -> None:
         params = normalize_token_params(params)
         now = self._deps.clock.now()
-        old = _select_declarable_token(namesakes)
         if old is not None:
             result.id = old.id
             result.exists = True
             result.changed_fields = list_changed_token_fields(old, params)
             result.replaces = "duration" in result.changed_fields or has_token_expired(old, now)
-            if not result.changed_fields and not result.replaces:
+            if not (result.changed_fields or result.replaces or result.moved_from):
                 return
         self._check_owner(params.username)
         validity = await self._tokens.validate_params(params, old)
@@ -137,17 +163,18 @@ class DeclarationChecker:
         check_token_lifetime(team, token, now)
 
     async def check_certificates(
-        self, declarations: Iterable[tuple[str, CertificateParams]]
+        self, declarations: Iterable[tuple[str, CertificateParams, str]]
     ) -> list[DeclarationResult]:
-        """Return a result for each owner and certificate. Raises StillStarting."""
+        """Return a result for each owner, certificate and previous ID, which may be empty. Raises StillStarting."""
         authorizer = attrs.evolve(self._certificates.authorization, declared_teams=self._declared_teams)
         results = []
         with ExitStack() as reservations:  # the new certificates count towards their owner's quota together
-            for owner, params in declarations:
+            for owner, params, moved_from in declarations:
                 await trio.lowlevel.checkpoint()
                 result = DeclarationResult()
                 with result.collect_errors():
-                    ordered = self._compare_certificate(owner, params, result)
+                    ordered = self._compare_certificate(owner, params, moved_from, result)
+                    self._warn_about_new_owner(owner, result)
                     if ordered is not None:
                         authorizer.check_limits(build_administrator_token(owner), ordered)
                         reservations.enter_context(authorizer.reserve_quota(ordered))
@@ -156,17 +183,24 @@ class DeclarationChecker:
         return results
 
     def _compare_certificate(
-        self, owner: str, params: CertificateParams, result: DeclarationResult
+        self, owner: str, params: CertificateParams, moved_from: str, result: DeclarationResult
     ) -> Certificate | None:
-        """Validate a certificate and fill in the result. Return the certificate if it would have to be ordered."""
+        """Validate a certificate and fill in the result. Return the certificate if team limits apply to the change."""
         if owner == SERVER_OWNER:
             raise InvalidRequest(f"the owner '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "owner")
         self._check_owner(owner)
         if params.csr:
             raise InvalidRequest("a declared certificate can't have a CSR: the server generates its key", "csr")
         caller = build_administrator_token(owner)
-        result.id = self._certificates.resolve_id(CertificateId(owner, params.issuer, params.domain, params.name)).key
+        declared_id = self._certificates.resolve_id(CertificateId(owner, params.issuer, params.domain, params.name))
+        result.id = declared_id.key
         current = self._deps.state.certificates.get(result.id)
+        source = self._find_certificate_to_move(moved_from, current)
+        if source is not None:
+            moved = self._check_certificate_move(source, declared_id)
+            result.moved_from = source.key
+            if current is None or current.issued_at < source.issued_at:  # an interrupted move keeps the newest copy
+                current = moved
         if current is None:
             requested = self._certificates.validate_request_params(caller, params)
             result.id = requested.key
@@ -177,13 +211,51 @@ class DeclarationChecker:
                 f"the certificate {current.key} exists, and an agent, an ACME client or a script has its key. Give "
                 "the declared certificate a different 'name', or delete the existing certificate first"
             )
-        if all(getattr(params, field) == getattr(current, field) for field in REQUEST_FIELDS):
+        ordered = self._compare_settings(current, params, result)
+        if source is None:
+            return ordered
+        if source.owner != owner:
+            return ordered or current
+        return ordered and replace(ordered, name=source.name)  # the owner already has these names, within the quota
+
+    def _compare_settings(
+        self, current: Certificate, params: CertificateParams, result: DeclarationResult
+    ) -> Certificate | None:
+        """Fill in the changed fields. Return the requested certificate if it would have to be ordered."""
+        if _get_comparable_settings(params) == _get_comparable_settings(current):
             return None  # an unchanged certificate may have settings that are no longer valid
-        requested = self._certificates.validate_update_params(caller, params)
+        requested = self._certificates.validate_changes(build_administrator_token(current.owner), params, current)
         reissue_fields = changes.fields_requiring_reissue(current, requested)
         result.changed_fields = [*reissue_fields, *_list_changed_metadata_fields(current, requested)]
         result.replaces = bool(reissue_fields)
         return requested if reissue_fields else None
+
+    def _find_certificate_to_move(self, moved_from: str, current: Certificate | None) -> Certificate | None:
+        """Return the certificate with the previous ID, unless a key holder has requested it after the move."""
+        if not moved_from:
+            return None
+        source_id = self._certificates.resolve_id(CertificateId.from_key(moved_from))
+        source = self._deps.state.certificates.get(source_id.key)
+        if source is not None and current is not None and (source.csr or source.acme_account):
+            return None
+        return source
+
+    def _check_certificate_move(self, source: Certificate, new_id: CertificateId) -> Certificate:
+        """Return the certificate with its new ID. Raises InvalidRequest."""
+        if new_id.owner not in self._declared_teams:
+            self._moves.check_new_owner(new_id.owner, "owner")
+        try:
+            return self._moves.check_rename(source, new_id)
+        except Conflict as error:
+            raise InvalidRequest(f"{error}, or remove 'moved_from'", "moved_from") from None
+
+    def _warn_about_new_owner(self, owner: str, result: DeclarationResult) -> None:
+        """Add a warning for an owner that the declaration would create, because its name may be a typo."""
+        if owner in self._existing_owners or owner in self._declared_teams:
+            return
+        if owner not in self._owner_suggestions:
+            self._owner_suggestions[owner] = format_did_you_mean(owner, self._existing_owners)
+        result.warnings.append(f"the owner '{owner}' is new, and has no team{self._owner_suggestions[owner]}")
 
     async def _check_profile(self, owner: str, params: CertificateParams, issuer: str) -> None:
         """Raise InvalidRequest if the CA is known to refuse the profile. A CA that is down is no error in the file."""
@@ -222,6 +294,29 @@ def _to_comparable_values(team: Team) -> Mapping[str, object]:
     """Return a team's settings, with sets for the lists, whose order has no effect."""
     values = attrs.asdict(team, recurse=False)
     return {field: set(value) if isinstance(value, tuple) else value for field, value in values.items()}
+
+
+def _get_comparable_settings(certificate: Certificate | CertificateParams) -> Mapping[str, object]:
+    """Return a certificate's settings, without the spaces and empty entries that an export leaves out."""
+    return {field: getattr(certificate, field) for field in REQUEST_FIELDS} | {
+        "san": [name.strip() for name in certificate.san.split(",") if name.strip()],
+        "labels": split_labels(certificate.labels),
+    }
+
+
+def _check_token_rename(source: Token, params: TokenParams, *, is_name_taken: bool) -> None:
+    if source.username != params.username:
+        raise InvalidRequest(
+            "a token can't move to another owner, because its secret would give access to that owner's private keys: "
+            "remove 'moved_from' to create a new token",
+            "moved_from",
+        )
+    if is_name_taken:
+        raise InvalidRequest(
+            f"the tokens '{source.token_name}' and '{params.token_name}' both exist: revoke one of the two tokens, or "
+            "remove 'moved_from'",
+            "moved_from",
+        )
 
 
 def _list_changed_metadata_fields(current: Certificate, requested: Certificate) -> list[str]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+
 import httpx
+import trio
 
 from tests.integration.dev.server import READY, dev_server
 from tests.parts.admin_cli import run_cli
@@ -37,6 +40,13 @@ async def test_export_of_one_server_reproduces_it_on_another(tmp_path):
                 response.raise_for_status()
         exported = (await run_on(first, "export")).stdout
         await run_on(first, "diff", "-f", "-", "--prune", stdin=exported)
+
+        plan = str(tmp_path / "plan.json")
+        renamed = exported.replace("name: books", "name: novels\n    moved_from: shop/books")
+        await run_on(first, "apply", "-f", "-", "--dry-run", "--out", plan, stdin=renamed)
+        assert json.loads(await trio.Path(plan).read_text())["cluster_id"]
+        await run_on(first, "apply", "--plan", plan, "--yes")
+        await run_on(first, "diff", "-f", "-", "--prune", stdin=renamed)
 
         applied = await run_on(second, "apply", "-f", "-", "--prune", "--yes", "--json", stdin=exported)
 

@@ -92,6 +92,9 @@ CERTIFICATE_API = (
     Route("PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}),
     Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE),
     Route("POST /api/v1/certificate/restore", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_deletion),
+    Route(
+        "POST /api/v1/certificate/rename", ADMINISTRATOR, json={"id": f"shop/test/{DOMAIN}", "new_id": "shop/renamed"}
+    ),
     Route("POST /api/v1/certificate/revoke-earlier", WRITERS, query=SHOP, json=CERTIFICATE, given=scene.given_renewal),
     Route(
         "POST /api/v1/certificate/dismiss", WRITERS, query=SHOP, json=FAILED_REQUEST, given=scene.given_failed_request

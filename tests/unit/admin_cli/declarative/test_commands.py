@@ -4,23 +4,17 @@ from __future__ import annotations
 
 import errno
 import stat
-from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
-import attrs
 import jsonschema
 import yaml
-from structlog.testing import capture_logs
 
-from acme_manager.admin_cli.declarative import plan
+from acme_manager.admin_cli.declarative import server_check
 from acme_manager.admin_cli.declarative.schema import build_json_schema
-from acme_manager.config.model import ApiKey, CommonConfig
 from acme_manager.domain.certificate import Certificate, encode_quoted_text
-from acme_manager.domain.token import hash_secret
 from acme_manager.errors import IssuanceFailed
-from tests.parts.admin_cli import run_cli
-from tests.unit.api.served import Server, open_server
+from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.services.world import MovableClock, token_params
 
 FILE = """\
@@ -66,37 +60,6 @@ certificates:
 """
 
 
-@attrs.frozen
-class Site:
-    server: Server
-
-    @property
-    def services(self):
-        return self.server.api.services
-
-    async def run(self, command, text=None, *options, **environ):
-        variables = {"ACME_MANAGER_URL": self.server.url, "ACME_MANAGER_API_KEY": "admin", **environ}
-        file_option = () if text is None else ("-f", "-")
-        return await run_cli(command, *file_option, *options, environ=variables, stdin=text or "")
-
-    async def apply(self, text, *options, **environ):
-        """Apply a file, and return the changes by name."""
-        result = await self.run("apply", text, "--yes", "--json", *options, **environ)
-        assert result.exit_code == 0, result.stderr
-        return {change["name"]: change for change in result.json()["changes"]}
-
-    def list_certificates(self):
-        return sorted(key for key, _ in self.server.api.world.state.certificates.items())
-
-
-@asynccontextmanager
-async def open_site(**options):
-    auditor = ApiKey(hash=hash_secret("auditor"), purpose="auditor", read_only=True)
-    async with open_server(common=CommonConfig(api_keys=(auditor,)), **options) as server:
-        with capture_logs():  # the node's log would go to the command's standard output
-            yield Site(server)
-
-
 async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypatch):
     async with open_site() as first, open_site() as second:
         preview = await first.run("diff", FILE, ACME_MANAGER_API_KEY="auditor")
@@ -110,7 +73,7 @@ async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypa
         assert applied.exit_code == 0, applied.stderr
         assert first.services.tokens.authenticate(applied.stdout.split()[-1]).token_name == "ci"
         assert await first.run("diff", FILE, "--prune") == (0, "No changes.\n", "")
-        monkeypatch.setattr(plan, "_MAX_BATCH_BYTES", 1)
+        monkeypatch.setattr(server_check, "_MAX_BATCH_BYTES", 1)
         assert await first.apply(FILE) == {}
 
         exported = (await first.run("export", ACME_MANAGER_API_KEY="auditor")).stdout
@@ -176,9 +139,9 @@ async def test_prune_deletes_only_what_the_format_describes():
 
         changes = await site.apply(empty, "--prune", ACME_MANAGER_TOKEN=bearer)
 
-        assert list(changes) == ["shop/www", "shop/test/xn--bcher-kva.example", "shop/ci", "shop"]
-        assert changes["shop"]["note"] == "its limits no longer apply to 1 remaining token"
-        assert {token.id for token in site.services.tokens.list_tokens()} == {unnamed.id, in_use.id, host.id}
+        assert list(changes) == ["shop/www", "shop/test/xn--bcher-kva.example", "shop/ci", f"shop/{unnamed.id}", "shop"]
+        assert changes[f"shop/{unnamed.id}"]["note"] == "is revoked with its team"
+        assert {token.id for token in site.services.tokens.list_tokens()} == {in_use.id, host.id}
         assert site.list_certificates() == sorted(certificate.key for certificate in foreign)
 
 

@@ -9,7 +9,7 @@ import jsonschema
 import pytest
 import yaml
 
-from acme_manager.admin_cli.declarative import parser
+from acme_manager.admin_cli.declarative import parser, yaml_syntax
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN
 from acme_manager.admin_cli.declarative.parser import parse_resource_file
@@ -25,8 +25,8 @@ TRAPS = ["no", "on", "1e3", "007", "0x1F", "1_000", "12:30", "2027-01-01", "2027
 
 
 def parse(text):
-    file = parse_resource_file(text, "acme.yml")
-    return {section: [declaration.settings for declaration in items] for section, items in file.sections.items()}
+    sections = parse_resource_file(text, "acme.yml")
+    return {section: [declaration.settings for declaration in items] for section, items in sections.items()}
 
 
 def find_mistakes(text):
@@ -141,14 +141,17 @@ certificates:
     [
         ("# nothing\n", 1, "the file is empty"),
         ("- a\n", 1, "must be a mapping"),
-        ("teams: []\n", 1, "begin the file with 'version: 1'"),
+        ("teams: []\n", 1, "with 'version: 1'"),
         ("version: 2\nhosts: []\n", 1, "upgrade acme-manager"),
         ("version: 1\ncertificates:\n", 2, "or [] for an empty list"),
         ("version: 1\nteams:\n\t- owner: a\n", 3, "not with tabs"),
         ("version: 1\nteams:\n  - names: [*.example.com]\n", 3, "begins with * in quotes"),
         ("version: 1\nteams:\n\xa0\xa0- owner: a\n", 3, "no-break"),
         ("version: 1\n\nteams: [\x00]\n", 3, "U+0000"),
-        ("version: 1\n---\nversion: 1\n", 2, "one YAML document"),
+        ("version: 1\n---\nteams: []\n", 3, "each document"),
+        ("---\n# nothing\n---\n", 1, "the file is empty"),
+        ("version: 1\ntokens: [{owner: a, name: b, scope: [read], moved_from: c}]\n", 2, "as in 'a/c'"),
+        ("version: 1\nteams: [{owner: a, moved_from: a/b}]\n", 2, "unknown key"),
         ("version: 1\n<<<<<<< HEAD\nteams: []\n", 3, "merge conflict"),
         ("version: 1\nteams: [&a {<<: *a}]\n", 2, "into itself"),
         pytest.param("version: 1\nteams: " + "[" * 100_000, 2, "nested too deeply", id="deep"),
@@ -166,6 +169,12 @@ def test_size_limit_also_applies_to_expanded_aliases(monkeypatch):
     levels = "".join(f"x-{level}: &m{level} {{<<: [{f'*m{level - 1}, ' * 9}]}}\n" for level in range(1, 10))
     bomb = f"version: 1\nx-0: &m0 {{owner: a}}\n{levels}teams: [*m9]\n"
     assert "aliases expand the file" in find_mistakes(bomb)[0].message
+
+
+def test_search_stops_early_in_a_file_with_too_many_mistakes_or_values(monkeypatch):
+    assert len(find_mistakes("\x01\n" * 2000)) == 1000
+    monkeypatch.setattr(yaml_syntax, "MAX_VALUES", 10)
+    assert "split the file" in find_mistakes("version: 1\nx-a: [" + "a, " * 10 + "]")[0].message
 
 
 @pytest.mark.parametrize("path", GENERATED)

@@ -1,0 +1,222 @@
+"""Gives a certificate another name or owner. Nothing is ordered: the certificate keeps its key and serial number."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container
+from contextlib import nullcontext
+from functools import partial
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.domain.certificate import (
+    RESERVED_OWNER_MESSAGE,
+    SERVER_OWNER,
+    Certificate,
+    CertificateId,
+    is_server_certificate,
+)
+from acme_manager.domain.confusables import format_did_you_mean
+from acme_manager.domain.issued import list_current_and_previous_serials
+from acme_manager.domain.restrictions import build_administrator_token
+from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
+from acme_manager.services.access.owners import OwnerDirectory
+from acme_manager.services.access.restore_review import RestoreReviews
+from acme_manager.services.activity.host_reports import HostReportRegistry
+from acme_manager.services.certificates.actions import CertificateService
+from acme_manager.services.orders.issuing import IssuanceService
+from acme_manager.services.preflight.validation import check_certificate_name, check_new_certificate_id
+from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.services.runtime.jobs import Job
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class CertificateMoves:
+    """Moves certificates to another ID. Checks run on any node, and moves on the leader."""
+
+    deps: NodeDeps
+    issuing: IssuanceService
+    certificates: CertificateService
+    owners: OwnerDirectory
+    reports: HostReportRegistry
+    restore_reviews: RestoreReviews
+
+    async def rename(
+        self, old_id: CertificateId, new_id: CertificateId, *, versions: Container[str] | None, dry_run: bool
+    ) -> Certificate:
+        """Give a certificate with a server-generated key a new ID, and return the moved certificate.
+
+        `versions` lists the versions that the caller expects; None accepts any. Raises CertificateNotFound,
+        EditConflict, and the errors of `check_rename` and `move`.
+        """
+        await self.certificates.wait_until_current(old_id)
+        await self.certificates.wait_until_request_can_be_validated(new_id)
+        current = self.certificates.get_for_change(old_id, None)
+        if new_id.owner != current.owner:
+            self.check_new_owner(new_id.owner, "new_id")
+        moved = self.check_rename(current, new_id)
+        _check_version(current, versions)
+        return await self.move(current, moved, versions=versions, dry_run=dry_run)
+
+    def check_new_owner(self, owner: str, field: str) -> None:
+        """Raise InvalidRequest unless an owner exists and can receive certificates."""
+        if owner == SERVER_OWNER:
+            raise InvalidRequest(f"invalid '{field}' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", field)
+        owners = self.owners.list_owners()
+        if owner not in owners:
+            raise InvalidRequest(
+                f"'{field}' must name an existing owner: no certificate, token, team or SSO group has this "
+                f"owner{format_did_you_mean(owner, owners)}",
+                field,
+            )
+
+    def check_rename(self, current: Certificate, new_id: CertificateId) -> Certificate:
+        """Return a certificate with its new ID. Team limits are not checked. Raises InvalidRequest, Conflict."""
+        moved = replace(current, owner=new_id.owner, name=new_id.name)
+        if moved.key not in {new_id.key, self.certificates.resolve_id(new_id).key}:
+            raise InvalidRequest(
+                f"the certificate {current.key} can't get the ID {new_id.key}: without a name, the issuer and the "
+                "domain identify a certificate, and can't change. Give the certificate a name"
+            )
+        if moved.key == current.key:
+            raise InvalidRequest(f"the certificate already has the ID {moved.key}: choose another name or owner")
+        if current.csr or current.acme_account:
+            raise InvalidRequest(
+                f"the certificate {current.key} can't be renamed, because an agent, an ACME client or a script has its "
+                "key and would request it again. Change the name in the configuration of that program"
+            )
+        check_certificate_name(moved.name)
+        check_new_certificate_id(moved.id)
+        existing = self.deps.state.certificates.get(moved.key)
+        if existing is None:
+            self.certificates.reject_confusable_name(
+                build_administrator_token(moved.owner), moved, ignored_key=current.key
+            )
+        else:
+            _check_is_same_certificate(current, existing)
+        self._check_movable(current, moved)
+        return moved
+
+    async def move(
+        self, current: Certificate, moved: Certificate, *, versions: Container[str] | None = None, dry_run: bool
+    ) -> Certificate:
+        """Move a certificate to the ID of `moved`, within the limits of a new owner, and return the moved certificate.
+
+        Raises InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, and the errors of `_move_record`.
+        """
+        self._check_movable(current, moved)
+        authorization = self.certificates.authorization
+        changes_owner = moved.owner != current.owner
+        if changes_owner:
+            authorization.authorize_certificate(build_administrator_token(moved.owner), moved)
+        if dry_run:
+            return moved
+        if self.deps.jobs.is_running(moved.key):
+            raise OperationInProgress
+        work = partial(self._move_record, current.id, moved.id, versions)
+        with authorization.reserve_quota(moved) if changes_owner else nullcontext():
+            return await self.deps.jobs.run_or_join(current.key, ("move", moved.key), work)
+
+    def _check_movable(self, current: Certificate, moved: Certificate) -> None:
+        if moved.owner != current.owner:
+            self._check_no_client_uses_certificate(current, moved.owner)
+        self.restore_reviews.reject_held_names(None, current, current)
+        if is_server_certificate(current) or is_server_certificate(moved):
+            raise InvalidRequest("this is the server's own TLS certificate, which can't be transferred or renamed")
+        if self.deps.state.is_key_disclosed(current):
+            raise InvalidRequest(
+                "the certificate's private key was exposed: replace the key first, then transfer or rename the "
+                "certificate"
+            )
+        self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
+
+    def _check_no_client_uses_certificate(self, certificate: Certificate, new_owner: str) -> None:
+        """Raise InvalidRequest if an agent or ACME client would order the certificate again for the old owner."""
+        if certificate.acme_account:
+            raise InvalidRequest(
+                "an ACME client renews this certificate, so it can't be transferred. Register that client again with "
+                f"EAB credentials of '{new_owner}' (/ui/manual/deployment/acme-server.html), order a new certificate, "
+                "then delete this one"
+            )
+        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+            if not self.reports.is_offline(host, (installed,)):
+                raise InvalidRequest(
+                    f"the host {host.report.host} uses this certificate, so it can't be transferred: request the "
+                    f"host's certificates again for '{new_owner}', give its agent a token of '{new_owner}', then "
+                    "delete the old certificates"
+                )
+
+    async def _move_record(
+        self, old_id: CertificateId, new_id: CertificateId, versions: Container[str] | None, _job: Job[Certificate]
+    ) -> Certificate:
+        """Move a certificate and its private key to another storage path. The copy is written first.
+
+        Nothing stays under the old ID that could restore or revoke the certificate. Repeating the call completes an
+        interrupted move, even if either copy was renewed since: the newest copy stays.
+
+        Raises CertificateNotFound, EditConflict, Conflict if a different certificate has the new ID, StaleVersion,
+        StorageUnavailable, StorageDenied.
+        """
+        store = self.issuing.store
+        now = to_unix_milliseconds(self.deps.clock.now())
+        async with self.deps.jobs.record_locks.hold(old_id.key):
+            stored, _ = await store.read_version(old_id)
+            if stored is None:
+                raise CertificateNotFound(old_id.key)
+            current = stored.certificate
+            _check_version(current, versions)
+            existing, version = await store.read_version(new_id)
+            if existing is not None:
+                _check_is_same_certificate(current, existing.certificate)
+            if existing is None or existing.certificate.issued_at < current.issued_at:
+                moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now, others="")
+                await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))
+                await store.write(attrs.evolve(stored, certificate=moved, issued=""), expected=version)
+            else:
+                moved = existing.certificate
+                await self._move_revocation_copies(old_id, new_id, list_current_and_previous_serials(moved))
+                store.publish(existing)
+            await self.issuing.open_orders.withdraw(old_id)
+            await store.purge(old_id)
+        return moved
+
+    async def _move_revocation_copies(
+        self, old_id: CertificateId, new_id: CertificateId, serials_in_record: Collection[str]
+    ) -> None:
+        """Move the data needed to revoke a certificate's versions. The new record already lists `serials_in_record`.
+
+        Raises InvalidRequest if another program keeps data in the secret, StorageUnavailable, StorageDenied.
+        """
+        revocations = self.issuing.open_orders.revocations
+        versions = await revocations.read_all_versions(old_id)
+        if any(version.has_foreign_fields for version in versions):
+            raise InvalidRequest(
+                f"certificate '{old_id.key}' can't be transferred or renamed: its secret in Vault also contains fields "
+                "written by another program. Move those fields to another secret, then retry"
+            )
+        for version in versions:
+            if version.stored is None or version.info.unrevoked or not version.info.valid:
+                continue
+            if version.info.serial not in serials_in_record:
+                moved = replace(version.stored.certificate, owner=new_id.owner, name=new_id.name)
+                if not new_id.name:  # an earlier version may have another domain, which would give another ID
+                    moved = replace(moved, issuer=new_id.issuer, domain=new_id.domain, issued_by=moved.actual_issuer)
+                await revocations.unrevoked.save_copy(
+                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=moved))
+                )
+            if version.has_copy:
+                await revocations.unrevoked.remove_copy(old_id, version.info.serial)
+
+
+def _check_version(current: Certificate, versions: Container[str] | None) -> None:
+    if versions is not None and current.version not in versions:
+        raise EditConflict(current.version)
+
+
+def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:
+    """Raise Conflict unless the certificate with the new ID is the copy from an interrupted move."""
+    if set(list_current_and_previous_serials(existing)).isdisjoint(list_current_and_previous_serials(current)):
+        raise Conflict(
+            f"a different certificate {existing.key} already exists: delete either {existing.key} or {current.key}"
+        )
