@@ -70,11 +70,10 @@ async def test_every_export_matches_its_server(seed):
             ("POST", "/certificate?owner=shop", {"issuer": "test", "domain": "a.example", "labels": "env=${STAGE}"}),
             *(request for number in range(40) for request in generate_requests(generator, number)),
         ]
-        accepted = 0
         for method, path, body in requests:
-            response = await site.server.api.client.open(f"/api/v1{path}", method=method, json=body, headers=ADMIN)
-            accepted += response.status_code < 300
-        assert accepted > len(requests) / 3
+            await site.server.api.client.open(f"/api/v1{path}", method=method, json=body, headers=ADMIN)
+        document = (await site.run("export", None, "--json")).json()
+        assert all(len(document[section]) > 5 for section in ("teams", "tokens", "certificates"))
         for options in ((), ("--json",)):
             exported = (await site.run("export", None, *options)).stdout
             result = await site.run("diff", exported, "--prune")
