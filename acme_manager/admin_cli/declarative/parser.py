@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -145,14 +145,14 @@ class _NodeReader:
 
     def _read_field(self, field: Field, entry: _Entry, path: str) -> Any:
         mistake_count = len(self.mistakes)
-        read_value = {
+        reader_by_type: dict[ValueType, Callable[[yaml.Node, str], Any]] = {
             ValueType.TEXT: self._read_text,
             ValueType.NUMBER: self._read_number,
             ValueType.BOOLEAN: self._read_boolean,
             ValueType.LIST: partial(self._read_text_list, allows_blank_items=field.allows_blank_items),
             ValueType.LABELS: self._read_labels,
-        }[field.type]
-        value = read_value(entry.value, path)
+        }
+        value = reader_by_type[field.type](entry.value, path)
         if field.required and not value and len(self.mistakes) == mistake_count:
             self._report(entry.line, path, f"must not be empty. {field.description}")
         return value
