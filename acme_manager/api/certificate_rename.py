@@ -9,7 +9,7 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.openapi import WRITE_PROBLEMS
+from acme_manager.api.openapi import OWN_PREVIEW, WRITE_PROBLEMS
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.domain.audit import RENAME_ACTION, TRANSFER_TARGET_PREFIX
@@ -25,12 +25,12 @@ class RenameParams:
 
     - `id`: the current ID.
     - `new_id`: the new ID. An ID without a name must have the certificate's current issuer and domain.
-    - `dry_run`: only check the request.
+    - `preview`: only check the request.
     """
 
     id: str = ""
     new_id: str = ""
-    dry_run: bool = False
+    preview: bool = False
 
 
 class RenameResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,7 +43,7 @@ class RenameResponse(msgspec.Struct, frozen=True, kw_only=True):
 @routes.post("/rename")
 @runs_on_leader(RENAME_ACTION)
 @describe_admin_route(
-    {200: RenameResponse}, body=RenameParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429), destructive=True
+    {200: RenameResponse}, body=RenameParams, problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429), preview=OWN_PREVIEW
 )
 async def rename_certificate() -> Response:
     """Rename a certificate, or move it to another owner.
@@ -56,13 +56,13 @@ async def rename_certificate() -> Response:
     services = current_services()
     params = await read_json_body(RenameParams, strict=True)
     request.audit_object = params.id
-    if params.dry_run:
+    if params.preview:
         request.audit_action = None
     old_id = _parse_id(params.id, "id")
     moved = await services.certificate_moves.rename(
-        old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, dry_run=params.dry_run
+        old_id, _parse_id(params.new_id, "new_id"), versions=request.if_match_versions, preview=params.preview
     )
-    if not params.dry_run:
+    if not params.preview:
         old_key = services.certificates.resolve_id(old_id).key
         sender = build_audit_sender_fields(request, services.cluster)
         for key, detail in ((old_key, TRANSFER_TARGET_PREFIX + moved.key), (moved.key, f"before {old_key}")):

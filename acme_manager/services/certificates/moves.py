@@ -43,7 +43,7 @@ class CertificateMoves:
     restore_reviews: RestoreReviews
 
     async def rename(
-        self, old_id: CertificateId, new_id: CertificateId, *, versions: Container[str] | None, dry_run: bool
+        self, old_id: CertificateId, new_id: CertificateId, *, versions: Container[str] | None, preview: bool
     ) -> Certificate:
         """Give a certificate with a server-generated key a new ID, and return the moved certificate.
 
@@ -57,7 +57,7 @@ class CertificateMoves:
             self.check_new_owner(new_id.owner, "new_id")
         moved = self.check_rename(current, new_id)
         _check_version(current, versions)
-        return await self.move(current, moved, versions=versions, dry_run=dry_run)
+        return await self.move(current, moved, versions=versions, preview=preview)
 
     def check_new_owner(self, owner: str, field: str) -> None:
         """Raise InvalidRequest unless an owner exists and can receive certificates."""
@@ -99,7 +99,7 @@ class CertificateMoves:
         return moved
 
     async def move(
-        self, current: Certificate, moved: Certificate, *, versions: Container[str] | None = None, dry_run: bool
+        self, current: Certificate, moved: Certificate, *, versions: Container[str] | None = None, preview: bool
     ) -> Certificate:
         """Move a certificate to the ID of `moved`, within the limits of a new owner, and return the moved certificate.
 
@@ -110,7 +110,7 @@ class CertificateMoves:
         changes_owner = moved.owner != current.owner
         if changes_owner:
             authorization.authorize_certificate(build_administrator_token(moved.owner), moved)
-        if dry_run:
+        if preview:
             return moved
         if self.deps.jobs.is_running(moved.key):
             raise OperationInProgress

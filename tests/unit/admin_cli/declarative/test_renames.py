@@ -105,7 +105,7 @@ async def test_impossible_renames_are_refused_before_any_change():
         assert "+ certificate shop/c (there is no certificate shop/typo to rename)" in missing.stdout
 
         for body, headers, status in (
-            ({"new_id": "shop/c", "dry_run": True}, {}, 200),
+            ({"new_id": "shop/c", "preview": True}, {}, 200),
             ({"new_id": "shop/c"}, {"If-Match": '"1"'}, 412),
             ({"new_id": "shop/a"}, {}, 400),
             ({"new_id": "shop"}, {}, 400),
