@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from acme_manager.admin_cli.client import JsonObject
 from acme_manager.admin_cli.declarative.model import TOKEN, Kind, Settings
 from acme_manager.admin_cli.declarative.parser import Sections
 from acme_manager.admin_cli.declarative.server_state import ExistingResource
@@ -25,6 +26,7 @@ class Change(NamedTuple):
     changed_keys: Sequence[str] = ()
     existing: ExistingResource | None = None
     note: str = ""
+    impact: JsonObject | None = None  # the server's analysis, for a change that takes something away
 
     @property
     def creates_secret(self) -> bool:

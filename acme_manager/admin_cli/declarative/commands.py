@@ -181,6 +181,11 @@ def diff(session: Session, /, **plan_options: Any) -> int:
     metavar="DIRECTORY",
     help="Write the secret of each new token to DIRECTORY/OWNER/NAME, readable only by you, instead of printing it.",
 )
+@click.option(
+    "--allow-in-use",
+    is_flag=True,
+    help="With --yes: also delete or rename what hosts or clients use, and replace the secrets of tokens in use.",
+)
 @click.option("--dry-run", is_flag=True, help="Only show the plan. Unlike 'diff', exit with 0 if there are changes.")
 @yes_option
 @click.pass_obj
@@ -190,6 +195,7 @@ def apply(
     *,
     plan_file: str | None,
     token_dir: str | None,
+    allow_in_use: bool,
     dry_run: bool,
     yes: bool,
     **plan_options: Any,
@@ -201,6 +207,7 @@ def apply(
     all fields.
     """
     from acme_manager.admin_cli.declarative.execution import PlanExecutor
+    from acme_manager.admin_cli.declarative.impacts import list_disruptive_changes, reject_disruptive_changes
     from acme_manager.admin_cli.declarative.report import OutcomeReport, print_plan
     from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 
@@ -217,8 +224,17 @@ def apply(
         _show_plan(session, plan)
         return ExitCode.SUCCESS
     print_plan(plan, print_note if session.json else print_line)
+    if yes and not allow_in_use:
+        try:
+            reject_disruptive_changes(plan.changes)
+        except CliError:
+            if session.json:
+                _show_plan(session, plan)
+            raise
     if plan.changes:
-        confirm(f"Apply {format_count(len(plan.changes), 'change')} to {session.context.urls[0]}?", yes=yes)
+        disruptive_count = len(list_disruptive_changes(plan.changes))
+        warning = f", including {disruptive_count} to resources in use" if disruptive_count else ""
+        confirm(f"Apply {format_count(len(plan.changes), 'change')} to {session.context.urls[0]}{warning}?", yes=yes)
     report = OutcomeReport(plan, as_json=session.json)
     token_directory = TokenDirectory(Path(token_dir) if token_dir else None)
     token_directory.check_writable(change.settings for change in plan.changes if change.creates_secret)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
+from acme_manager.admin_cli.declarative.impacts import add_impacts
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, KINDS, MOVED_FROM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
@@ -57,7 +58,7 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
         changes += plan_deletions(undeclared, existing[TOKEN.section], declarations, client.context.token)
     deleted = {(change.kind.noun, change.name) for change in changes if change.action == "delete"}
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
-    return Plan(changes, left, results.cluster_id)
+    return Plan(add_impacts(client, changes), left, results.cluster_id)
 
 
 def _get_name(checked: CheckedDeclaration) -> str:

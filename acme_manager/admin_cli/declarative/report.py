@@ -11,6 +11,7 @@ from typing import Any
 from acme_manager.admin_cli.declarative.changes import Change, Plan
 from acme_manager.admin_cli.declarative.execution import Outcome
 from acme_manager.admin_cli.errors import ExitCode
+from acme_manager.admin_cli.impact import describe_impact
 from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
 from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
 
@@ -40,6 +41,9 @@ def print_plan(plan: Plan, print_text: Callable[[str, Color | None], None] = pri
         print_text(f"{_SYMBOL_BY_ACTION[change.action]} {_describe(change)}{note}", _COLOR_BY_ACTION[change.action])
         for line in _format_field_changes(change):
             print_text(f"    {line}", None)
+        if change.impact and change.impact["in_use"]:
+            for line in describe_impact(change.impact):
+                print_text(f"    {escape_control_characters(line)}", "red")
     counts = Counter(change.action for change in plan.changes)
     summary = ", ".join(f"{count} to {action}" for action, count in sorted(counts.items(), key=_order_by_action))
     print_text(f"\nPlan: {summary}." if plan.changes else "No changes.", None)
@@ -96,6 +100,7 @@ def change_to_json(change: Change) -> dict[str, Any]:
         "old_name": change.old_name,
         "fields": {key: {"old": old_settings.get(key), "new": change.settings[key]} for key in change.changed_keys},
         "note": change.note,
+        "impact": change.impact,
     }
 
 

@@ -123,7 +123,9 @@ def _has_valid_types(document: JsonObject) -> bool:
     return (
         all(isinstance(document.get(key), value_type) for key, value_type in _TYPE_BY_KEY.items())
         and all(isinstance(owner, str) for owner in document["owners"])
-        and all(isinstance(change, dict) for change in document["changes"])
+        and all(
+            isinstance(change, dict) and isinstance(change.get("impact"), dict | None) for change in document["changes"]
+        )
     )
 
 
@@ -144,9 +146,19 @@ def _list_differences(saved: Sequence[JsonObject], current: Sequence[JsonObject]
             yield f"{title}: no longer applies"
         elif any(change.get(key) != current_by_title[title][key] for key in ("old_name", "fields", "before")):
             yield f"{title}: the resource has changed"
+        elif _has_new_dependents(change, current_by_title[title]):
+            yield f"{title}: further hosts or clients now use the resource"
     for title in current_by_title:
         if title not in saved_by_title:
             yield f"{title}: is now needed, but is not in the plan"
+
+
+def _has_new_dependents(saved: JsonObject, current: JsonObject) -> bool:
+    """Return True if a change affects more than the reviewer has seen. The dates in an impact may differ."""
+    saved_impact = saved.get("impact") or {}
+    current_impact = current["impact"] or {}
+    has_new_hosts = any(host not in saved_impact.get("hosts", ()) for host in current_impact.get("hosts", ()))
+    return has_new_hosts or current_impact.get("dependent_count", 0) > saved_impact.get("dependent_count", 0)
 
 
 def _format_title(change: JsonObject) -> str:

@@ -1,0 +1,78 @@
+"""Adds to a plan what its changes do to hosts and clients, and keeps `apply --yes` from cutting them off."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from http import HTTPStatus
+
+from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.declarative.changes import Change
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, TOKEN
+from acme_manager.admin_cli.errors import ApiError, CliError
+from acme_manager.admin_cli.impact import fetch_impacts
+from acme_manager.admin_cli.output import print_note
+from acme_manager.admin_cli.text import format_count
+
+_STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
+
+
+def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
+    """Return the changes with their impacts. An older server can't tell, so its impacts stay unknown."""
+    ids_by_action = defaultdict[str, defaultdict[str, list[str]]](lambda: defaultdict(list))
+    for change in changes:
+        if _get_analyzed_action(change):
+            ids_by_action[_get_analyzed_action(change)][change.kind.section].append(_get_object_id(change))
+    impacts: dict[tuple[str, str, str], JsonObject] = {}
+    try:
+        for action, ids_by_section in ids_by_action.items():
+            for impact in fetch_impacts(client, action, **ids_by_section):
+                impacts[action, impact["kind"], impact["id"]] = impact
+    except ApiError as error:
+        if error.status not in _STATUSES_OF_OLDER_SERVERS:
+            raise
+        print_note("Warning: the server can't tell which resources are in use. Upgrade the server.", "yellow")
+    return [
+        change._replace(impact=impacts.get((_get_analyzed_action(change), change.kind.noun, _get_object_id(change))))
+        for change in changes
+    ]
+
+
+def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
+    """Return the changes that take away something that is in use, or whose use is unknown."""
+    return [
+        change for change in changes if _get_analyzed_action(change) and (not change.impact or change.impact["in_use"])
+    ]
+
+
+def reject_disruptive_changes(changes: Sequence[Change]) -> None:
+    """Raise CliError if a change takes away something that is in use, or whose use is unknown."""
+    disruptive = list_disruptive_changes(changes)
+    if not disruptive:
+        return
+    lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
+    for change in disruptive:
+        summary = change.impact["summary"] if change.impact else "The server can't tell whether it is in use."
+        lines.append(f"  - {change.action} {change.kind.noun} {change.old_name or change.name}: {summary}")
+    raise CliError(
+        "\n".join(lines),
+        "Correct the files, or move the hosts and clients to other resources first. To apply these changes anyway, "
+        "add --allow-in-use.",
+    )
+
+
+def _get_analyzed_action(change: Change) -> str:
+    """Return the action of the impact analysis, or an empty string for a change that takes nothing away.
+
+    For those who fetch a certificate by its old name, a rename is a deletion. Hosts install a reissued certificate
+    automatically, and a renamed token keeps its secret.
+    """
+    if change.action == "delete" or (change.action == "rename" and change.kind is CERTIFICATE):
+        return "delete"
+    return "replace" if change.action == "replace" and change.kind is TOKEN else ""
+
+
+def _get_object_id(change: Change) -> str:
+    if change.existing is None:
+        return ""
+    return str(change.existing.record["id"]) if change.kind is TOKEN else change.existing.name
