@@ -77,8 +77,7 @@ class Command(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             names = [name for parameter in self.get_params(ctx) for name in parameter.opts if name.startswith("--")]
-            error.possibilities = _suggest(error.option_name, names)
-            raise
+            raise click.UsageError(error.message + _format_suggestion(error.option_name, names), ctx) from None
 
     def _reject_repeated_options(self, ctx: click.Context, args: list[str]) -> None:
         parameters = [copy(parameter) for parameter in self.get_params(ctx)]
@@ -117,19 +116,19 @@ class Group(Command, click.Group):
             return super().resolve_command(ctx, args)
         except click.exceptions.NoSuchCommand as error:
             options = [name for parameter in self.params for name in parameter.opts if name == "--version"]
-            error.possibilities = _suggest(error.command_name, [*self.commands, *options])
-            raise
+            suggestion = _format_suggestion(error.command_name, [*self.commands, *options])
+            raise click.UsageError(error.message + suggestion, ctx) from None
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         """Return the names of the commands."""
         return list(self.commands)
 
 
-def _suggest(typed_name: str, valid_names: list[str]) -> list[str]:
-    from acme_manager.util.suggestions import suggest_name
+def _format_suggestion(typed_name: str, valid_names: list[str]) -> str:
+    from acme_manager.suggestions import suggest_name
 
     suggestion = suggest_name(typed_name, valid_names)
-    return [suggestion] if suggestion else []
+    return f" Did you mean '{suggestion}'?" if suggestion else ""
 
 
 def _takes_one_value(parameter: click.Parameter) -> bool:

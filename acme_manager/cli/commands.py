@@ -19,7 +19,7 @@ from acme_manager.cli.goflags import (
     parse_flags,
 )
 from acme_manager.config.flag_types import Flag, list_declared_flags
-from acme_manager.util.suggestions import suggest_name
+from acme_manager.suggestions import suggest_name
 
 _HELP_WIDTH_COLUMNS = 100
 

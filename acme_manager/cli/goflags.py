@@ -23,7 +23,7 @@ from acme_manager.config.flag_types import (
     parse_go_boolean,
 )
 from acme_manager.domain.times import format_go_duration, parse_go_duration
-from acme_manager.util.suggestions import suggest_name
+from acme_manager.suggestions import suggest_name
 
 HELP_ALL_FLAGS = frozenset({"-help-all", "--help-all"})
 HELP_FLAGS = frozenset({"-h", "--h", "-help", "--help"}) | HELP_ALL_FLAGS

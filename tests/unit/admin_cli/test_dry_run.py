@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.admin_cli.main import root
 from acme_manager.domain.team import Team
-from acme_manager.util.suggestions import suggest_name
+from acme_manager.suggestions import suggest_name
 from tests.parts.admin_cli import run_cli
 from tests.unit.access import scene as scenes
 from tests.unit.access.private_cas import ROOT
