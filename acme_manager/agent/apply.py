@@ -15,7 +15,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.config.model import ConfiguredCertificate
+from acme_manager.agent.config.model import ConfiguredCertificate, KeyRenewal
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.destinations.program import DestinationProgram, request_csr_from_device
 from acme_manager.agent.diff import (
@@ -34,8 +34,9 @@ from acme_manager.agent.files.formats import (
 from acme_manager.agent.files.install import InstallRefused, remove_certificate_files
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.layout import find_file_name_collisions
+from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.hooks import try_defer_revocation
-from acme_manager.agent.planning.model import PlannedStep, StepAction
+from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
 from acme_manager.agent.server.report import list_other_hosts_using_certificate
@@ -89,6 +90,7 @@ class PlanExecutor:
         factory=dict
     )  # from the server in this run, by identity
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity, including earlier runs
+    _unrepaired_links: dict[str, str] = attrs.field(factory=dict, init=False)  # the error, by identity
 
     def is_in_order_backoff(self, step: PlannedStep) -> bool:
         """Return whether the step would repeat a failed order before that order's retry time."""
@@ -98,6 +100,29 @@ class PlanExecutor:
             and not self.context.forced
             and should_wait_until(retry_state.retry_at, self.context.now, _ORDER_BACKOFF.max_delay)
         )
+
+    async def repair_damaged_links(self, plan_input: PlanInput) -> None:
+        """Rebuild the damaged links of this host's certificates. This precedes all steps, and needs no server."""
+        for subject in map(plan_input.for_certificate, plan_input.disk):
+            is_wanted = subject.configured or (self.pull_only and subject.server_certificate)
+            if not (subject.disk.link_damage and is_wanted and self._installs_files):
+                continue
+            paths = self.context.certificate_files(subject.identity).paths
+            try:
+                damage = await self._change_files_and_queue_hooks(
+                    subject.make_step(StepAction.REPAIR, subject.disk.link_damage),
+                    partial(repair_links, paths, subject.expected_fingerprints),
+                )
+            except (InstallRefused, OSError) as error:
+                self._unrepaired_links[subject.identity] = f"the certificate's links can't be rebuilt: {error}"
+                continue
+            if damage:
+                _log.warning(
+                    "rebuilt the certificate's files from a stored version, with the same key. If this repeats, "
+                    "check that your backup and copy tools preserve symbolic links",
+                    certificate=subject.identity,
+                    reason=str(damage),
+                )
 
     async def apply_step(self, step: PlannedStep) -> PlannedStepResult:
         """Apply one step. A failure is logged and returned in the result, not raised."""
@@ -109,6 +134,10 @@ class PlanExecutor:
             )
             return PlannedStepResult(
                 step=step, problem=f"{retry_state.problem}; {retry_hint} systemctl reload acme-manager-client"
+            )
+        if step.identity in self._unrepaired_links:  # the step would not find the key that it was planned with
+            return PlannedStepResult(
+                step=step, problem=f"{step.action} {step.identity}: {self._unrepaired_links[step.identity]}"
             )
         log_fields = {"step": str(step.action), "certificate": step.identity}
         try:
@@ -244,6 +273,12 @@ class PlanExecutor:
         if revoke:
             params = params | {"revoke": True}
         stored = await self.context.server_client.update_certificate(params)
+        if step.new_key and configured.key_renewal is KeyRenewal.KEEP:
+            _log.warning(
+                "the certificate has a new key, despite 'key_renewal: keep': update its TLSA records and key pins",
+                certificate=step.identity,
+                reason=step.reason,
+            )
         if step.revocation_skip_reason:
             _log.warning(
                 "old certificate replaced, but not revoked, because it may still be in use; it stays valid until it "
@@ -478,6 +513,7 @@ class PlanExecutor:
             self.context.certificate_files(step.identity).install,
             bundle=metadata.bundle,
             previous_certificate=expected_certificate,
+            rotates_keys=_rotates_keys(step.configured, metadata),
         )
         files = await self._change_files_and_queue_hooks(step, partial(install, parts, self.context.clock.now()))
         if files:
@@ -626,6 +662,13 @@ class PlanExecutor:
         else:
             csr = build_base64_csr(key, configured.domain, configured.san)
         return build_request_from_config(configured, self.context.config.common, csr)
+
+
+def _rotates_keys(configured: ConfiguredCertificate | None, metadata: Certificate) -> bool:
+    """Return True if the certificate gets new keys routinely, so that nothing can depend on an earlier key."""
+    if configured is not None and configured.key_renewal in {KeyRenewal.KEEP, KeyRenewal.RENEW}:
+        return configured.key_renewal is KeyRenewal.RENEW
+    return not (metadata.csr or metadata.reuse_key)
 
 
 def _require_configured_certificate(step: PlannedStep) -> ConfiguredCertificate:

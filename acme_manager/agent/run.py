@@ -385,6 +385,7 @@ class AgentRunner:
             refusal_reasons=prepared.loaded.ignored_format_passwords,
             failed_orders=self.failed_orders,
         )
+        await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
         steps = filterfalse(executor.is_in_order_backoff, prepared.steps)
         pre_command_errors = [] if self.flags.pull_only else await hooks.run_pre_command(steps)

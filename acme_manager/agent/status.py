@@ -239,6 +239,8 @@ def _summarize_installed_files(disk: InstalledFilesState | None, server_certific
     """Return the state of a certificate's files in a word or two."""
     if disk is None or disk.certificate is FileState.MISSING:
         return "no"
+    if disk.link_damage:
+        return "damaged"
     if FileState.UNREADABLE in {disk.certificate, disk.key}:
         return "unreadable"
     if disk.key is FileState.MISSING:

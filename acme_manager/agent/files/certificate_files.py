@@ -51,6 +51,8 @@ from acme_manager.agent.files.install import (
 )
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
+from acme_manager.agent.files.link_repair import find_link_damage
+from acme_manager.agent.files.replaced_keys import list_replaced_key_files, save_last_key_copies
 from acme_manager.agent.files.permissions import FileOwnership, FilePermissions, read_file_permissions
 from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
@@ -83,12 +85,9 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def read_all_private_keys(self) -> list[str]:
-        """Return the installed key, the pending key, and the keys of the versions that are kept for rollback."""
+        """Return the installed key, the pending key, the keys of the stored versions, and the replaced keys."""
         paths = self.paths
-        stored_key_files = (
-            paths.pending_key,
-            *(paths.versions / str(number) / paths.key.name for number in list_version_numbers(paths)),
-        )
+        stored_key_files = (paths.pending_key, *_list_stored_key_files(paths))
         return [key for key in (self._read_file_text(paths.key), *map(read_stored_key, stored_key_files)) if key]
 
     def check_installable(self, config_warning: str) -> None:
@@ -122,12 +121,12 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             return key
 
     def install(
-        self, parts: PemBundle, now: datetime, *, bundle: bool, previous_certificate: str | None = None
+        self, parts: PemBundle, now: datetime, *, bundle: bool, previous_certificate: str | None = None, rotates_keys: bool = False
     ) -> tuple[str, ...]:
         """Validate and install the parts, and return the file names relative to `certificate_dir`.
 
         Return no names if another host that shares the folder has installed this certificate since
-        `previous_certificate` was read.
+        `previous_certificate` was read. With `rotates_keys`, earlier keys are deleted with their versions.
         """
         configured = self.configured or ConfiguredCertificate(domain="", issuer="")
         common = self.common
@@ -173,9 +172,12 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                 and self.read_installed().certificate == parts.certificate
             ):
                 return ()
-        installer.install_certificate_files(paths, files, self._ownership, folder_mode=common.certificate_dir_perm)
+        installer.install_certificate_files(paths, files, self._ownership, folder_mode=common.certificate_dir_perm, rotates_keys=rotates_keys)
         sync_permissions_of_stored_versions(paths)
-        paths.pending_key.unlink(missing_ok=True)
+        with lock_certificate_folder(paths, folder_mode=common.certificate_dir_perm):
+            if not key_matches_certificate(read_stored_key(paths.pending_key), parts.certificate):
+                save_last_key_copies(paths, [paths.pending_key], ())  # the CA may still be working on that order
+            paths.pending_key.unlink(missing_ok=True)
         return self.list_existing_files()
 
     def list_existing_files(self) -> tuple[str, ...]:
@@ -241,9 +243,17 @@ def inspect_certificate_files(common: CommonSection, subject: CertificatePlanInp
 def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) -> InstalledFilesState:
     paths = get_certificate_paths(common, subject.identity)
     errors: list[str] = []
-    certificate, certificate_text = _read_file_state_and_text(resolve_path_to_read(paths, paths.certificate), errors)
-    key, key_text = _read_file_state_and_text(resolve_path_to_read(paths, paths.key), errors)
-    chain, _ = _read_file_state_and_text(resolve_path_to_read(paths, paths.chain), errors)
+    damage = find_link_damage(paths, subject.expected_fingerprints)
+
+    def read(public_path: Path) -> tuple[FileState, str]:
+        """Read a file as it will be after the damage is repaired."""
+        if damage:
+            return _read_file_state_and_text(paths.versions / str(damage.version) / public_path.name, errors)
+        return _read_file_state_and_text(resolve_path_to_read(paths, public_path), errors)
+
+    certificate, certificate_text = read(paths.certificate)
+    key, key_text = read(paths.key)
+    chain, _ = read(paths.chain)
     installed_key_type = ""
     if key is FileState.PRESENT:
         try:
@@ -272,7 +282,9 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         renewed_on_server=_is_other_version_of_server_certificate(
             subject.server_certificate, installed_fingerprint, certificate_text, key_text
         ),
-        unrecorded=has_pending_key or _was_requested_with_preexisting_key(paths, subject, key_text),
+        stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
+        link_damage=str(damage or ""),
+        unrecorded=has_pending_key or (not damage and _was_requested_with_preexisting_key(paths, subject, key_text)),
         formats=frozenset(
             file_format
             for file_format in CertificateFileFormat
@@ -282,6 +294,18 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         ),
         permission_problem=next(_describe_config_drift(common, paths, subject.configured, certificate_text), ""),
         read_error="; ".join(errors),
+    )
+
+
+def _list_stored_key_files(paths: CertificatePaths) -> list[Path]:
+    version_keys = [paths.versions / str(number) / paths.key.name for number in list_version_numbers(paths)]
+    return [*version_keys, *list_replaced_key_files(paths)]
+
+
+def _has_stored_key_for(paths: CertificatePaths, server_certificate: Certificate | None) -> bool:
+    """Return True if a stored version or a replaced key has the key of the server's certificate."""
+    return server_certificate is not None and any(
+        key_matches_csr(read_stored_key(file), server_certificate.csr) for file in _list_stored_key_files(paths)
     )
 
 

@@ -57,6 +57,7 @@ from acme_manager.agent.files.permissions import (
     chmod_preserving_acl,
     read_file_permissions,
 )
+from acme_manager.agent.files.replaced_keys import save_last_key_copies
 from acme_manager.agent.verification.service_config import find_config_file_referencing
 from acme_manager.domain.keys import encode_public_key_info, read_private_key
 from acme_manager.errors import AcmeManagerError
@@ -164,15 +165,16 @@ def check_files_can_be_installed(
 
 
 def install_certificate_files(
-    paths: CertificatePaths, files: Iterable[FileToInstall], ownership: FileOwnership, *, folder_mode: int | None
+    paths: CertificatePaths, files: Iterable[FileToInstall], ownership: FileOwnership, *, folder_mode: int | None, rotates_keys: bool = False
 ) -> None:
     """Install the files as a new version under their public paths. On InstallRefused, nothing has changed.
 
-    A managed public path that has no file in this version is removed.
+    A managed public path that has no file in this version is removed. The keys of deleted versions are saved, unless
+    the certificate `rotates_keys` routinely.
     """
     try:
         with lock_certificate_folder(paths, folder_mode=folder_mode):
-            _write_and_activate_version(paths, list(files), ownership)
+            _write_and_activate_version(paths, list(files), ownership, rotates_keys=rotates_keys)
     except LookupError as error:
         raise InstallRefused(
             f"the owner or group of the files can't be set: {error}. Check the certificate's 'owner' and 'group' "
@@ -235,21 +237,13 @@ def _convert_to_install_error(paths: CertificatePaths, error: OSError) -> Instal
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
-def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership) -> None:
+def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership, *, rotates_keys: bool) -> None:
     if not paths.plain:
         require_symlink_support(paths.versions)
     _recover_interrupted_install(paths)
     _adopt_unmanaged_files(paths, {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)})
     new_number = _write_version_folder(paths, files, ownership)
-    for number in list_version_numbers(paths):
-        # Keep the version that is in use, for a rollback. Delete the others before the switch, so that after an
-        # interruption a rollback can't return to a rejected version. Also keep a version that a service's configuration
-        # refers to directly: the service would not start without it.
-        folder = paths.versions / str(number)
-        if number not in {new_number, get_installed_version_number(paths)} and not find_config_file_referencing(
-            folder.resolve().iterdir()
-        ):
-            shutil.rmtree(folder)
+    _delete_unused_versions(paths, new_number, rotates_keys=rotates_keys)
     if paths.plain:  # plain files are written in place, which does not update their permissions
         for version_file in files:
             if version_file.public_path.is_file() and not version_file.public_path.is_symlink():
@@ -261,6 +255,23 @@ def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInsta
                         version_file.mode,
                     )
     activate_version(paths, new_number)
+
+
+def _delete_unused_versions(paths: CertificatePaths, new_number: int, *, rotates_keys: bool) -> None:
+    """Delete all versions but the new version and the installed version, which stays for a rollback.
+
+    This precedes the switch, so that after an interruption a rollback can't return to a rejected version. A version
+    that a service's configuration refers to directly also stays: the service would not start without it.
+    """
+    numbers = list_version_numbers(paths)
+    installed_number = get_installed_version_number(paths)
+    kept_folders = [paths.versions / str(number) for number in numbers if number in {new_number, installed_number}]
+    for folder in (paths.versions / str(number) for number in numbers):
+        if folder in kept_folders or find_config_file_referencing(folder.resolve().iterdir()):
+            continue
+        if not rotates_keys or installed_number not in numbers:
+            save_last_key_copies(paths, folder.iterdir(), (file for kept in kept_folders for file in kept.iterdir()))
+        shutil.rmtree(folder)
 
 
 def _adopt_unmanaged_files(paths: CertificatePaths, needed_paths: Collection[Path]) -> None:
@@ -359,7 +370,7 @@ def read_stored_key(file: Path) -> str:
     """Return a pending or earlier key (PEM), or "" if the file can't be read."""
     try:
         return file.read_text()
-    except OSError:
+    except (OSError, UnicodeDecodeError):
         return ""
 
 

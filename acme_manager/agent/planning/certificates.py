@@ -165,6 +165,8 @@ def plan_configured_certificate(plan_input: PlanInput, subject: CertificatePlanI
         return subject.make_blocked_step(f"the installed files can't be read: {disk.read_error}")
     if server_certificate is None:
         return _plan_creation(common, configured, subject)
+    if disk.stored_key_matches and common.certificate_deploy and not requires_new_key(server_certificate):
+        return plan_file_update(subject, server_certificate, backup_enabled=common.certificate_backup)
     changed_fields = find_fields_requiring_reissue(common, configured, server_certificate)
     if changed_fields or requires_new_key(server_certificate):
         reason = (
@@ -261,6 +263,8 @@ def plan_file_update(
     disk = subject.disk
     if disk.has_unreadable_file:
         return subject.make_blocked_step(f"the installed files can't be read: {disk.read_error}")
+    if disk.stored_key_matches:
+        return subject.make_step(StepAction.RESTORE, "the key file is missing, but the agent has a stored copy")
     missing = disk.certificate is FileState.MISSING
     outdated = not missing and disk.fingerprint != server_certificate.fingerprint
     if disk.key is FileState.MISSING or not (outdated or disk.key_matches):
@@ -286,7 +290,9 @@ def plan_file_update(
 
 
 def _describe_file_defect(subject: CertificatePlanInput) -> str:
-    """Describe missing formats or wrong permissions of an otherwise current installation; empty if there are none."""
+    """Describe damaged links, missing formats or wrong permissions of a current installation; empty if none."""
+    if subject.disk.link_damage:
+        return subject.disk.link_damage
     formats = subject.configured.formats if subject.configured else ()
     lacking = [file_format for file_format in formats if file_format not in subject.disk.formats]
     return (

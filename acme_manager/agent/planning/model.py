@@ -90,6 +90,8 @@ class InstalledFilesState(msgspec.Struct, frozen=True, kw_only=True):
     key_matches: bool = False  # the key matches the installed certificate or, if that file is missing, the server's
     key_type: str = ""  # as in the configuration, in lower case
     pending_key_matches: bool = False  # a pending key matches the certificate that the server now has
+    stored_key_matches: bool = False  # the key file is missing, but a stored key matches the server's certificate
+    link_damage: str = ""  # damaged paths, which are rebuilt before any step; other fields show the repaired files
     renewed_on_server: bool = False  # the server has another version for the same key and names
     unrecorded: bool = False  # requested with this host's key, by the Go original or by an interrupted run
     formats: frozenset[CertificateFileFormat] = frozenset()  # that exist and belong to the installed version
@@ -113,6 +115,11 @@ class CertificatePlanInput(msgspec.Struct, frozen=True, kw_only=True):
     server_certificate: Certificate | None = None
     entry: CertificateStateEntry | None = None  # in the state file
     disk: InstalledFilesState = NO_FILES
+
+    @property
+    def expected_fingerprints(self) -> list[str]:
+        """The fingerprints that the installed certificate probably has: the recorded one, then the server's."""
+        return [source.fingerprint for source in (self.entry, self.server_certificate) if source is not None]
 
     def make_step(self, action: StepAction, reason: str, **step_fields: Any) -> PlannedStep:
         """Return a planned step for this certificate."""

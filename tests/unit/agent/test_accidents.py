@@ -309,7 +309,7 @@ async def test_lost_key_is_replaced_despite_misspelt_settings(host: Host) -> Non
     text = GOOD.replace("revoke_on_delete", "revoke_on_update")
     write(host, text)
     await host.run()
-    (host.certificates / f"{WWW}.key").unlink()
+    host.lose(f"{WWW}.key")
     write(host, text + "    ower: www\n")
     assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create", "update"]

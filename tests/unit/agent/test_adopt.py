@@ -245,7 +245,7 @@ def test_configured_certificate_is_imported_and_not_ordered_until_due(
     for other in (attrs.evolve(configured, san=""), attrs.evolve(configured, key_type="rsa2048")):
         assert planned(attrs.evolve(config, certificates=(other,)), 0) is StepAction.CREATE
     get_certificate_paths(config.common, IDENTITY).key.unlink()
-    assert planned(config, 0) is StepAction.CREATE
+    assert planned(config, 0) is StepAction.REPAIR
 
 
 def test_a_bundle_has_the_chain_behind_the_leaf(finding: CertificateFileScan, config: AgentConfig) -> None:

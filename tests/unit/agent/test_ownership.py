@@ -73,9 +73,9 @@ async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: H
     host.configure(WWW, STAYS, backup=True)
     await host.run()
     texts = {ending: host.text(f"{NAME}{ending}") for ending in (".crt", ".ca.crt", ".key")}
-    for link in host.certificates.rglob("*"):
-        if link.is_symlink() or link.name == RECORD:
-            link.unlink()
+    for path in list(host.certificates.rglob("*")):
+        if path.is_symlink() or path.is_file():
+            path.unlink()
     for ending, text in texts.items():
         (host.certificates / f"{NAME}{ending}").write_text(text)
     host.server.renew_by_itself(NAME)
@@ -155,7 +155,7 @@ async def test_conflict_with_another_host_reports_the_names_that_both_need(host:
     host.configure(WWW)
     await host.run()
     host.server.others = {"web1": host.server.stored[NAME].certificate.fingerprint}
-    (host.certificates / f"{NAME}.key").unlink()
+    host.lose(f"{NAME}.key")
     (step,) = [result.step for result in (await host.run()).step_results]
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 

@@ -23,7 +23,7 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
     await host.run()
     snapshot = dict(host.server.stored)
     if new_key:
-        (host.certificates / f"{NAME}.key").unlink()
+        host.lose(f"{NAME}.key")
     else:
         host.server.renew_by_itself(NAME)
     assert (await host.run()).exit_code == OK

@@ -361,7 +361,6 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     host.server.others = {"theirs": ""}
     await host.run()
     before = installed(host)
-    key = host.certificates / f"{NAME}.key"
     theirs = Host(folder=host.folder / "theirs", server=host.server)
     theirs.folder.mkdir()
     theirs.configure({**WWW, "key_type": "ec384"})
@@ -374,7 +373,7 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     assert "does not match the key on this host" in host.server.reports[-1]["undone"][0]
     assert installed(host) == before
     assert host.server.calls == calls
-    key.unlink()
+    host.lose(f"{NAME}.key")
     assert (await host.run()).exit_code == OK
     installed(host)
 
@@ -694,9 +693,9 @@ async def test_another_file_extension_renames_the_files_and_costs_no_order(host:
     ]
     assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
     assert host.server.calls == ["create"]
-    (host.certificates / f"{NAME}.pem").unlink()  # as documented, this asks for a new certificate
+    (host.certificates / f"{NAME}.pem").unlink()
     assert (await host.run()).exit_code == OK
-    assert host.server.calls == ["create", "update"]
+    assert (host.text(f"{NAME}.pem"), host.server.calls) == (key, ["create"])
 
 
 async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Host) -> None:
@@ -717,7 +716,7 @@ async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -
     host.server.stored[NAME] = attrs.evolve(
         host.server.stored[NAME], ca_issuer=""
     )  # as from a CA that signs with its root
-    (host.certificates / f"{NAME}.ca.crt").unlink()
+    host.lose(f"{NAME}.ca.crt")
     (host.certificates / RECORD).unlink()
     steps = [result.step.action for _ in range(3) for result in (await host.run()).step_results]
     assert steps == ["fetch", "keep", "keep"]

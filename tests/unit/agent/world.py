@@ -271,6 +271,11 @@ class Host:
         (self.folder / "accepted").write_text(path.read_text())
         return f"cmp -s {self.folder}/accepted {path}"
 
+    def lose(self, name: str) -> None:
+        """Delete a file of a certificate, and all its stored copies."""
+        for path in list(self.certificates.rglob(Path(name).name)):
+            path.unlink()
+
     def text(self, name: str) -> str:
         return (self.certificates / name).read_text()
 
