@@ -213,9 +213,12 @@ class ImportResult(msgspec.Struct, frozen=True, kw_only=True):
     entry: CertificateStateEntry | None = None
     reason: str = ""
     replaced_key_type: str = ""  # the imported key's type, if the next order would change that type unasked
+    dry_run: bool = False
 
     def __str__(self) -> str:
         result = "imported" if self.entry else "not imported"
+        if self.dry_run:
+            result = "would be imported" if self.entry else "would not be imported"
         details = f": {self.reason}" if self.reason else ""
         if self.replaced_key_type:
             advice = f"unless you set 'key_type: {self.replaced_key_type}' on the certificate in the configuration"
@@ -230,6 +233,7 @@ def import_certificates(
     *,
     server_certificates: Mapping[str, Certificate],
     issuers: Sequence[str] = (),
+    dry_run: bool = False,
 ) -> list[ImportResult]:
     """Install the scanned certificates that are configured, unless the server has a different one of that name.
 
@@ -246,6 +250,7 @@ def import_certificates(
         result = ImportResult(
             identity=identity,
             source=importable.source,
+            dry_run=dry_run,
             replaced_key_type=imported_key_type
             if not configured.key_type and imported_key_type in _KEY_TYPES - {DEFAULT_KEY_TYPE}
             else "",
@@ -263,7 +268,7 @@ def import_certificates(
                     f"the server has no issuer '{configured.issuer}' for this token: set 'issuer' to one of "
                     f"{format_truncated_name_list(issuers)}"
                 )
-            entry = _install_imported_certificate(config.common, configured, importable, now)
+            entry = _install_imported_certificate(config.common, configured, importable, now, dry_run=dry_run)
             results.append(replace(result, entry=attrs.evolve(entry, imported=None) if server_certificate else entry))
         except (InstallRefused, InvalidRequest) as error:
             results.append(replace(result, reason=str(error)))
@@ -310,9 +315,14 @@ def suggest_config_entries(config: AgentConfig, scan: CertificateFileScan) -> st
 
 
 def _install_imported_certificate(
-    common: CommonSection, configured: ConfiguredCertificate, importable: ImportableCertificate, now: datetime
+    common: CommonSection,
+    configured: ConfiguredCertificate,
+    importable: ImportableCertificate,
+    now: datetime,
+    *,
+    dry_run: bool,
 ) -> CertificateStateEntry:
-    """Install an importable certificate, and return its state file entry.
+    """Install an importable certificate, unless this is a dry run, and return its state file entry.
 
     Raises InstallRefused, and InvalidRequest for an invalid renewal window.
     """
@@ -337,7 +347,7 @@ def _install_imported_certificate(
             f"rm {quote(str(certificate_files.paths.certificate))}"
         )
     parts = PemBundle(certificate=certificate, chain=importable.chain, key=importable.key)
-    files = certificate_files.install(parts, now, bundle=configured.bundle)
+    files = () if dry_run else certificate_files.install(parts, now, bundle=configured.bundle)
     imported = ImportRecord(
         source=str(importable.source),
         names=tuple(sorted(importable.names)),
@@ -367,7 +377,7 @@ async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, st
             "certificates. Request the certificates on the server instead"
         )
     password = runner.flags.read_password()
-    async with runner.prepare_run() as view:
+    async with runner.prepare_run(read_only=runner.flags.dry_run) as view:
         server = view.plan_input.server
         if isinstance(server, FailedServerQuery):
             return UNREACHABLE, (
@@ -383,9 +393,10 @@ async def run_import_command(runner: AgentRunner, folder: Path) -> tuple[int, st
             runner.clock.now(),
             server_certificates=server,
             issuers=issuers,
+            dry_run=runner.flags.dry_run,
         )
         for result in await trio.to_thread.run_sync(import_all):
-            if result.entry is not None:
+            if result.entry is not None and not result.dry_run:
                 await view.context.state_file.set_entry(result.identity, result.entry)
             lines.append(str(result))
         suggested_entries = suggest_config_entries(view.context.config, scan)

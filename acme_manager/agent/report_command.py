@@ -55,6 +55,8 @@ async def run_report_command(runner: AgentRunner, connect: OpenServerClient, pat
         return await _report_certificate_files(runner, connect, paths)
     if not _has_certspotter_event(runner.environ) and "CERTSPOTTER_STATE_DIR" not in runner.environ:
         raise NotFound("specify files or directories with certificates, or the output of `nmap --script ssl-cert -oX`")
+    if runner.flags.dry_run:
+        raise InvalidRequest("-dry-run can't preview certspotter's events: specify files, or remove -dry-run")
     return await _run_certspotter_hook(runner, connect)
 
 
@@ -63,6 +65,10 @@ async def _report_certificate_files(runner: AgentRunner, connect: OpenServerClie
     collected = await trio.to_thread.run_sync(_collect_certificates, paths, runner.clock.now(), password)
     async with connect() as server_client:
         for source, entries in collected.entries_by_source.items():
+            if runner.flags.dry_run:
+                print(f"{len(entries)} certificate(s) would be reported to the server, source: {source}")
+                print(*(f"  {entry['place'] or entry['file']}" for entry in entries.values()), sep="\n")
+                continue
             await server_client.report_discovered_certificates({"by": source, "found": list(entries.values())})
             print(f"{len(entries)} certificate(s) reported to the server, source: {source}")
     for message in (*collected.errors, *collected.skipped):

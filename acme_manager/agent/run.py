@@ -218,11 +218,12 @@ class AgentRunner:
 
     @asynccontextmanager
     async def prepare_run(
-        self, *, forced: bool = False, cleanup: bool = False, order_now: str = ""
+        self, *, forced: bool = False, cleanup: bool = False, order_now: str = "", read_only: bool = False
     ) -> AsyncIterator[PreparedRun]:
         """Inspect this host and the server, and make a plan, without changing anything. Raises ConfigInvalid.
 
-        `order_now` is the identity of an imported certificate to order before its renewal date.
+        `order_now` is the identity of an imported certificate to order before its renewal date. `read_only` means that
+        the plan is only displayed, so that a damaged state file stays in place.
         """
         loaded = await trio.to_thread.run_sync(self.load_config)
         for warning in loaded.warnings:
@@ -238,7 +239,7 @@ class AgentRunner:
         config = loaded.config
         # httpx logs every request; observability/logs.py silences it by default.
         logging.getLogger("httpx").setLevel(logging.INFO if config.common.http_client_debug else logging.WARNING)
-        state_file = await open_state_file(config.common, self.unwritten_changes)
+        state_file = await open_state_file(config.common, self.unwritten_changes, read_only=read_only)
         async with self.open_server_client(config.common) as server_client, self._open_backup(config) as backup:
             followed = None if self.flags.pull_only else {*config.certificates_by_identity, *state_file.entries}
             server = await self._fetch_server_certificates(server_client, followed)
@@ -368,15 +369,7 @@ class AgentRunner:
             )
         with collecting_state_write_errors(problems):
             await record_config_changes(prepared, self.flags)
-        await self.renewed_token.renew_token_if_due(prepared.context.server_client)
-        token_error = await trio.to_thread.run_sync(
-            self.renewed_token.save, prepared.context.config.common.certificate_dir
-        )
-        if token_error:
-            problems.append(token_error)
-        await trio.to_thread.run_sync(
-            save_node_urls, prepared.context.config.common.certificate_dir, prepared.context.server_client
-        )
+        problems += await self._renew_and_save_credentials(prepared.context)
         _log_planned_steps(prepared.steps)
         executor = PlanExecutor(
             context=prepared.context,
@@ -435,6 +428,14 @@ class AgentRunner:
             unverified=delivery_result.unverified,
             exit_code=exit_code,
         )
+
+    async def _renew_and_save_credentials(self, context: RunContext) -> list[str]:
+        """Renew the API token if that is due, save the token and the nodes' addresses, and return the problems."""
+        folder = context.config.common.certificate_dir
+        await self.renewed_token.renew_token_if_due(context.server_client)
+        token_error = await trio.to_thread.run_sync(self.renewed_token.save, folder)
+        await trio.to_thread.run_sync(save_node_urls, folder, context.server_client)
+        return [token_error] if token_error else []
 
     async def record_service_stopped(self) -> None:
         """Record that no run is due until the service is started again. Raises ConfigInvalid and OSError."""

@@ -48,7 +48,7 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
 
     Nothing is changed, and no service is reloaded.
     """
-    async with runner.prepare_run() as prepared:
+    async with runner.prepare_run(read_only=True) as prepared:
         context = prepared.context
         state = context.state_file.state
         verification = await runner.verifier.verify_deployments(

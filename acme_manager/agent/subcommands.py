@@ -22,8 +22,10 @@ from rich.text import Text
 
 from acme_manager.agent.apply import PlanExecutor
 from acme_manager.agent.config.load import load_agent_config
-from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.context import RunContext
+from acme_manager.agent.dry_run import list_planned_changes
+from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner
@@ -89,7 +91,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
 
     async def print_dry_run_plan(self) -> int:
         """Print the plan."""
-        async with self.runner.prepare_run(cleanup=self._flags.cleanup_enabled) as prepared:
+        async with self.runner.prepare_run(cleanup=self._flags.cleanup_enabled, read_only=True) as prepared:
             server_error = (
                 prepared.plan_input.server if isinstance(prepared.plan_input.server, FailedServerQuery) else None
             )
@@ -100,10 +102,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                         style="red",
                     )
                 )
-            steps = [
-                {"action": str(step.action), "certificate": step.identity, "reason": step.reason}
-                for step in prepared.steps
-            ]
+            steps = list_planned_changes(prepared)
             print_table_or_json(steps, ("action", "certificate", "reason"), as_json=self._flags.json)
             return UNREACHABLE if server_error else OK
 
@@ -145,7 +144,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         """Renew certificates now, including imported certificates that the server doesn't have yet."""
         config = self._load_config_or_default()
         problems = list[str]()
-        entries = (await open_state_file(config.common)).entries
+        entries = (await open_state_file(config.common, read_only=self._flags.dry_run)).entries
         async with self._open_server_client() as server_client:
             on_server = {
                 certificate_identity(certificate): certificate
@@ -160,6 +159,9 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             with open_result_printer(as_json=self._flags.json) as print_result:
                 for certificate in _select_certificates_by_name(renewable.values(), _require_certificate_names(names)):
                     identity = certificate_identity(certificate)
+                    if self._flags.dry_run:
+                        print_result(identity, "would be renewed", {})
+                        continue
                     with Console(stderr=True).status(f"renewing {identity} …"):
                         if identity in on_server:
                             renewed = (await server_client.renew_certificate(certificate)).certificate
@@ -184,7 +186,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             )
         if not names:
             raise NotFound(f"specify a destination: {', '.join(config.destinations) or 'none is configured'}")
-        state_file = await open_state_file(config.common)
+        state_file = await open_state_file(config.common, read_only=self._flags.dry_run)
         async with self._open_server_client() as server_client:
             context = RunContext(config, server_client, state_file, self.runner.metrics, self.runner.clock, forced=True)
             delivery_pass = self.runner.create_delivery_pass(context, names)
@@ -257,6 +259,9 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             with open_result_printer(as_json=self._flags.json) as print_result:
                 for certificate in certificates:
                     await _print_other_hosts_using(server_client, certificate)
+                    if self._flags.dry_run:
+                        print_result(certificate_identity(certificate), "would be revoked and deleted", {})
+                        continue
                     self._require_confirmation("revoke and delete", certificate_identity(certificate))
                     await server_client.delete_certificate(certificate, revoke=True)
                     print_result(certificate_identity(certificate), "revoked and deleted", {})
@@ -265,7 +270,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
     async def delete(self, names: Names) -> int:
         """Delete certificates on the server and their files on this host, even if they are still configured."""
         config = self._load_config_or_default()
-        state_file = await open_state_file(config.common)
+        state_file = await open_state_file(config.common, read_only=self._flags.dry_run)
         async with self._open_server_client() as server_client:
             on_server = {
                 certificate_identity(certificate): certificate
@@ -284,7 +289,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                     for certificate in selected
                 ]
             hooks = HookRunner(context=context, environ=self.runner.environ)
-            command_errors = await hooks.run_post_commands()
+            command_errors = [] if self._flags.dry_run else await hooks.run_post_commands()
         if any([*problems, *hooks.nonfatal_errors]):
             return INCOMPLETE
         return COMMAND_FAILED if command_errors else OK
@@ -314,6 +319,11 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         revoke = common.revoke_on_delete and identity in on_server
         if identity in on_server:
             await _print_other_hosts_using(executor.context.server_client, on_server[identity])
+        outcome = "revoked and deleted" if revoke else "deleted"
+        if self._flags.dry_run:
+            print_result(identity, f"would be {outcome}", {})
+            await trio.to_thread.run_sync(_print_files_to_remove, common, identity)
+            return ""
         self._require_confirmation("revoke and delete" if revoke else "delete", identity)
         action = StepAction.DELETE if identity in on_server else StepAction.REMOVE
         reason = "requested with the delete command"
@@ -322,7 +332,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         problem = (await executor.apply_step(step)).problem
         if problem:
             return problem
-        print_result(identity, f"{'revoked and ' if revoke else ''}deleted", {})
+        print_result(identity, outcome, {})
         for path in files:
             if path.exists():
                 print(
@@ -367,6 +377,13 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         return self.runner.flags
 
 
+def _print_files_to_remove(common: CommonSection, identity: str) -> None:
+    """Print the paths that deleting a certificate removes from this host. Blocks."""
+    if common.certificate_dir is not None:
+        for path in list_files_to_remove(get_certificate_paths(common, identity)):
+            print(f"  {path}")
+
+
 async def _print_other_hosts_using(server_client: ServerClient, certificate: Certificate) -> None:
     """Print which other hosts are about to lose a certificate."""
     other_hosts = await list_other_hosts_using_certificate(server_client, certificate)
@@ -378,7 +395,7 @@ async def _print_other_hosts_using(server_client: ServerClient, certificate: Cer
 
 def _select_certificates_by_name(certificates: Collection[CertificateT], names: Names) -> Sequence[CertificateT]:
     """Return the certificates given by name, `issuer/domain`, or an unambiguous domain. Raises NotFound."""
-    selected = []
+    selected: list[CertificateT] = []
     for name in names:
         matches = [certificate for certificate in certificates if certificate_identity(certificate) == name]
         if not matches:
@@ -394,7 +411,8 @@ def _select_certificates_by_name(certificates: Collection[CertificateT], names: 
                 f"this token has access to {quantity} '{name}': run `acme-manager-client list`, and specify "
                 "one of the listed certificates as issuer/domain"
             )
-        selected += matches
+        if matches[0] not in selected:
+            selected += matches
     return selected
 
 

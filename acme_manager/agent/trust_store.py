@@ -115,7 +115,10 @@ async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: 
     """Install the usable roots and CRLs of an issuer, and return why any others were not installed."""
     offer = await context.server_client.fetch_roots_and_crls(issuer)
     offered_roots = _parse_root_certificates(offer.roots_pem)
-    installed_roots = _parse_root_certificates(await trio.to_thread.run_sync(read_text_or_empty, folder / _ROOTS_FILE))
+    installed_pem = await trio.to_thread.run_sync(read_text_or_empty, folder / _ROOTS_FILE)
+    if "PRIVATE KEY-----" in installed_pem:
+        return [f"{folder / _ROOTS_FILE} contains a private key, so it was not overwritten: move the file elsewhere"]
+    installed_roots = _parse_root_certificates(installed_pem)
     root_selection = select_roots(
         issuer,
         offered=offered_roots,

@@ -25,7 +25,8 @@ from acme_manager.build import version_block
 from acme_manager.cli.agent_commands import AGENT
 from acme_manager.cli.commands import parse_command_line
 from acme_manager.cli.failure import is_caused_by_hidden_credentials, report_fatal_error, should_log_plain_text
-from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.cli.goflags import exit_with_usage_error, parse_flags, parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.config.flag_types import list_declared_flags
 from acme_manager.errors import ConfigInvalid
 from acme_manager.observability import logs
 from acme_manager.observability.metrics import create_metrics_registry
@@ -51,6 +52,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _ = flags.deletion_limit
     except ValueError as error:
         exit_with_usage_error(f"{PROGRAM}: invalid value for flag -client.max-deletions: {error}")
+    _reject_ignored_input(flags, command, names, words)
     if command or flags.once or flags.dry_run or flags.config_check or flags.import_from:
         from acme_manager.cli.installed import INSTALLED_CLIENT  # the service passes its paths as flags
 
@@ -73,6 +75,28 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:  # noqa: BLE001 log the error and exit
         exit_code = report_fatal_error(structlog.get_logger(__name__), error, plain_text=plain_text)
         return UNREACHABLE if are_all_server_unavailable(flatten_exception_group(error)) else exit_code
+
+
+def _reject_ignored_input(flags: AgentFlags, command: str, names: Sequence[str], words: Sequence[str]) -> None:
+    """Exit if the command would ignore a typed flag or argument. The service's flags limit only the service's runs."""
+    if command and flags.import_from:
+        exit_with_usage_error(f"{PROGRAM} {command}: -import can't be combined with a command: remove one of them")
+    if command == "upgrade" and names:
+        exit_with_usage_error(
+            f"{PROGRAM} upgrade: unexpected argument '{names[0]}': the server's version is the only choice. To show "
+            "that version, run the command with -dry-run"
+        )
+    if command == "revoke" and flags.pull_only:
+        exit_with_usage_error(
+            f"{PROGRAM} revoke: -client.pull-only forbids changes on the server: remove the flag to revoke"
+        )
+    has_limit = "client.max-deletions" in parse_flags(list_declared_flags(AgentFlags), words)
+    limit = flags.deletion_limit if has_limit else None
+    if command in {"revoke", "delete"} and limit is not None and len(set(names)) > limit:
+        exit_with_usage_error(
+            f"{PROGRAM} {command}: more certificates are named than -client.max-deletions={limit} allows: raise or "
+            "remove that limit"
+        )
 
 
 def _run_agent_or_command(flags: AgentFlags, command: str, names: Sequence[str]) -> int:

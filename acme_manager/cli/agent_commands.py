@@ -79,7 +79,7 @@ AGENT = CliCommand(
             "NAME…",
             "Renew certificates now.",
             f"{_NAME_ARGUMENT_HELP} The agent service then installs the new certificates.",
-            flags=("json", "yes"),
+            flags=("json", "yes", "dry-run"),
             examples=("www.example.com",),
         ),
         _define_agent_command(
@@ -87,7 +87,7 @@ AGENT = CliCommand(
             "NAME…",
             "Revoke certificates and delete them on the server.",
             f"{_NAME_ARGUMENT_HELP} The command asks for confirmation.",
-            flags=("json", "yes"),
+            flags=("json", "yes", "dry-run"),
             examples=("letsencrypt/www.example.com",),
         ),
         _define_agent_command(
@@ -96,7 +96,7 @@ AGENT = CliCommand(
             "Delete certificates on the server, and their files on this host.",
             f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
             "common.revoke_on_delete is set.",
-            flags=("json", "yes"),
+            flags=("json", "yes", "dry-run"),
             examples=("www.example.com",),
         ),
         _define_agent_command(
@@ -114,7 +114,7 @@ AGENT = CliCommand(
             "PATH…",
             "Add certificates found in files to the server's discovered certificates.",
             "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
-            flags=("password-file",),
+            flags=("password-file", "dry-run"),
             examples=("/etc/ssl/private scan.xml",),
             manual_page="certificates/discovery.md",
         ),

@@ -20,7 +20,7 @@ import trio
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.new_host import HostEnrollment, is_certificate_served, submit_enrollment_token
 from acme_manager.agent.run import AgentRunner, AgentRunResult
-from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.cli.installed import InstalledPackageDefaults
 from acme_manager.cli.prompts import SettingPrompter, parse_yes_or_no, run_and_print_errors
 from acme_manager.config.flag_types import flag
@@ -107,6 +107,7 @@ class SetupFlags:
     )
     yes: bool = flag("yes", False, "Change the web server's configuration and reload it without asking.")
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup on this host.")
+    dry_run: bool = flag("dry-run", False, "Print what the setup or -undo would change, and change nothing.")
     root: str = flag(
         "root", "/", "Write the agent's files below this directory instead of /, for testing.", common=False
     )
@@ -115,6 +116,11 @@ class SetupFlags:
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
     flags = parse_flags_or_exit(SetupFlags, "acme-manager-client setup", words)
+    if flags.undo and flags.web_server:
+        exit_with_usage_error(
+            "acme-manager-client setup: -undo reverts the most recent setup, whichever web server it changed: remove "
+            "-web-server, and add -dry-run to see the changes"
+        )
     return run_and_print_errors(lambda: _set_up_host(flags))
 
 
@@ -123,13 +129,17 @@ def _set_up_host(flags: SetupFlags) -> int:
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
     if flags.undo:
-        return undo_latest_setup(places, dialogue, assume_yes=flags.yes)
+        return undo_latest_setup(places, dialogue, assume_yes=flags.yes, dry_run=flags.dry_run)
     url = dialogue.ask_setting("-server", "URL of the ACME Manager server", str, answer=flags.server).rstrip("/")
     enrollment_token = dialogue.ask_setting(
         _ENROLLMENT_TOKEN_VARIABLE, "Enrollment token from the install command in the web UI", InvitationCode.parse
     ).text
     host = HostEnroller(places=places, url=url, tls=_build_agent_tls_flags(flags, places))
     enrollment = host.submit_enrollment_token(enrollment_token)
+    if flags.dry_run:
+        plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, places)
+        _print_setup_dry_run(plan, enrollment.names[0], places)
+        return 0
     try:
         plan = _plan_host_setup(_choose_web_server(flags.web_server, dialogue), enrollment, places)
         if plan.change and not _confirm_setup_plan(plan, enrollment.names[0], dialogue, assume_yes=flags.yes):
@@ -260,16 +270,28 @@ def _build_setup_record(plan: HostSetupPlan, certificate_name: str, places: Agen
     )
 
 
+def _print_web_server_changes(plan: HostSetupPlan, certificate_name: str) -> None:
+    if plan.server and plan.change:
+        print(f"\n{plan.server.kind.name} needs these changes to serve {certificate_name}:")
+        print_edit_diffs(plan.change.edits)
+    for note in plan.notes:
+        print(f"\n{note}")
+
+
+def _print_setup_dry_run(plan: HostSetupPlan, certificate_name: str, places: AgentInstallation) -> None:
+    _print_web_server_changes(plan, certificate_name)
+    print(f"\nThe setup for {certificate_name} would create or update these files:")
+    for path in (places.config, places.token, places.defaults, *plan.paths):
+        print(f"  {path}")
+    print("Nothing was changed, and the enrollment token is unused.")
+
+
 def _confirm_setup_plan(
     plan: HostSetupPlan, certificate_name: str, dialogue: SettingPrompter, *, assume_yes: bool
 ) -> bool:
     """Print the planned changes, and return True if the user confirms them."""
     assert plan.server is not None
-    assert plan.change is not None
-    print(f"\n{plan.server.kind.name} needs these changes to serve {certificate_name}:")
-    print_edit_diffs(plan.change.edits)
-    for note in plan.notes:
-        print(f"\n{note}")
+    _print_web_server_changes(plan, certificate_name)
     question = (
         f"Install the certificate for {certificate_name}, apply these changes and reload {plan.server.kind.name}?"
     )
@@ -385,7 +407,7 @@ def _choose_web_server(requested_name: str, dialogue: SettingPrompter) -> WebSer
     ]
 
 
-def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, assume_yes: bool) -> int:
+def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, assume_yes: bool, dry_run: bool) -> int:
     """Revert the changes of the most recent setup after the user confirms, and return the exit code.
 
     Raises AcmeManagerError if nothing could be changed.
@@ -398,8 +420,13 @@ def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, a
     server = WEB_SERVERS.get(facts.web_server)
     agent_files = latest_setup.compute_reverted_agent_files()
     edits = latest_setup.compute_web_server_undo_edits() if server and server.is_installed else ()
-    print(f"\nThis undoes what the setup changed for {facts.name}. Your own later edits to the files are kept.")
-    print_edit_diffs(edits)
+    deletes_config = agent_files is not None and agent_files.get(places.config, "") is None
+    keeps_config = places.config.exists() and not deletes_config
+    uninstalls = len(setups) == 1 and not keeps_config and (places.undo_records / _INSTALLED_MARKER_FILE).exists()
+    _print_undo_plan(facts.name, edits, agent_files or {}, uninstalls=uninstalls)
+    if dry_run:
+        print("Nothing was changed.")
+        return 0
     default = "yes" if dialogue.is_interactive else None
     if not dialogue.ask_setting(
         "-yes", "Undo the setup?", parse_yes_or_no, answer="yes" if assume_yes else "", default=default
@@ -411,7 +438,7 @@ def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, a
         disable_unused_apache_modules(facts.modules, server.build_reload_command(RELOAD_IF_RUNNING))
     for path, text in (agent_files or {}).items():
         if text is None:
-            path.unlink()
+            path.unlink(missing_ok=True)
         else:
             write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
     if places.has_systemd_service:  # restart with the restored files, or stop if there are none
@@ -420,9 +447,21 @@ def undo_latest_setup(places: AgentInstallation, dialogue: SettingPrompter, *, a
         run_host_command(["systemctl", "restart" if places.config.exists() else "stop", AGENT_SERVICE])
     latest_setup.delete_undo_record()
     _print_undo_summary(places, setups[1:], agent_files_restored=agent_files is not None)
-    if len(setups) == 1 and not places.config.exists() and (places.undo_records / _INSTALLED_MARKER_FILE).exists():
+    if uninstalls:
         _uninstall_agent_package(places)
     return 0
+
+
+def _print_undo_plan(
+    certificate_name: str, edits: Sequence[ConfigFileEdit], agent_files: Mapping[Path, str | None], *, uninstalls: bool
+) -> None:
+    print(f"\nThis undoes what the setup changed for {certificate_name}. Your own later edits to the files are kept.")
+    print_edit_diffs(edits)
+    for path, text in agent_files.items():
+        if path.exists():
+            print(f"{'Delete' if text is None else 'Restore'} {path}")
+    if uninstalls:
+        print(f"Uninstall the package {AGENT_SERVICE}")
 
 
 def print_edit_diffs(edits: Sequence[ConfigFileEdit]) -> None:

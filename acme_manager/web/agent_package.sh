@@ -6,7 +6,9 @@ fail() {
   exit 1
 }
 
-read_tls_flags() {
+read_flags() {
+  dry_run=
+  other_flag=
   while [ $# -gt 0 ]; do
     flag=${1#-}
     flag=${flag#-}
@@ -18,6 +20,13 @@ read_tls_flags() {
       client.tls-cert-file) client_cert=$value ;;
       client.tls-key-file) client_key=$value ;;
       client.tls-pinned-key) pin=$value ;;
+      dry-run)
+        case $flag in
+          dry-run=0 | dry-run=[fF] | dry-run=[fF]alse | dry-run=FALSE) ;;
+          *) dry_run=1 ;;
+        esac
+        ;;
+      *) [ "$flag" = "$1" ] || other_flag=${1%%=*} ;;
     esac
     shift
   done
@@ -110,7 +119,7 @@ prepare() {
   set -eu
   [ -z "${SUDO_USER:-}" ] || use_proxies
   [ "$(id -u)" = 0 ] || fail "This needs root: write 'sudo sh' instead of 'sh'."
-  read_tls_flags "$@"
+  read_flags "$@"
   find_package
 }
 

@@ -4,7 +4,11 @@
 
 main() {
   prepare "$@"
-  if ! command -v acme-manager-client >/dev/null; then
+  if [ -n "$dry_run" ] && ! acme-manager-client -help 2>/dev/null | grep -q '^  setup '; then
+    require_package
+    echo "The agent $version would be installed, and would then plan the setup. Nothing was changed."
+    return
+  elif ! command -v acme-manager-client >/dev/null; then
     require_package
     install_package
     mkdir -p /etc/acme-manager/set-ups

@@ -3,6 +3,10 @@
 
 main() {
   prepare "$@"
+  case $other_flag in
+    "" | -yes | --yes) ;; # the script asks no questions
+    *) fail "The upgrade has no flag $other_flag, so nothing was changed. To only compare the versions, pass -dry-run." ;;
+  esac
   installed=$(installed_version)
   [ -n "$installed" ] || fail "acme-manager-client is not installed as a package on this host. Upgrade it the way it was installed: $url/ui/manual/operations/upgrade.html#upgrade-agents"
   require_package
@@ -10,14 +14,10 @@ main() {
     echo "The agent is up to date: this host has $installed, and the server offers $version."
     return
   fi
-  for flag in "$@"; do
-    case $flag in
-      -dry-run | --dry-run)
-        echo "The agent would be upgraded from $installed to $version."
-        return
-        ;;
-    esac
-  done
+  if [ -n "$dry_run" ]; then
+    echo "The agent would be upgraded from $installed to $version."
+    return
+  fi
   install_package
   upgraded=$(installed_version)
   [ "$upgraded" = "$version" ] || fail "The package manager has left the agent at version $upgraded instead of $version. Check whether the package acme-manager-client is held or excluded."

@@ -52,8 +52,8 @@ from acme_manager.agent.files.install import (
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.link_repair import find_link_damage
-from acme_manager.agent.files.replaced_keys import list_replaced_key_files, save_last_key_copies
 from acme_manager.agent.files.permissions import FileOwnership, FilePermissions, read_file_permissions
+from acme_manager.agent.files.replaced_keys import list_replaced_key_files, save_last_key_copies
 from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
@@ -121,7 +121,13 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             return key
 
     def install(
-        self, parts: PemBundle, now: datetime, *, bundle: bool, previous_certificate: str | None = None, rotates_keys: bool = False
+        self,
+        parts: PemBundle,
+        now: datetime,
+        *,
+        bundle: bool,
+        previous_certificate: str | None = None,
+        rotates_keys: bool = False,
     ) -> tuple[str, ...]:
         """Validate and install the parts, and return the file names relative to `certificate_dir`.
 
@@ -172,7 +178,9 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                 and self.read_installed().certificate == parts.certificate
             ):
                 return ()
-        installer.install_certificate_files(paths, files, self._ownership, folder_mode=common.certificate_dir_perm, rotates_keys=rotates_keys)
+        installer.install_certificate_files(
+            paths, files, self._ownership, folder_mode=common.certificate_dir_perm, rotates_keys=rotates_keys
+        )
         sync_permissions_of_stored_versions(paths)
         with lock_certificate_folder(paths, folder_mode=common.certificate_dir_perm):
             if not key_matches_certificate(read_stored_key(paths.pending_key), parts.certificate):

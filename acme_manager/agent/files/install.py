@@ -165,7 +165,12 @@ def check_files_can_be_installed(
 
 
 def install_certificate_files(
-    paths: CertificatePaths, files: Iterable[FileToInstall], ownership: FileOwnership, *, folder_mode: int | None, rotates_keys: bool = False
+    paths: CertificatePaths,
+    files: Iterable[FileToInstall],
+    ownership: FileOwnership,
+    *,
+    folder_mode: int | None,
+    rotates_keys: bool = False,
 ) -> None:
     """Install the files as a new version under their public paths. On InstallRefused, nothing has changed.
 
@@ -215,10 +220,16 @@ def roll_back_to_previous_version(paths: CertificatePaths) -> bool:
     return earlier is not None
 
 
+def list_files_to_remove(paths: CertificatePaths) -> list[Path]:
+    """Return the managed public paths, and the folder with all versions and keys."""
+    public_paths = [path for path in paths.list_public_paths() if is_managed_file(paths, path)]
+    return [*public_paths, paths.versions] if paths.versions.exists() else public_paths
+
+
 def remove_certificate_files(paths: CertificatePaths) -> list[Path]:
     """Delete the managed public paths, then every version, and return the paths. Raises InstallRefused."""
     try:
-        removed = [path for path in paths.list_public_paths() if is_managed_file(paths, path)]
+        removed = [path for path in list_files_to_remove(paths) if path != paths.versions]
         for path in removed:
             path.unlink()
         if paths.versions.exists():
@@ -237,7 +248,9 @@ def _convert_to_install_error(paths: CertificatePaths, error: OSError) -> Instal
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
-def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership, *, rotates_keys: bool) -> None:
+def _write_and_activate_version(
+    paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership, *, rotates_keys: bool
+) -> None:
     if not paths.plain:
         require_symlink_support(paths.versions)
     _recover_interrupted_install(paths)

@@ -125,6 +125,20 @@ def plan_imported_certificate(plan_input: PlanInput, subject: CertificatePlanInp
     )
 
 
+def plan_restore_if_key_stored(plan_input: PlanInput, subject: CertificatePlanInput) -> PlannedStep | None:
+    """Return `RESTORE` if the key file is missing, but the agent has a stored copy of the key; otherwise None.
+
+    The restore precedes any change of settings, which would order a certificate for a new key.
+    """
+    common = plan_input.config.common
+    server_certificate = subject.server_certificate
+    if server_certificate is None or requires_new_key(server_certificate):
+        return None
+    if not (subject.disk.stored_key_matches and common.certificate_deploy):
+        return None
+    return plan_file_update(subject, server_certificate, backup_enabled=common.certificate_backup)
+
+
 def plan_fetch_if_renewed(plan_input: PlanInput, subject: CertificatePlanInput) -> PlannedStep | None:
     """Return `FETCH` if the server has renewed the certificate, otherwise None.
 
@@ -165,8 +179,6 @@ def plan_configured_certificate(plan_input: PlanInput, subject: CertificatePlanI
         return subject.make_blocked_step(f"the installed files can't be read: {disk.read_error}")
     if server_certificate is None:
         return _plan_creation(common, configured, subject)
-    if disk.stored_key_matches and common.certificate_deploy and not requires_new_key(server_certificate):
-        return plan_file_update(subject, server_certificate, backup_enabled=common.certificate_backup)
     changed_fields = find_fields_requiring_reissue(common, configured, server_certificate)
     if changed_fields or requires_new_key(server_certificate):
         reason = (

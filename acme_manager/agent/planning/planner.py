@@ -10,6 +10,7 @@ from acme_manager.agent.planning.certificates import (
     plan_fetch_if_renewed,
     plan_imported_certificate,
     plan_pull_only_steps,
+    plan_restore_if_key_stored,
 )
 from acme_manager.agent.planning.deletions import (
     NO_LONGER_ON_SERVER_REASON,
@@ -57,6 +58,7 @@ def draft_steps(plan_input: PlanInput) -> list[PlannedStep]:
         for subject in map(plan_input.for_certificate, configured):
             drafted = (
                 plan_imported_certificate(plan_input, subject)
+                or plan_restore_if_key_stored(plan_input, subject)
                 or plan_fetch_if_renewed(plan_input, subject)
                 or plan_configured_certificate(plan_input, subject)
             )

@@ -121,8 +121,13 @@ def collecting_state_write_errors(problems: list[str]) -> Iterator[None]:
         problems.append(f"{_WRITE_FAILED_MESSAGE}: {error}")
 
 
-async def open_state_file(common: CommonSection, unwritten_changes: list[StateChange] | None = None) -> AgentStateFile:
-    """Read the state file. An unreadable file is moved aside, logged, and treated as empty. Raises OSError."""
+async def open_state_file(
+    common: CommonSection, unwritten_changes: list[StateChange] | None = None, *, read_only: bool = False
+) -> AgentStateFile:
+    """Read the state file. Raises OSError.
+
+    An unreadable file is logged and treated as empty. Unless `read_only` is set, the file is also moved aside.
+    """
     file = common.certificate_dir and common.certificate_dir / STATE_FILE_NAME
     state_file = AgentStateFile(file, common.certificate_dir_perm, unwritten_changes)
     try:
@@ -131,6 +136,14 @@ async def open_state_file(common: CommonSection, unwritten_changes: list[StateCh
         pass
     except (ValueError, PermissionError, IsADirectoryError) as error:  # root may have written the file
         assert file is not None
+        if read_only:
+            _log.warning(
+                "the agent's state file is unreadable, so this output may be incomplete. Run the command as the "
+                "agent's user; if the file is damaged, the next run moves it aside",
+                path=str(file),
+                err=str(error),
+            )
+            return state_file
         moved_path = file.with_name(file.name + _UNREADABLE_SUFFIX)
         await trio.to_thread.run_sync(partial(file.replace, moved_path))
         _log.warning(

@@ -410,7 +410,7 @@ class Host:
         return NOW
 
     @asynccontextmanager
-    async def prepare_run(self) -> AsyncIterator[Any]:
+    async def prepare_run(self, *, read_only: bool) -> AsyncIterator[Any]:
         situation = SimpleNamespace(server=self.server)
         context = SimpleNamespace(config=self.config, state_file=self.state_file, server_client=self)
         yield SimpleNamespace(plan_input=situation, context=context)

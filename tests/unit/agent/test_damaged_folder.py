@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from structlog.testing import capture_logs
 
 from acme_manager.agent.run import OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
@@ -90,9 +91,7 @@ async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, pl
         for target in chance.sample(TARGETS, chance.randint(1, len(TARGETS))):
             path = host.certificates / target
             if path.is_symlink() or path.exists():
-                fault = chance.choice(FAULTS)
-                print(round_number, fault.__name__, target)
-                fault(path)
+                chance.choice(FAULTS)(path)
         if chance.random() < 0.3:
             remove(host.certificates / ".acme-manager-client.json")
         if chance.random() < 0.3:
@@ -109,13 +108,19 @@ async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, pl
         assert host.server.calls == expected_calls
 
 
-async def test_status_shows_the_damage_and_the_repair(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_status_shows_the_damage_and_the_log_shows_the_repair(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
     host.configure(WWW)
     await host.run()
     remove(host.certificates / "www.key")
     await AgentSubcommands(runner=host.runner()).run("status", ())
     assert "repair: missing or damaged: www.key" in " ".join(capsys.readouterr().out.split())
     assert not (host.certificates / "www.key").exists()
+    with capture_logs() as records:
+        await host.run()
+    (warning,) = [record for record in records if record["log_level"] == "warning"]
+    assert warning["event"].startswith("rebuilt the certificate's files")
 
 
 async def test_lost_link_does_not_bring_back_a_rolled_back_version(host: Host) -> None:

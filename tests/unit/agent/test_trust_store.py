@@ -55,6 +55,14 @@ def mock_restore(monkeypatch, *, droppable, restore=None):
     return restore_mock
 
 
+async def test_roots_file_with_a_private_key_is_not_overwritten(host, ca):
+    own_ca = f"{ca.root}-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n"
+    (host.certificates / "private").mkdir(parents=True)
+    (host.certificates / ROOTS).write_text(own_ca)
+    assert "contains a private key" in (await host.run()).problems[0]
+    assert host.text(ROOTS) == own_ca
+
+
 async def test_files_are_readable_as_soon_as_they_appear(host, ca, monkeypatch):
     modes = {}
     replace = Path.replace

@@ -50,6 +50,8 @@ async def run_upgrade(folder, installed, *flags, download="cat", installs=True):
         (OFFERED, (), {}, 0, "is up to date"),
         ("1.10.0+4.gabc123", (), {}, 0, "is up to date"),
         ("1.9.0", ("-dry-run",), {}, 0, "would be upgraded from 1.9.0 to 1.10.0"),
+        ("1.9.0", ("--dry-run=true",), {}, 0, "would be upgraded from 1.9.0 to 1.10.0"),
+        ("1.9.0", ("-dryrun",), {}, 1, "has no flag -dryrun"),
         ("1.9.0", (), {"download": "tr 1 2"}, 1, "does not have the SHA-256 checksum"),
         ("1.9.0", (), {"download": "head -c 3"}, 1, "does not have the SHA-256 checksum"),
         ("1.9.0", (), {"installs": False}, 1, "held or excluded"),
