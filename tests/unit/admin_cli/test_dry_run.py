@@ -21,7 +21,7 @@ from tests.unit.api.served import serving
 
 # Independent of the commands' own options: what the name says about a command.
 DESTRUCTIVE_NAME = re.compile(
-    r"abort|accept|apply|cancel|delete|deny|lock-out|move|offboard|prune|replace|retire|revoke|rotate|transfer|update|"
+    r"abort|accept|apply|cancel|delete$|deny|lock-out|move|offboard|prune|replace|retire|revoke|rotate|transfer|update|"
     r"withdraw"
 )
 CERTIFICATE_ID = f"shop/test/{DOMAIN}"

@@ -98,6 +98,8 @@ async def test_auditor_can_read_but_not_write_through_the_api() -> None:
                 assert "tokenHash" not in body, path
             elif path == "/api/v1/declarations/check":  # a dry run
                 assert response.status_code == 200
+            elif path == "/api/v1/impact":  # a dry run, which gets as far as reading the body
+                assert "'action' must be" in body
             elif response.status_code != 401:  # routes that accept only tokens or an enrollment token
                 assert response.status_code in {400, 403, 404}, (method, path, body)
                 message = "the code must have 24 letters" in body or "code is wrong" in body

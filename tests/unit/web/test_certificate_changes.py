@@ -163,8 +163,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         api.services.reports.accept_report("alice", AgentHostReport(host="web2", certificates=(old,)))
         alice = await owner(api)
         page = await alice.get(f"certificate-revoke?{OF_EXAMPLE}")
-        assert "web1 Deployed" in page.id("hosts").text
-        assert "web2 Deploying" in page.id("hosts").text
+        assert "On hosts: web1 (www:443), web2 (www:443). First outage: immediately." in page.id("impact").text
         form = page.form("certificate-revoke")
         error_page = await alice.submit(form, confirm="example.com")
         assert (error_page.status, error_page.wrong()) == (400, {"reason": "choose a reason for the revocation"})
