@@ -322,6 +322,14 @@ def make_services(
         acme_clients,
     )
     receivers = ReceiverStore(deps)
+    moves = CertificateMoves(
+        deps=deps,
+        issuing=issuing,
+        certificates=lifecycle.certificates,
+        owners=access.owners,
+        reports=activity.reports,
+        restore_reviews=access.restore_reviews,
+    )
     services = Services(
         owners=access.owners,
         approvals=access.approvals,
@@ -390,23 +398,8 @@ def make_services(
         emergencies=KeyCompromiseActions(deps=deps, operations=operations, certificates=lifecycle.certificates),
         host_access=host_access,
         impact=impact,
-        certificate_moves=CertificateMoves(
-            deps=deps,
-            issuing=issuing,
-            certificates=lifecycle.certificates,
-            owners=access.owners,
-            reports=activity.reports,
-            restore_reviews=access.restore_reviews,
-        ),
-        quick_changes=BulkMetadataChanges(
-            deps=deps,
-            issuing=issuing,
-            operations=operations,
-            certificates=lifecycle.certificates,
-            owners=access.owners,
-            reports=activity.reports,
-            restore_reviews=access.restore_reviews,
-        ),
+        certificate_moves=moves,
+        quick_changes=BulkMetadataChanges(operations=operations, certificates=lifecycle.certificates, moves=moves),
         cleanup=build_storage_cleanup(deps, revocations.revoker, activity.reports),
         preflight=build_preflight_checker(deps, activity.attempts, limits, lifecycle.authorization),
         private_cas=PrivateCaService(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from datetime import datetime
@@ -215,31 +215,6 @@ class RevocationService:
             id, [version for version in others if version.info.serial != current.info.serial], reason
         )
         return versions
-
-    async def transfer_revocation_copies(
-        self, id: CertificateId, new_owner: str, serials_in_record: Collection[str]
-    ) -> None:
-        """Move the data needed to revoke a certificate's versions from the old owner to a new owner.
-
-        The new owner's record already lists `serials_in_record`. Raises InvalidRequest if another program keeps data in
-        the secret, StorageUnavailable, StorageDenied.
-        """
-        versions = await self.read_all_versions(id)
-        if any(version.has_foreign_fields for version in versions):
-            raise InvalidRequest(
-                f"certificate '{id.key}' can't be transferred: its secret in Vault also contains fields written by "
-                "another program. Move those fields to another secret, then retry"
-            )
-        for version in versions:
-            if version.stored is None or version.info.unrevoked or not version.info.valid:
-                continue
-            if version.info.serial not in serials_in_record:
-                transferred = replace(version.stored.certificate, owner=new_owner)
-                await self.unrevoked.save_copy(
-                    attrs.evolve(version, stored=attrs.evolve(version.stored, certificate=transferred))
-                )
-            if version.has_copy:
-                await self.unrevoked.remove_copy(id, version.info.serial)
 
     async def save_copies_for_revocation(self, id: CertificateId, *, include_current: bool) -> None:
         """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
