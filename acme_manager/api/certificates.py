@@ -50,6 +50,7 @@ from acme_manager.api.views.certificates import (
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.audit import KEY_READ_ACTION
 from acme_manager.domain.certificate import (
+    Certificate,
     CertificateId,
     CertificateParams,
     StoredCertificate,
@@ -131,8 +132,7 @@ async def update_certificate() -> Response:
         certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
         edited = current_services().certificates.get_metadata(certificate_id)
         return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
-    valid_versions = await current_services().certificates.list_valid_versions(updated.certificate.id)
-    earlier_versions = [version for version in valid_versions if version.fingerprint != updated.certificate.fingerprint]
+    earlier_versions = await _list_valid_earlier_versions(updated.certificate)
     return await _build_write_response(
         updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true')
     )
@@ -203,11 +203,21 @@ async def revoke_earlier_versions() -> Response:
     """Revoke the earlier versions of a certificate.
 
     Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
-    current certificate stays valid. Requires the scope `update`.
+    current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
+    not revoked yet. Requires the scope `update`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.UPDATE)
-    await current_services().removal.revoke_replaced_versions(params.to_certificate_id(caller.username), viewer.token)
-    return Response(b"", 204)
+    certificate_id = params.to_certificate_id(caller.username)
+    await current_services().removal.revoke_replaced_versions(certificate_id, viewer.token)
+    response = Response(b"", 204)
+    remaining_versions = await _list_valid_earlier_versions(
+        current_services().certificates.get_metadata(certificate_id)
+    )
+    failed_versions = [version for version in remaining_versions if version.unrevoked]
+    if failed_versions:
+        notice = _format_still_valid_notice(failed_versions, "earlier version", "")
+        response.headers["Still-Valid"] = notice
+    return response
 
 
 @routes.post("/dismiss")
@@ -415,6 +425,11 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if notice:
         response.headers["Still-Valid"] = notice
     return response
+
+
+async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:
+    valid_versions = await current_services().certificates.list_valid_versions(certificate.id)
+    return [version for version in valid_versions if version.fingerprint != certificate.fingerprint]
 
 
 def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:

@@ -146,13 +146,19 @@ def revoke_certificate(
         require_existing(session, impacts)
         action = f"Revoke the earlier versions of {reference.id}"
         confirm_action(session, action, yes=yes, warning=IRREVERSIBLE, impacts=impacts)
-        client.request(
+        response = client.request(
             "POST",
             "/certificate/revoke-earlier",
             query={"owner": reference.owner},
             body=reference.body,
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
+        if response.headers.get("still-valid"):
+            raise CliError(
+                f"not all earlier versions of {reference.id} were revoked: {response.headers['still-valid']}",
+                f"To see the CA's reason, run: {format_command('certificate', 'show', reference.id)}",
+                exit_code=ExitCode.NEEDS_ATTENTION,
+            )
         session.print_result({"id": reference.id}, f"Revoked the earlier versions of {reference.id}.")
         return
     impacts = request_impacts(session, client, "revoke", certificates=[reference.id])

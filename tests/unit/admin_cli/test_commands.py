@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
 from acme_manager.domain.names import derive_certificate_name
+from acme_manager.errors import IssuanceFailed
 from tests.integration.site import case
 from tests.parts.admin_cli import CliResult, run_cli
 from tests.unit.access import scene as scenes
@@ -323,3 +324,15 @@ async def test_receivers_take_their_secrets_from_standard_input():
         await cli.confirm("receiver delete ops")
         await cli.run("receiver show ops", expect=1)
         assert "Not delivered" in await cli.text("receiver test chat", expect=1)  # its URL can't be read
+
+
+async def test_earlier_versions_that_the_ca_has_not_revoked_are_not_reported_as_revoked(monkeypatch):
+    async def refuse(*_arguments, **_options):
+        raise IssuanceFailed("the CA is down")
+
+    async with open_cli() as cli:
+        await scenes.given_renewal(cli.scene)
+        monkeypatch.setattr(cli.scene.world.ca, "revoke_certificate", refuse)
+        output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=4)
+        assert "1 earlier version is still valid at the CA; the server keeps retrying" in output
+        assert "the CA is down" in await cli.text(f"certificate show {DOMAIN}")
