@@ -1,81 +1,95 @@
-"""`acme-manager-server backup FILE` and `restore FILE`."""
+"""`acme-manager-server backup FILE`."""
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 
 import attrs
 from prometheus_client import CollectorRegistry
 
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, open_storage_for_dry_run
 from acme_manager.cli.prompts import choose_message_stream, parse_flag_value
-from acme_manager.cli.server_user import open_seekable_as_invoker, resolve_output_path, use_invoker_privileges
+from acme_manager.cli.server_user import resolve_output_path, use_invoker_privileges
+from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.model import Config, Flags
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.errors import BackupInvalid, make_flag_error
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
-from acme_manager.services.backup.backup import (
-    BackupCreator,
-    BackupHeader,
-    BackupReader,
-    BackupRestorer,
-    get_backup_prefixes,
-    track_backup_outcome,
+from acme_manager.services.backup.backup import BackupCreator, BackupHeader, get_backup_prefixes, track_backup_outcome
+from acme_manager.services.backup.directory import (
+    UNKNOWN_CLUSTER,
+    BackupFile,
+    RetentionPolicy,
+    describe_cluster_backups,
+    group_by_cluster,
+    is_cluster_id,
+    list_abandoned_files,
+    list_backups,
+    name_new_backup,
 )
-from acme_manager.services.backup.encryption import (
-    Identity,
-    Recipient,
-    decrypt_to_callback,
-    encrypt_and_verify,
-    parse_private_keys,
-    parse_recipient_key,
-)
+from acme_manager.services.backup.encryption import Recipient, encrypt_and_verify, parse_recipient_key
 from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.embedded.folder import StorageFolder
-from acme_manager.storage.packing import PackingStorage
 from acme_manager.util.clock import SystemClock
-from acme_manager.util.files import open_for_atomic_replace, read_text_file
+from acme_manager.util.files import open_for_atomic_replace
 
 _STORAGE_CONNECTIONS = 8
-_BACKUP_FILE_NAME = re.compile(r"acme-manager-\d{8}T\d{6}Z\.age")
 
 
-async def write_backup(config: Config, flags: Flags, file: Path) -> None:
-    """Write all data in storage to an encrypted file. If `file` is a directory, create a timestamped file in it.
+async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None:
+    """Write all data in storage to an encrypted file. If `target` is a directory, create a new file in it.
 
     Raises ConfigInvalid, BackupInvalid, OSError and storage errors.
     """
     started_at = SystemClock().now()
-    directory = file
-    file = resolve_output_path(file, f"acme-manager-{started_at:%Y%m%dT%H%M%SZ}.age")
-    if flags.backup_keep and file.parent != directory:
-        raise make_flag_error("-backup.keep", f"needs a directory for the backups, but {directory} is not a directory")
+    policy = _parse_retention_policy(flags, target)
     config = await _locate_storage_to_back_up(config, flags)
-    start = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at))
-    command = AuditedCommand("backup", "storage.backup", str(file), f"for {', '.join(flags.backup_recipient)}")
+    prefixes = get_backup_prefixes(config.vault)
+    if flags.dry_run:
+        _parse_backup_recipients(flags)
+        async with open_storage_for_dry_run(config, flags) as existing_storage:
+            creator = BackupCreator(storage=existing_storage, prefixes=prefixes)
+            _print_dry_run(await _choose_backup_file(creator, target, started_at), policy)
+        return
+    header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at))
     async with (
         open_storage(config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS) as storage,
         track_backup_outcome(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
     ):
         recipients = _parse_backup_recipients(flags)
-        writer = BackupCreator(storage=storage, prefixes=get_backup_prefixes(config.vault))
-        await writer.require_used_storage()
+        creator = BackupCreator(storage=storage, prefixes=prefixes)
+        backup = await _choose_backup_file(creator, target, started_at)
+        if policy is not None and policy.keep_for:
+            _free_disk_space(backup, policy)
+        command = AuditedCommand(
+            "backup", "storage.backup", str(backup.path), f"for {', '.join(flags.backup_recipient)}"
+        )
         async with audit_command(config.vault, command):
-            with open_for_atomic_replace(file, use_invoker_privileges) as output:
-                await encrypt_and_verify(output, recipients, partial(writer.stream_backup, start))
-    summary = f"certificates: {writer.certificates}, tokens: {writer.tokens}, secrets in total: {writer.secrets}"
-    print(f"{file} written and verified; {summary}", file=choose_message_stream(file))
+            with open_for_atomic_replace(backup.path, use_invoker_privileges) as output:
+                await encrypt_and_verify(output, recipients, partial(creator.stream_backup, header))
+    print(f"{backup.path} written and verified; {creator.totals}", file=choose_message_stream(backup.path))
     print(
         f"The backup does not include {flags.config_path}, {flags.env_config_path} or the files they refer to. Back "
         "those files up separately. Keep the backup's decryption key in a different place from this backup and "
         "from the copies of those files.",
-        file=choose_message_stream(file),
+        file=choose_message_stream(backup.path),
     )
-    if flags.backup_keep:
-        _delete_old_backups(file, flags.backup_keep)
+    if policy is not None:
+        _delete_files(_list_files_to_delete(backup, policy, is_written=True))
+        _print_kept_backups(backup, policy)
+
+
+async def _choose_backup_file(creator: BackupCreator, target: Path, started_at: datetime) -> BackupFile:
+    """Return the file to write. Raises BackupInvalid if storage can't be backed up."""
+    await creator.require_used_storage()
+    identity = await creator.read_storage_identity()
+    backup = name_new_backup(target, started_at, identity.id)
+    return BackupFile(backup.made, backup.cluster, resolve_output_path(target, backup.path.name))
 
 
 async def _locate_storage_to_back_up(config: Config, flags: Flags) -> Config:
@@ -98,67 +112,6 @@ async def _locate_storage_to_back_up(config: Config, flags: Flags) -> Config:
     return config
 
 
-def _list_backups_oldest_first(directory: Path) -> list[Path]:
-    return sorted(file for file in directory.iterdir() if _BACKUP_FILE_NAME.fullmatch(file.name))
-
-
-def _delete_old_backups(new_backup: Path, keep: int) -> None:
-    """Delete all but `keep` backups in the directory of the new backup, which stays even if the clock was wrong."""
-    with use_invoker_privileges():
-        other_backups = [file for file in _list_backups_oldest_first(new_backup.parent) if file != new_backup]
-        for file in other_backups[::-1][keep - 1 :]:
-            file.unlink(missing_ok=True)
-            print(f"{file} deleted")
-
-
-def _find_newest_backup(directory: Path) -> Path:
-    backups = _list_backups_oldest_first(directory)
-    if not backups:
-        raise BackupInvalid(f"{directory} contains no file named acme-manager-TIME.age: specify the backup's file")
-    print(f"Restoring {backups[-1]}")
-    return backups[-1]
-
-
-async def restore_backup(config: Config, flags: Flags, file: Path) -> None:
-    """Validate a whole backup file, then restore it into the configured storage. A directory means its newest backup.
-
-    Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
-    """
-    with use_invoker_privileges():
-        identities = _load_decryption_identities(flags)
-        if file.is_dir():  # noqa: ASYNC240 the command does nothing else meanwhile
-            file = _find_newest_backup(file)
-
-    with open_seekable_as_invoker(file) as backup_file:
-        validating_reader = BackupReader()
-        await decrypt_to_callback(backup_file, identities, validating_reader.feed_chunk)
-        start, end = validating_reader.finish_and_verify()
-        async with open_storage(
-            config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
-        ) as storage:
-            packing_storage = PackingStorage(storage, lambda: end.format)
-            restorer = BackupRestorer(storage=packing_storage, prefixes=get_backup_prefixes(config.vault))
-            await restorer.prepare_storage(
-                start, end, replace_existing=flags.backup_replace, is_backup_empty=validating_reader.empty
-            )
-            backup_file.seek(0)
-            async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
-                await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
-                await restorer.finish_restore()
-    print(f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). {_describe_next_step(config)}")
-
-
-def _describe_next_step(config: Config) -> str:
-    if config.embedded is None:
-        return "Start the servers."
-    if config.embedded.kubernetes is not None:
-        return "Start the StatefulSet. All pods except the one with this volume must have empty volumes."
-    return (
-        "Start the server on this host first. Other nodes get the data when they join with empty storage; do not copy "
-        "this node's data to them."
-    )
-
-
 def _parse_backup_recipients(flags: Flags) -> Sequence[Recipient]:
     if not flags.backup_recipient:
         message = "is missing: set it to the age or SSH public key to encrypt the backup to (age-keygen creates one)"
@@ -168,17 +121,66 @@ def _parse_backup_recipients(flags: Flags) -> Sequence[Recipient]:
     ]
 
 
-def _load_decryption_identities(flags: Flags) -> Sequence[Identity]:
-    passphrase_file = flags.backup_passphrase_file
-    identity_file = flags.backup_identity_file
-    passphrase = ""
-    if passphrase_file:
-        passphrase = parse_flag_value(
-            "-backup.passphrase-file", lambda path: read_text_file(Path(path)).rstrip("\r\n"), passphrase_file
-        )
-    if not identity_file:
-        message = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
-        raise make_flag_error("-backup.identity-file", message)
-    return parse_flag_value(
-        "-backup.identity-file", lambda path: parse_private_keys(Path(path).read_bytes(), passphrase), identity_file
+def _parse_retention_policy(flags: Flags, target: Path) -> RetentionPolicy | None:
+    """Return the policy that the flags describe, or None if all backups are kept. Raises ConfigInvalid."""
+    if not flags.backup_keep:
+        if flags.backup_keep_for or flags.backup_previous_cluster:
+            name = "-backup.keep-for" if flags.backup_keep_for else "-backup.previous-cluster"
+            raise make_flag_error(name, "needs -backup.keep: set that flag to the number of backups that always stay")
+        return None
+    if resolve_output_path(target, "backup").parent != target:
+        raise make_flag_error("-backup.keep", f"needs a directory for the backups, but {target} is not a directory")
+    for cluster in flags.backup_previous_cluster:
+        if cluster != UNKNOWN_CLUSTER and not is_cluster_id(cluster):
+            raise make_flag_error(
+                "-backup.previous-cluster",
+                f"must be the 16 characters before '.age' in a backup's name, or '{UNKNOWN_CLUSTER}', not '{cluster}'",
+            )
+    return RetentionPolicy(
+        keep=flags.backup_keep,
+        keep_for=timedelta(seconds=flags.backup_keep_for),
+        previous_clusters=flags.backup_previous_cluster,
     )
+
+
+def _print_dry_run(new_backup: BackupFile, policy: RetentionPolicy | None) -> None:
+    stream = choose_message_stream(new_backup.path)
+    print(describe_file_write(new_backup.path), file=stream)
+    if policy is not None:
+        for file in _list_files_to_delete(new_backup, policy, is_written=True):
+            print(f"Would delete {file}")
+        _print_kept_backups(new_backup, policy)
+    print(DRY_RUN_SUMMARY, file=stream)
+
+
+def _list_files_to_delete(new_backup: BackupFile, policy: RetentionPolicy, *, is_written: bool) -> Sequence[Path]:
+    directory = new_backup.path.parent
+    with use_invoker_privileges():
+        expired_backups = policy.select_expired(list_backups(directory), new_backup, is_written=is_written)
+        return [*(backup.path for backup in expired_backups), *list_abandoned_files(directory, new_backup.made)]
+
+
+def _free_disk_space(new_backup: BackupFile, policy: RetentionPolicy) -> None:
+    """Delete expired backups ahead of the new backup. A failure is reported when retention runs again afterwards."""
+    with suppress(OSError):
+        _delete_files(_list_files_to_delete(new_backup, policy, is_written=False))
+
+
+def _delete_files(files: Sequence[Path]) -> None:
+    with use_invoker_privileges():
+        for file in files:
+            file.unlink(missing_ok=True)
+            print(f"{file} deleted")
+
+
+def _print_kept_backups(new_backup: BackupFile, policy: RetentionPolicy) -> None:
+    """Name the backups that retention never deletes, so that they don't stay unnoticed."""
+    with use_invoker_privileges():
+        backups = list_backups(new_backup.path.parent)
+    foreign_backups = [backup for backup in backups if not policy.covers(backup, new_backup)]
+    for cluster, cluster_backups in group_by_cluster(foreign_backups).items():
+        print(
+            f"Kept {describe_cluster_backups(cluster_backups)}, because retention deletes only backups with this "
+            f"cluster's ID. To let retention delete them too, add -backup.previous-cluster={cluster} (with Helm, add "
+            f'"{cluster}" to backup.previousClusters).'
+        )

@@ -26,6 +26,7 @@ from acme_manager.cli.health import check_server_health
 from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.cli.server_commands import SERVER
 from acme_manager.cli.server_user import switch_to_server_user
+from acme_manager.cli.storage_flags import DryRunFlags, reject_flags_without_effect
 from acme_manager.config import dotenv
 from acme_manager.config.document import read_yaml_document
 from acme_manager.config.load import ConfigSources, load_config
@@ -46,6 +47,7 @@ everything else waits.
 """
 _MODULE_COMMANDS = frozenset({"init", "invite", "join", "api-key", "kubernetes-secret", "storage"})
 """Commands that parse their flags themselves, each in a module of that name, with `_` for `-`."""
+_BACKUP_COMMANDS = frozenset({"backup", "restore"})
 _ROLLOVER_FLAG = "account_rollover"
 _ONE_SHOT_HANDLERS = {
     _ROLLOVER_FLAG: ("offline", "roll_over"),
@@ -60,19 +62,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the server and return its exit code. Raises SystemExit if the command line is invalid or asks for help."""
     invocation = parse_command_line(SERVER, sys.argv[1:] if arguments is None else arguments)
     command = invocation.command
+    if command in {*_BACKUP_COMMANDS, "storage"}:
+        reject_flags_without_effect(invocation)
     if command in _MODULE_COMMANDS:
         subcommands = [subcommand.name for subcommand in invocation.path[2:]]
         module = import_module(f"acme_manager.cli.{command.replace('-', '_')}")
         return int(module.main([*subcommands, *invocation.words]))
-    files, words = split_arguments_and_flags(Flags, invocation.words)
-    flags = parse_flags_or_exit(Flags, PROGRAM, words)
+    flags_class = DryRunFlags if command in _BACKUP_COMMANDS else Flags
+    files, words = split_arguments_and_flags(flags_class, invocation.words)
+    flags = parse_flags_or_exit(flags_class, PROGRAM, words)
     if flags.version or command == "version":
         print(version_block(PROGRAM), end="")
         return 0
     prints_result = bool(command) or flags.config_check or _prints_result_to_stdout(flags)
     is_service = not (prints_result or flags.health or flags.account_rollover)
     if not is_service:
-        flags = INSTALLED_SERVER.parse_flags_with_defaults(Flags, PROGRAM, words)
+        flags = INSTALLED_SERVER.parse_flags_with_defaults(flags_class, PROGRAM, words)
     if flags.health:
         return check_server_health(flags)
     stream = sys.stderr.buffer if prints_result else sys.stdout.buffer
@@ -94,13 +99,13 @@ def _raise_open_file_limit() -> None:
 
 def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") -> int:
     # Each branch imports what it needs: checking a file should not have to load the whole server.
-    if command:
-        from acme_manager.cli import backup
+    if isinstance(flags, DryRunFlags):
+        from acme_manager.cli import backup, restore
 
         config = load_config(flags.config_path, _load_environment(flags, os.environ), allow_unverified_plugins=True)
         switch_to_server_user(config)
         trio.run(
-            backup.write_backup if command == "backup" else backup.restore_backup, config, flags, Path(backup_file)
+            backup.write_backup if command == "backup" else restore.restore_backup, config, flags, Path(backup_file)
         )
         return 0
     if flags.dev and not flags.config_check:

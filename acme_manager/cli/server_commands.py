@@ -6,6 +6,7 @@ from acme_manager.cli.commands import HELP_COMMAND, VERSION_COMMAND, CliCommand
 
 _FILE_FLAGS = ("config-path", "env-config-path")
 _NODE_FLAGS = (*_FILE_FLAGS, "ring.instance-addr", "ring.instance-port", "ring.join-members")
+_DRY_RUN_FLAGS_CLASS = "acme_manager.cli.storage_flags:DryRunFlags"
 
 
 def _define_storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> CliCommand:
@@ -18,7 +19,8 @@ def _define_storage_command(name: str, summary: str, details: str, argument: str
         min_arguments=argument_count,
         max_arguments=argument_count,
         examples=(example,),
-        shown_flags=_NODE_FLAGS,
+        flags_class=_DRY_RUN_FLAGS_CLASS,
+        shown_flags=(*_NODE_FLAGS, "dry-run"),
         manual_page="certificates/private-ca.md" if name.startswith("ca-") else "installation/embedded-storage.md",
     )
 
@@ -162,13 +164,17 @@ SERVER = CliCommand(
             min_arguments=1,
             max_arguments=1,
             examples=('/var/backups -backup.recipient="$(age-keygen -y backup-key.txt)"',),
+            flags_class=_DRY_RUN_FLAGS_CLASS,
             shown_flags=(
                 *_FILE_FLAGS,
                 "backup.recipient",
                 "backup.interval",
                 "backup.keep",
+                "backup.keep-for",
+                "backup.previous-cluster",
                 "backup.from",
                 "ring.force-new-cluster",
+                "dry-run",
             ),
             manual_page="operations/backup.md",
         ),
@@ -176,18 +182,20 @@ SERVER = CliCommand(
             name="restore",
             summary="Restore a backup into storage.",
             details="Run it on one host, before you start the server there. -backup.identity-file is required. If "
-            "FILE is a directory, its newest backup is restored; - is standard input. If the restore is "
-            "interrupted, run it again.",
+            "FILE is a directory, its newest backup is restored, unless the directory has backups of several "
+            "clusters; - is standard input. If the restore is interrupted, run it again.",
             arguments="FILE",
             min_arguments=1,
             max_arguments=1,
             examples=("backup.age -backup.identity-file=backup-key.txt",),
+            flags_class=_DRY_RUN_FLAGS_CLASS,
             shown_flags=(
                 *_FILE_FLAGS,
                 "backup.identity-file",
                 "backup.passphrase-file",
                 "backup.replace",
                 "ring.force-new-cluster",
+                "dry-run",
             ),
             manual_page="operations/backup.md",
         ),

@@ -11,6 +11,7 @@ from pathlib import Path
 import trio
 from prometheus_client import CollectorRegistry
 
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write
 from acme_manager.cli.goflags import split_arguments_and_flags
 from acme_manager.cli.installed import INSTALLED_SERVER
 from acme_manager.cli.prompts import choose_message_stream, run_and_print_errors
@@ -20,9 +21,12 @@ from acme_manager.cli.server_user import (
     switch_to_server_user,
     use_invoker_privileges,
 )
+from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.cli.storage_status import StatusFlags, format_status_as_json, format_status_as_text
 from acme_manager.config.load import ConfigSources
 from acme_manager.config.model import Config, Flags, VaultConfig
+from acme_manager.domain.offline_root import validate_offline_root_import
+from acme_manager.domain.private_ca import import_signed_intermediate
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, Conflict, InvalidRequest, NotFound, ValidationError
 from acme_manager.ports.storage import Storage
 from acme_manager.ring.settings import apply_ring_members_to_flags, get_node_name
@@ -32,9 +36,14 @@ from acme_manager.services.audit.outbox import (
     open_outbox_journal,
     submit_audit_entry_with_retry,
 )
+from acme_manager.services.backup.backup import get_backup_prefixes, list_stored_keys
 from acme_manager.services.backup.restore_record import record_restore
-from acme_manager.services.private_ca.builtin_ca import create_intermediate_csr, import_from_offline_root
-from acme_manager.services.runtime.storage import run_embedded_storage_for_command
+from acme_manager.services.private_ca.builtin_ca import (
+    builtin_ca_record,
+    create_intermediate_csr,
+    import_from_offline_root,
+)
+from acme_manager.services.runtime.storage import must_start_embedded_storage, run_embedded_storage_for_command
 from acme_manager.services.runtime.storage_node import build_storage_node
 from acme_manager.storage.embedded import administration, snapshots
 from acme_manager.storage.embedded.admin_client import BaoAdminClient
@@ -61,7 +70,7 @@ def main(words: Sequence[str]) -> int:
     """Run a storage command and return its exit code. `words` must already be validated against the command."""
     (action, *arguments), flag_words = split_arguments_and_flags(StatusFlags, words)
     flags = INSTALLED_SERVER.parse_flags_with_defaults(
-        StatusFlags if action == "status" else Flags, PROGRAM, flag_words
+        StatusFlags if action == "status" else DryRunFlags, PROGRAM, flag_words
     )
     return run_and_print_errors(lambda: trio.run(_run_storage_command, action, arguments, flags))
 
@@ -80,53 +89,111 @@ async def _run_storage_command(action: str, arguments: list[str], flags: Flags) 
         )
     switch_to_server_user(config)
     flags = apply_ring_members_to_flags(flags, config.common.ring_members)
-    if action in _STANDALONE_ACTIONS:
-        return await _STANDALONE_ACTIONS[action](config, flags, *map(Path, arguments))
+    if isinstance(flags, StatusFlags):
+        return await _print_status(config, flags)
+    assert isinstance(flags, DryRunFlags)
+    await _ACTIONS[action](config, flags, *arguments)
+    if flags.dry_run:
+        print(DRY_RUN_SUMMARY)
+    return 0
+
+
+async def _build_node(config: Config, flags: Flags) -> StorageNode:
     assert config.embedded is not None
-    node = await build_storage_node(config.embedded, flags, StorageFolder(config.embedded.path))
+    return await build_storage_node(config.embedded, flags, StorageFolder(config.embedded.path))
+
+
+@asynccontextmanager
+async def _connect_to_running_storage(node: StorageNode) -> AsyncIterator[BaoAdminClient]:
+    """Yield a client of this node's OpenBao. Raises Conflict or NotFound if OpenBao does not run."""
     async with node.make_admin_client(node.keys) as admin_client:
         if not await admin_client.is_responding():
-            if action == "restore" and node.folder.is_new:
-                return await _restore_before_first_start(node, config, flags, Path(arguments[0]))
             raise _build_storage_down_error(node.folder.path)
-        match action:
-            case "status":
-                status = await administration.fetch_cluster_status(node, admin_client)
-                wants_json = isinstance(flags, StatusFlags) and flags.json
-                print(
-                    format_status_as_json(status)
-                    if wants_json
-                    else format_status_as_text(status, on_terminal=sys.stdout.isatty())
-                )
-                return 0 if status.healthy else 1
-            case "create":
-                unreachable_nodes = await administration.create_storage_without_missing_members(node)
-                print(
-                    "Storage was created"
-                    + (f"; {format_name_list(unreachable_nodes)} can join it later" if unreachable_nodes else "")
-                )
-                command = AuditedCommand("storage create", "storage.create", detail=", ".join(unreachable_nodes))
-                await submit_audit_entry_with_retry(
-                    config.vault, command.to_audit_record()
-                )  # recorded afterwards, because storage didn't exist before
-            case "forget":
-                async with audit_command(
-                    config.vault, AuditedCommand("storage forget", "storage.forget", arguments[0])
-                ):
-                    await administration.remove_storage_node(admin_client, arguments[0])
-                    print(f"{arguments[0]} was removed from the storage cluster")
-            case "snapshot":
-                file = resolve_output_path(Path(arguments[0]), format_snapshot_file_name(SystemClock().now()))
-                async with audit_command(
-                    config.vault, AuditedCommand("storage snapshot", "storage.snapshot", str(file))
-                ):
-                    await snapshots.save_snapshot(node, file, use_invoker_privileges)
-                advice = "Restoring it requires the storage secret, so keep a copy of the secret in a separate place"
-                print(f"{file} written and verified. {advice}", file=choose_message_stream(file))
-            case "restore":
-                async with audit_command(config.vault, _build_restore_audit_command(Path(arguments[0]))):
-                    await _restore_into_running_cluster(node, admin_client, config.vault, Path(arguments[0]))
-    return 0
+        yield admin_client
+
+
+async def _print_status(config: Config, flags: StatusFlags) -> int:
+    node = await _build_node(config, flags)
+    async with _connect_to_running_storage(node) as admin_client:
+        status = await administration.fetch_cluster_status(node, admin_client)
+    if flags.json:
+        print(format_status_as_json(status))
+    else:
+        print(format_status_as_text(status, on_terminal=sys.stdout.isatty()))
+    return 0 if status.healthy else 1
+
+
+async def _create_storage(config: Config, flags: DryRunFlags) -> None:
+    """Let the waiting server create storage without the nodes that don't answer."""
+    node = await _build_node(config, flags)
+    async with _connect_to_running_storage(node):
+        if flags.dry_run:
+            missing_nodes = await administration.list_members_missing_for_creation(node)
+            without = f", without {format_name_list(missing_nodes)}" if missing_nodes else ""
+            print(f"Would create storage in {node.folder.path}{without}")
+            return
+        missing_nodes = await administration.create_storage_without_missing_members(node)
+    print("Storage was created" + (f"; {format_name_list(missing_nodes)} can join it later" if missing_nodes else ""))
+    # Recorded afterwards, because storage didn't exist before.
+    command = AuditedCommand("storage create", "storage.create", detail=", ".join(missing_nodes))
+    await submit_audit_entry_with_retry(config.vault, command.to_audit_record())
+
+
+async def _forget_node(config: Config, flags: DryRunFlags, name: str) -> None:
+    """Remove a permanently lost node from the storage cluster."""
+    async with _connect_to_running_storage(await _build_node(config, flags)) as admin_client:
+        if flags.dry_run:
+            target, voter_changes = await administration.plan_node_removal(admin_client, name)
+            print(f"Would remove the {target.status} {target.id} at {target.host} from the storage cluster")
+            for change, server_id in voter_changes:
+                print(f"Would {change} {server_id}, to keep the number of voters odd")
+            return
+        async with audit_command(config.vault, AuditedCommand("storage forget", "storage.forget", name)):
+            await administration.remove_storage_node(admin_client, name)
+            print(f"{name} was removed from the storage cluster")
+
+
+async def _save_snapshot(config: Config, flags: DryRunFlags, target: str) -> None:
+    node = await _build_node(config, flags)
+    async with _connect_to_running_storage(node):
+        file = resolve_output_path(Path(target), format_snapshot_file_name(SystemClock().now()))
+        if flags.dry_run:
+            print(describe_file_write(file))
+            return
+        async with audit_command(config.vault, AuditedCommand("storage snapshot", "storage.snapshot", str(file))):
+            await snapshots.save_snapshot(node, file, use_invoker_privileges)
+    advice = "Restoring it requires the storage secret, so keep a copy of the secret in a separate place"
+    print(f"{file} written and verified. {advice}", file=choose_message_stream(file))
+
+
+async def _restore_snapshot(config: Config, flags: DryRunFlags, source: str) -> None:
+    """Restore a snapshot into the running cluster, or into a node without data whose server does not run."""
+    snapshot_file = Path(source)
+    node = await _build_node(config, flags)
+    if node.folder.is_new and await must_start_embedded_storage(config):
+        if flags.dry_run:
+            await snapshots.verify_snapshot(snapshot_file, open_seekable_as_invoker)
+            print(f"Would create storage in {node.folder.path} from {snapshot_file}")
+        else:
+            await _restore_before_first_start(node, config, flags, snapshot_file)
+        return
+    async with _connect_to_running_storage(node) as admin_client:
+        if flags.dry_run:
+            await snapshots.verify_snapshot(snapshot_file, open_seekable_as_invoker)
+            await _print_secrets_replaced_by_snapshot(node, config.vault)
+            return
+        async with audit_command(config.vault, _build_restore_audit_command(snapshot_file)):
+            await _restore_into_running_cluster(node, admin_client, config.vault, snapshot_file)
+
+
+async def _print_secrets_replaced_by_snapshot(node: StorageNode, vault: VaultConfig) -> None:
+    async with open_vault(vault, CollectorRegistry()) as storage:
+        for key in await list_stored_keys(storage, get_backup_prefixes(vault)):
+            print(f"Would overwrite or delete {key}")
+    print(
+        f"Would first save the current data to a snapshot in {node.folder.path}. Only OpenBao can read a snapshot, so "
+        "a dry run can't show its secrets, or whether its storage secret is the cluster's"
+    )
 
 
 def _build_storage_down_error(path: Path) -> Conflict | NotFound:
@@ -180,7 +247,7 @@ def _build_restore_audit_command(snapshot_file: Path) -> AuditedCommand:
     return AuditedCommand("storage restore", "storage.restore", str(snapshot_file))
 
 
-async def _restore_before_first_start(node: StorageNode, config: Config, flags: Flags, snapshot_file: Path) -> int:
+async def _restore_before_first_start(node: StorageNode, config: Config, flags: Flags, snapshot_file: Path) -> None:
     """Restore a snapshot into the storage of a node that has never been started."""
     async with (
         run_embedded_storage_for_command(config, flags, CollectorRegistry(), may_create=True),
@@ -192,37 +259,51 @@ async def _restore_before_first_start(node: StorageNode, config: Config, flags: 
         "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
         "empty storage directories"
     )
-    return 0
 
 
-async def _reset_node_storage(config: Config, flags: Flags) -> int:
+async def _reset_node_storage(config: Config, flags: DryRunFlags) -> None:
     """Move this node's data aside, so that the node rejoins the cluster empty."""
     assert config.embedded is not None
     path = config.embedded.path
     embedded = config.embedded
+    if StorageFolder(path).is_new:  # opening the folder would create it
+        raise _build_nothing_to_reset_error(path)
     async with open_storage_folder(path) as folder:
         node = await build_storage_node(embedded, flags, folder)
         completed = folder.data_marker
         if completed is None:
-            raise NotFound(f"there is no storage data in {path}, so there is nothing to reset")
+            raise _build_nothing_to_reset_error(path)
         if not await administration.have_other_nodes_quorum(node):
             raise Conflict(
                 "reset refused: this node may have the only copy of the data, because no other node answers with "
                 f"working storage. Start any node that is stopped, run `{PROGRAM} status` on each node, and follow its "
                 f"advice. To discard all data instead, move all files out of {path} on every node"
             )
-        old_data_path = folder.move_data_aside(completed)
+        old_data_path = folder.get_old_data_path(completed)
+        if flags.dry_run:
+            if old_data_path.exists():
+                print(f"Would delete {old_data_path}, an older copy of the same data")
+            print(f"Would move {folder.data} to {old_data_path}")
+            return
+        folder.move_data_aside(completed)
         command = AuditedCommand("storage reset", "storage.reset", str(old_data_path))
         open_outbox_journal(config.common.rootpath_certificate, get_node_name(flags)).append_entry(
             command.to_audit_record()
         )  # audited at next start
     print(f"The old data was moved to {old_data_path}. Start the server to rejoin the cluster")
-    return 0
 
 
-async def _write_intermediate_csr(config: Config, _flags: Flags, file: Path) -> int:
+def _build_nothing_to_reset_error(path: Path) -> NotFound:
+    return NotFound(f"there is no storage data in {path}, so there is nothing to reset")
+
+
+async def _write_intermediate_csr(config: Config, flags: DryRunFlags, target: str) -> None:
     """Write the CSR for the private CA's intermediate, to be signed by an external root CA."""
-    file = resolve_output_path(file, "intermediate.csr")
+    file = resolve_output_path(Path(target), "intermediate.csr")
+    if flags.dry_run:
+        print("Would store a key for the next intermediate CA, unless a key from an earlier request is pending")
+        print(describe_file_write(file))
+        return
     async with _open_storage_for_ca_command(config, "ca-request", file) as storage:
         csr = await create_intermediate_csr(storage, config.vault.certificate_prefix)
     with open_for_atomic_replace(file, use_invoker_privileges) as output:
@@ -232,16 +313,19 @@ async def _write_intermediate_csr(config: Config, _flags: Flags, file: Path) -> 
         f"the result, the root certificate and the root's CRL in one PEM file, and run: {PROGRAM} ca-signed FILE",
         file=choose_message_stream(file),
     )
-    return 0
 
 
-async def _import_signed_intermediate(config: Config, _flags: Flags, file: Path) -> int:
+async def _import_signed_intermediate(config: Config, flags: DryRunFlags, source: str) -> None:
     """Import the intermediate certificate or CRL that an external root CA has signed."""
+    file = Path(source)
     with open_seekable_as_invoker(file) as signed_file:
         contents = PkiFile(signed_file.read(MAX_FILE_BYTES + 1), name=str(file))
     pem = to_pem([*contents.certificates, *contents.crls])
     if contents.problems or not pem:
         raise InvalidRequest(f"{file} {contents.explain_missing(PkiObjectKind.CERTIFICATE)}")
+    if flags.dry_run:
+        await _print_ca_import(config.vault, contents, pem)
+        return
     async with _open_storage_for_ca_command(config, "ca-signed", file) as storage:
         warnings = await import_from_offline_root(storage, config.vault.certificate_prefix, pem, SystemClock().now())
     for warning in warnings:
@@ -251,7 +335,19 @@ async def _import_signed_intermediate(config: Config, _flags: Flags, file: Path)
         "file contains a new intermediate CA, that CA takes over within a week; the current intermediate CA issues "
         "certificates until then."
     )
-    return 0
+
+
+async def _print_ca_import(vault: VaultConfig, contents: PkiFile, pem: str) -> None:
+    """List what `storage ca-signed` would import. Raises InvalidRequest if the import would be refused."""
+    async with open_vault(vault, CollectorRegistry()) as storage:
+        stored_bundle, _ = await builtin_ca_record(storage, vault.certificate_prefix).get()
+    for warning in validate_offline_root_import(stored_bundle or "", pem, SystemClock().now()):
+        print(f"Warning: {warning}", file=sys.stderr)
+    import_signed_intermediate(stored_bundle or "", pem)
+    for certificate in contents.certificates:
+        print(f"Would import the certificate {certificate.subject.rfc4514_string()}")
+    for crl in contents.crls:
+        print(f"Would import the CRL of {crl.issuer.rfc4514_string()}, in place of any earlier CRL of that root")
 
 
 @asynccontextmanager
@@ -262,7 +358,11 @@ async def _open_storage_for_ca_command(config: Config, action: str, file: Path) 
         yield storage
 
 
-_STANDALONE_ACTIONS: Mapping[str, Callable[..., Awaitable[int]]] = {
+_ACTIONS: Mapping[str, Callable[..., Awaitable[None]]] = {
+    "create": _create_storage,
+    "forget": _forget_node,
+    "snapshot": _save_snapshot,
+    "restore": _restore_snapshot,
     "reset": _reset_node_storage,
     "ca-request": _write_intermediate_csr,
     "ca-signed": _import_signed_intermediate,

@@ -359,8 +359,25 @@ class Flags:
     backup_keep: int = flag(
         "backup.keep",
         0,
-        "For backup into a directory: afterwards delete all but this many of the newest backups there. 0: keep all.",
+        "For backup into a directory: afterwards delete all but this many of this cluster's newest backups there. 0: "
+        "keep all.",
         low=0,
+        common=False,
+    )
+    backup_keep_for: float = flag(
+        "backup.keep-for",
+        0.0,
+        "With -backup.keep: also keep all backups that are younger than this, such as 720h. Older backups are deleted "
+        "before the new backup is written, to free disk space.",
+        low=0,
+        high=876_000 * 3600.0,
+        common=False,
+    )
+    backup_previous_cluster: tuple[str, ...] = flag(
+        "backup.previous-cluster",
+        (),
+        "With -backup.keep: ID of a cluster whose backups count as this cluster's, and are deleted in turn. 'unknown' "
+        "selects backups without an ID in their name. Repeat the flag for several clusters.",
         common=False,
     )
     backup_identity_file: str = flag(

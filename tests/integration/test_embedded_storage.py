@@ -14,9 +14,11 @@ import pyrage
 import yaml
 from prometheus_client import CollectorRegistry
 
-from acme_manager.cli.backup import restore_backup, write_backup
+from acme_manager.cli.backup import write_backup
+from acme_manager.cli.restore import restore_backup
+from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.load import load_config
-from acme_manager.config.model import Config, Flags
+from acme_manager.config.model import Config
 from acme_manager.services.runtime.storage import open_storage
 from tests.integration.dev.processes import children, until_gone
 from tests.integration.site import RECORDS, ZONES
@@ -51,7 +53,7 @@ def read_cmdline_and_environ(pid: int) -> bytes:
 
 
 async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
-    port, flags = steady_port("embedded"), Flags(ring_instance_addr="127.0.0.1")
+    port, flags = steady_port("embedded"), DryRunFlags(ring_instance_addr="127.0.0.1")
     async with bind(tmp_path, ZONES, records=RECORDS) as dns, pebble(tmp_path, dns=dns.at, http_port=port) as ca:
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         config = configured(tmp_path / "node", SECRET, issuer)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import signal
@@ -102,43 +101,14 @@ def test_its_command_line_is_understood_and_can_be_extended() -> None:
     assert (more, settings()["EnvironmentFile"]) == ("$FLAGS", "-/etc/default/acme-manager")
 
 
-def test_backup_interval_matches_the_timer() -> None:
+def test_backup_interval_matches_the_timer_and_backups_stay_for_30_days() -> None:
     words = settings(BACKUP)["ExecStart"].split()
     given, others = split_arguments_and_flags(Flags, words[1:])
     flags = parse_flags_or_exit(Flags, words[0], others)
     assert given == ["backup", f"%S/{settings(BACKUP)['StateDirectory']}"]
     assert (settings(BACKUP.with_suffix(".timer"))["OnCalendar"], flags.backup_interval) == ("daily", 86400)
-
-
-def test_old_backups_are_pruned_but_the_last_seven_stay(tmp_path: Path) -> None:
-    (folder := tmp_path / "acme-manager-backup").mkdir()
-    command = shlex.split(settings(BACKUP)["ExecStartPre"].replace("%S", str(tmp_path)).removeprefix("-"))
-    for age in range(20, 40):
-        (file := folder / f"acme-manager-{age}.age").touch()
-        os.utime(file, (then := file.stat().st_mtime - 86400 * age - 60, then))
-    subprocess.run(command, check=True)
-    assert {file.stem for file in folder.iterdir()} == {f"acme-manager-{age}" for age in range(20, 31)}
-    for file in folder.iterdir():
-        os.utime(file, (0, 0))
-    subprocess.run(command, check=True)
-    assert len(list(folder.iterdir())) == 7
-
-
-def test_pruning_keeps_foreign_files_and_never_blocks_a_backup(tmp_path: Path) -> None:
-    folder = tmp_path / "acme-manager-backup"
-    (before_upgrade := folder / "acme-manager-kept").mkdir(parents=True)
-    others = {before_upgrade / "acme-manager-1.age", folder / "Ann's notes"}
-    backups = {folder / f"acme-manager-{number}.age" for number in range(9)}
-    for file in others | backups:
-        file.touch()
-    for path in (*others, before_upgrade):
-        os.utime(path, (0, 0))
-    for number, file in enumerate(sorted(backups)):
-        os.utime(file, (number + 1, number + 1))
-    setting = settings(BACKUP)["ExecStartPre"]
-    assert setting.startswith("-")  # systemd continues if the command fails
-    subprocess.run(shlex.split(setting[1:].replace("%S", str(tmp_path))), check=True)
-    assert {file for file in folder.rglob("*") if file.is_file()} == others | set(sorted(backups)[2:])
+    assert (flags.backup_keep, flags.backup_keep_for) == (7, 30 * 86400)
+    assert "ExecStartPre" not in settings(BACKUP)  # only the command can tell the backups of clusters apart
 
 
 def test_systemd_lets_the_server_stop_its_own_programs_and_waits_longer_than_that_takes() -> None:

@@ -128,6 +128,7 @@ class Embedded:
     async def create_alone(self, node: Node) -> None:
         """Make a node that is waiting for its peers create the storage without them."""
         await self.until_said("storage create")
+        assert "Would create storage" in await self.command(node, "storage", "create", "-dry-run")
         await self.command(node, "storage", "create")
 
     async def until_said(self, words: str) -> None:

@@ -54,6 +54,7 @@ _LAZILY_IMPORTED_MODULES = (
     "acme_manager.agent.run",
     "acme_manager.agent.subcommands",
     "acme_manager.cli.backup",
+    "acme_manager.cli.restore",
     "acme_manager.cli.storage",
     "acme_manager.dev.run",
     "acme_manager.services.runtime.node_name",

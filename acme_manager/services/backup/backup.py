@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from math import nan
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import attrs
 import msgspec
@@ -65,7 +65,7 @@ class BackupSecretRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     below: Prefix
     key: str
-    versions: list[dict[str, Any] | None]
+    versions: Annotated[list[dict[str, Any] | None], msgspec.Meta(min_length=1)]
 
 
 class BackupFooter(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,12 +75,38 @@ class BackupFooter(msgspec.Struct, frozen=True, kw_only=True):
     format: int
 
 
+class BackupTotals(msgspec.Struct):
+    """The number of secrets in a backup, and of the certificates and tokens among them that are not deleted."""
+
+    secrets: int = 0
+    certificates: int = 0
+    tokens: int = 0
+
+    def add(self, secret: BackupSecretRecord) -> None:
+        """Count a secret."""
+        self.secrets += 1
+        if secret.versions[-1] is None:
+            return
+        if secret.below == "token_prefix":
+            self.tokens += 1
+        elif keys.parse_certificate_path(secret.below, f"{secret.below}/{secret.key}"):
+            self.certificates += 1
+
+    def __str__(self) -> str:
+        return f"certificates: {self.certificates}, tokens: {self.tokens}, secrets in total: {self.secrets}"
+
+
 def get_backup_prefixes(vault: VaultConfig) -> Mapping[Prefix, str]:
     """Return the storage prefixes that a backup covers, by their names in the configuration."""
     return {
         "certificate_prefix": strip_slashes(vault.certificate_prefix),
         "token_prefix": strip_slashes(vault.token_prefix),
     }
+
+
+async def list_stored_keys(storage: Storage, prefixes: Mapping[Prefix, str]) -> Sequence[str]:
+    """Return the sorted keys of all secrets below the prefixes."""
+    return sorted({key for prefix in prefixes.values() for key in await storage.list(prefix)})
 
 
 def check_data_format_supported(format: int, source_name: str) -> None:
@@ -120,7 +146,7 @@ class BackupReader:
         self._partial_line = b""
         self._start: BackupHeader | None = None
         self._end: BackupFooter | None = None
-        self._secrets = 0
+        self.totals = BackupTotals()
         self.empty = True  # no certificate has been read so far
 
     async def feed_chunk(self, chunk: bytes) -> None:
@@ -133,14 +159,15 @@ class BackupReader:
             raise BackupInvalid(
                 f"this is not a backup of ACME Manager: {error}. Check that you specified the right file"
             ) from None
-        self._secrets += len(secrets)
+        for secret in secrets:
+            self.totals.add(secret)
         self.empty &= all(secret.below == "token_prefix" or RECORD_OWNER in secret.key.split("/") for secret in secrets)
         if self._on_secrets is not None:
             await self._on_secrets(secrets)
 
     def finish_and_verify(self) -> tuple[BackupHeader, BackupFooter]:
         """Return the header and the footer. Raises BackupInvalid unless the backup is complete."""
-        if self._start is None or self._end is None or self._end.secrets != self._secrets:
+        if self._start is None or self._end is None or self._end.secrets != self.totals.secrets:
             raise BackupInvalid("the backup is not complete: use another backup file")
         check_data_format_supported(self._end.format, "the backup")
         return self._start, self._end
@@ -170,9 +197,7 @@ class BackupCreator:
 
     storage: Storage
     prefixes: Mapping[Prefix, str]
-    secrets: int = 0  # read so far
-    certificates: int = 0  # of these, not counting deleted ones
-    tokens: int = 0
+    totals: BackupTotals = attrs.field(factory=BackupTotals, init=False)  # of the secrets read so far
     _skipped_keys: set[str] = attrs.field(factory=set, init=False)  # already read, or excluded
 
     async def require_used_storage(self) -> None:
@@ -196,7 +221,7 @@ class BackupCreator:
         No secret is older than the start of the backup, but some may be newer. So the server's own records come first:
         operations, orders and change logs list pending work on certificates, and repeating that work is harmless.
         """
-        await self._read_storage_format()
+        await self.read_storage_identity()
         writer = BackupWriter(send)
         await writer.write_line(header)
         certificate_prefix = self.prefixes["certificate_prefix"]
@@ -208,7 +233,8 @@ class BackupCreator:
             await self._back_up_folder(internal_prefix, writer)
             await self._back_up_folder(certificate_prefix, writer, skip=internal_prefix)
             await self._back_up_folder(token_prefix, writer)
-        await writer.write_line(BackupFooter(secrets=self.secrets, format=await self._read_storage_format()))
+        identity = await self.read_storage_identity()
+        await writer.write_line(BackupFooter(secrets=self.totals.secrets, format=identity.format))
         await writer.close()
 
     def _get_excluded_keys(self) -> set[str]:
@@ -235,7 +261,7 @@ class BackupCreator:
                 max_concurrency=_MAX_CONCURRENT_REQUESTS,
             ):
                 if secret is not None:
-                    self._count_secret(secret)
+                    self.totals.add(secret)
                     await writer.write_line(secret)
 
     async def _read_secret_with_history(self, key: str) -> BackupSecretRecord | None:
@@ -260,17 +286,8 @@ class BackupCreator:
         matching = [name for name, prefix in self.prefixes.items() if key.startswith(prefix + "/")]
         return max(matching, key=lambda name: len(self.prefixes[name]))
 
-    def _count_secret(self, secret: BackupSecretRecord) -> None:
-        self.secrets += 1
-        exists = secret.versions[-1] is not None
-        path = f"{self.prefixes[secret.below]}/{secret.key}"
-        if exists and secret.below == "token_prefix":
-            self.tokens += 1
-        elif exists and keys.parse_certificate_path(self.prefixes["certificate_prefix"], path):
-            self.certificates += 1
-
-    async def _read_storage_format(self) -> int:
-        """Return the storage format version. Raises BackupInvalid if it is too new, or a restore is unfinished."""
+    async def read_storage_identity(self) -> StorageIdentity:
+        """Return the storage identity. Raises BackupInvalid if the format is too new, or a restore is unfinished."""
         record = (await self.storage.get(keys.IDENTITY.build_path(self.prefixes["certificate_prefix"]))).value
         identity = StorageIdentity(id="none") if record is None else identity_from_json(record)
         check_data_format_supported(identity.format, "storage")
@@ -279,7 +296,7 @@ class BackupCreator:
                 "a restore into this storage has not finished: wait for the restore, or run it again if it was "
                 "interrupted"
             )
-        return identity.format
+        return identity
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -296,16 +313,32 @@ class BackupRestorer:
     async def prepare_storage(
         self, header: BackupHeader, footer: BackupFooter, *, replace_existing: bool, is_backup_empty: bool
     ) -> None:
-        """Prepare storage. Raises Conflict if it holds anything but an interrupted restore of this backup.
-
-        With `replace_existing`, existing data is purged with all its versions. That is refused if a leader is still
-        using the storage, or if an empty backup of unused storage would erase certificates or tokens.
-        """
-        identity, _ = await self._fence_store.read_identity()
-        if identity is not None and identity.restoring == header.id:
+        """Purge existing data with all its versions, and reserve storage for the restore. Raises Conflict."""
+        if await self.is_interrupted_restore_of(header):
             _log.info("continuing an interrupted restore")
             return
-        existing_keys = [key for prefix in self.prefixes.values() for key in await self.storage.list(prefix)]
+        existing_keys = await list_stored_keys(self.storage, self.prefixes)
+        await self.require_replaceable(
+            existing_keys, footer, replace_existing=replace_existing, is_backup_empty=is_backup_empty
+        )
+        await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
+        identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
+        if not await self._fence_store.create_identity_if_missing(identity):
+            raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
+
+    async def is_interrupted_restore_of(self, header: BackupHeader) -> bool:
+        """Return True if storage holds an unfinished restore of this backup."""
+        identity, _ = await self._fence_store.read_identity()
+        return identity is not None and identity.restoring == header.id
+
+    async def require_replaceable(
+        self, existing_keys: Sequence[str], footer: BackupFooter, *, replace_existing: bool, is_backup_empty: bool
+    ) -> None:
+        """Raise Conflict unless the restore may erase the existing secrets.
+
+        That needs `replace_existing`. It is refused if a leader is still using the storage, or if an empty backup of
+        unused storage would erase certificates or tokens.
+        """
         if existing_keys and not replace_existing:
             raise Conflict(
                 f"storage already has secrets ({len(existing_keys)}) below {' and '.join(self.prefixes.values())}, "
@@ -324,10 +357,6 @@ class BackupRestorer:
         leader = await self._fence_store.detect_active_leader() if existing_keys else None
         if leader:
             raise Conflict(f"node '{leader}' is the leader of a cluster that uses this storage: stop all nodes first")
-        await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
-        identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
-        if not await self._fence_store.create_identity_if_missing(identity):
-            raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
 
     async def restore_secrets(self, batch: Sequence[BackupSecretRecord]) -> None:
         """Write the secret versions that storage lacks. Raises StaleVersion if another process writes too."""

@@ -27,11 +27,7 @@ async def open_storage(
     See `run_embedded_storage` for `may_create`. Raises ConfigInvalid and EmbeddedStorageFailed.
     """
     async with AsyncExitStack() as stack:
-        if (
-            config.vault.socket is not None
-            and config.embedded is not None
-            and not await _is_embedded_storage_running(config)
-        ):
+        if await must_start_embedded_storage(config):
             await stack.enter_async_context(
                 run_embedded_storage_for_command(config, flags, registry, may_create=may_create)
             )
@@ -49,12 +45,14 @@ async def run_embedded_storage_for_command(
         yield
 
 
-async def _is_embedded_storage_running(config: Config) -> bool:
-    """Return whether a server runs the embedded storage."""
+async def must_start_embedded_storage(config: Config) -> bool:
+    """Return True if a command uses this host's embedded storage, and no server runs that storage."""
+    if config.vault.socket is None or config.embedded is None:
+        return False
     from acme_manager.storage.embedded.admin_client import BaoAdminClient  # noqa: PLC0415 few configurations need it
 
     async with BaoAdminClient(config.vault) as admin_client:
-        return await admin_client.is_responding()
+        return not await admin_client.is_responding()
 
 
 @asynccontextmanager

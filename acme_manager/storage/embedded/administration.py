@@ -92,8 +92,8 @@ async def fetch_cluster_status(node: StorageNode, admin_client: BaoAdminClient) 
     )
 
 
-async def create_storage_without_missing_members(node: StorageNode) -> Sequence[str]:
-    """Make the server create the storage, wait until it exists, and return the missing members. Raises Conflict."""
+async def list_members_missing_for_creation(node: StorageNode) -> Sequence[str]:
+    """Return the members that don't answer. Raises Conflict if storage can't be created without them."""
     assert node.address is not None
     if node.folder.data_marker is not None:
         raise Conflict(
@@ -105,6 +105,12 @@ async def create_storage_without_missing_members(node: StorageNode) -> Sequence[
     missing = [member for member, peer in peers.items() if peer.data_state is PeerDataState.UNKNOWN]
     if reason := find_reason_to_delay_creation(place.host, place.members, peers, missing):
         raise Conflict(reason)
+    return missing
+
+
+async def create_storage_without_missing_members(node: StorageNode) -> Sequence[str]:
+    """Make the server create the storage, wait until it exists, and return the missing members. Raises Conflict."""
+    missing = await list_members_missing_for_creation(node)
     node.folder.set_skipped_members(missing)
     with raise_on_timeout(
         _CREATION_TIMEOUT_SECONDS,
@@ -115,12 +121,8 @@ async def create_storage_without_missing_members(node: StorageNode) -> Sequence[
     return missing
 
 
-async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
-    """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict.
-
-    Also restores an odd number of voters. The leader's maintenance would do so only seconds later, and until then,
-    stopping another node could lose the quorum.
-    """
+async def plan_node_removal(admin_client: BaoAdminClient, name: str) -> tuple[RaftServer, Sequence[tuple[str, str]]]:
+    """Return the lost node with this host or ID, and the voter changes after its removal. Raises NotFound, Conflict."""
     try:
         state = await fetch_raft_state(admin_client)
     except (VaultNoResponseError, VaultResponseError) as error:
@@ -139,9 +141,18 @@ async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
             f"{name} is healthy and can't be removed: stop its server first, then wait until `acme-manager-server "
             "storage status` shows it as down"
         )
+    return target, plan_voter_changes(server for server in state.servers.values() if server.id != target.id)
+
+
+async def remove_storage_node(admin_client: BaoAdminClient, name: str) -> None:
+    """Remove a permanently lost node, identified by its host or ID. Raises NotFound, Conflict.
+
+    Also restores an odd number of voters. The leader's maintenance would do so only seconds later, and until then,
+    stopping another node could lose the quorum.
+    """
+    target, voter_changes = await plan_node_removal(admin_client, name)
     await admin_client.send_request("POST", "sys/storage/raft/remove-peer", {"server_id": target.id})
-    remaining_servers = [server for server in state.servers.values() if server.id != target.id]
-    for change, server_id in plan_voter_changes(remaining_servers):
+    for change, server_id in voter_changes:
         with suppress(VaultResponseError):  # the maintenance has made the same change first, or will retry it
             await admin_client.send_request("POST", f"sys/storage/raft/{change}", {"server_id": server_id})
 

@@ -173,9 +173,13 @@ class StorageFolder(msgspec.Struct, frozen=True):
         member = {"id": node_id, "address": address, "non_voter": False}
         write_text_atomically(self.data / "raft" / "peers.json", msgspec.json.encode([member]).decode())
 
+    def get_old_data_path(self, marker: DataMarker) -> Path:
+        """Return the path to which `move_data_aside` moves the data."""
+        return self.path / f"data.old-{marker.cluster[:8]}-{marker.forced}"
+
     def move_data_aside(self, marker: DataMarker) -> Path:
         """Move the data aside before this node joins again. Only an older copy of the same data is overwritten."""
-        old = self.path / f"data.old-{marker.cluster[:8]}-{marker.forced}"
+        old = self.get_old_data_path(marker)
         shutil.rmtree(old, ignore_errors=True)
         return self.data.rename(old)
 

@@ -72,6 +72,12 @@ async def restore_snapshot(node: StorageNode, file: Path, open_file: Callable[[P
             response.raise_for_status()
 
 
+async def verify_snapshot(file: Path, open_file: Callable[[Path], BinaryIO]) -> None:
+    """Raise EmbeddedStorageFailed or OSError unless the file is a whole snapshot."""
+    with open_file(file) as opened:
+        await trio.to_thread.run_sync(_verify_snapshot_file, opened, file)
+
+
 async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: EmbeddedMetrics) -> None:
     """Save scheduled snapshots, if they are configured, whenever this node is the active node."""
     schedule = node.snapshots

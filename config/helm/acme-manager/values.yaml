@@ -150,13 +150,15 @@ backup:
   recipients: []
   # The PersistentVolumeClaim to write backups to.
   existingClaim: ""
-  # How many backups to keep.
+  # How many of this cluster's backups to keep. Backups of other clusters are never deleted.
   keep: 30
+  # The IDs of clusters whose backups count as this cluster's, in quotes. "unknown" selects backups without an ID.
+  previousClusters: []
 
 restore:
   # Runs a Job that restores a backup into a new release. No node runs until you set this value to false again.
   enabled: false
-  # The backup's file name. Default: the newest backup on existingClaim.
+  # The backup's file name. Default: the newest backup on existingClaim, if all backups there are of one cluster.
   file: ""
   # The PersistentVolumeClaim that contains the file. Default: the file is a key of keySecret.
   existingClaim: ""

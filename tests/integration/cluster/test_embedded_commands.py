@@ -128,6 +128,8 @@ async def test_cluster_scales_from_one_to_three_nodes_and_back_under_writes(tmp_
                 await node.program.stop()
                 await cluster.until_away(first, node)
                 if node is others[0]:
+                    forget = ("storage", "forget", node.program.place.address, "-dry-run")
+                    assert "Would remove the voter" in await cluster.command(first, *forget)
                     await cluster.command(first, "storage", "forget", node.program.place.address)
                 else:
                     await eventually(lambda name=node.name: forgotten_by_the_ring(first, name))

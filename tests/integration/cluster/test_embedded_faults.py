@@ -135,6 +135,7 @@ async def test_mistakes_are_named_and_touch_no_data(tmp_path: Path) -> None:
         second.program.start()
         await cluster.until_said("127.0.0.1 belongs to a different storage cluster than 127.0.0.2")
         await second.program.stop()
+        assert "Would move" in await cluster.command(second, "storage", "reset", "-dry-run")
         assert "Start the server to rejoin the cluster" in await cluster.command(second, "storage", "reset")
         third.program.start()
         second.program.start()

@@ -78,9 +78,12 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
 
         assert f"add -backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
         piped_backup = (await pods.run_job(*backup, "-", f"-backup.from={SERVICE}")).stdout
-        output = await pods.run_job(*backup, str(backups), f"-backup.from={SERVICE}", "-backup.keep=2")
+        retention = ("-backup.keep=2", "-backup.previous-cluster=unknown")
+        output = await pods.run_job(*backup, str(backups), f"-backup.from={SERVICE}", *retention)
         assert b"tokens: 1" in output.stdout
         assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
+        assert b"backups of several clusters" in (await pods.run_job(*restore, str(backups))).stderr
+        min(backups.iterdir()).unlink()
         assert b"the storage cluster is running" in (await pods.run_job(*restore, str(backups))).stderr
 
         await pods.scale(0)

@@ -69,13 +69,19 @@ NAME = CLIENT["domain"]  # DNS does not know it
 SPIFFE_ID = "spiffe://example.com/payments/Worker"
 
 
+async def sign_intermediate_with_offline_root(cluster, node, folder):
+    await cluster.command(node, "storage", "ca-request", str(folder / "ca.csr"))
+    await trio.run_process(["bash", "-euc", ROOT], cwd=folder, capture_stderr=True)
+    import_signed = ("storage", "ca-signed", str(folder / "signed.pem"))
+    assert "Would import the CRL" in await cluster.command(node, *import_signed, "-dry-run")
+    await cluster.command(node, *import_signed)
+
+
 async def test_private_ca_authenticates_services_until_revocation(tmp_path: Path) -> None:
     async with open_embedded_cluster(tmp_path, count=1) as cluster:
         [running] = cluster.nodes
         await running.start()
-        await cluster.command(running, "storage", "ca-request", str(tmp_path / "ca.csr"))
-        await trio.run_process(["bash", "-euc", ROOT], cwd=tmp_path, capture_stderr=True)
-        await cluster.command(running, "storage", "ca-signed", str(tmp_path / "signed.pem"))
+        await sign_intermediate_with_offline_root(cluster, running, tmp_path)
         assert (done := await completed(COMMAND[1:], folder=running.folder, env={})).returncode == 0, done
         running.program.send(signal.SIGHUP)
         token = await running.new_token(issuers=list(PURPOSES))

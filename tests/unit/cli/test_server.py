@@ -17,8 +17,8 @@ import pytest
 import trio
 
 from acme_manager import app, plugin_runner
-from acme_manager.cli import backup, server
 from acme_manager.cli import offline as cleanup
+from acme_manager.cli import server
 from acme_manager.config.model import Config, Flags
 from acme_manager.dev import run as dev_run
 from acme_manager.errors import ConfigInvalid, StorageUnavailable, ValidationError
@@ -432,9 +432,9 @@ def test_a_command_gets_its_file_and_the_usual_flags(
     async def stand_in(config: Config, flags: Flags, file: Path) -> None:
         called.append((config.vault.certificate_prefix, str(file)))
 
-    monkeypatch.setattr(backup, function, stand_in)
+    monkeypatch.setattr(f"acme_manager.cli.{command}.{function}", stand_in)
     assert server.main([command, "b.age", "-config-path", str(config)]) == 0
-    assert server.main(["-config-path", str(config), command, "-backup.replace", "b.age"]) == 0
+    assert server.main(["-config-path", str(config), command, "-dry-run", "b.age"]) == 0
     assert called == [("c", "b.age")] * 2
     assert served.config is None
 

@@ -28,6 +28,9 @@ spec:
                 - /backups
                 - -backup.interval={{ .Values.backup.interval }}
                 - -backup.keep={{ .Values.backup.keep }}
+                {{- range .Values.backup.previousClusters }}
+                - -backup.previous-cluster={{ . }}
+                {{- end }}
                 {{- range .Values.backup.recipients }}
                 - {{ printf "-backup.recipient=%s" . | quote }}
                 {{- end }}

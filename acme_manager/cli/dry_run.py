@@ -1,0 +1,37 @@
+"""The parts that the dry runs of `backup`, `restore` and the `storage` commands share."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry
+
+from acme_manager.cli.server_user import use_invoker_privileges
+from acme_manager.config.model import Config, Flags
+from acme_manager.errors import make_flag_error
+from acme_manager.ports.storage import Storage
+from acme_manager.services.runtime.storage import must_start_embedded_storage, open_storage
+
+DRY_RUN_SUMMARY = "Dry run: nothing was changed."
+
+
+def describe_file_write(file: Path) -> str:
+    """Return the line of a dry run for an output file."""
+    with use_invoker_privileges():
+        is_overwritten = file.is_file() and file != Path("/dev/stdout")
+    return f"Would overwrite {file}" if is_overwritten else f"Would write {file}"
+
+
+@asynccontextmanager
+async def open_storage_for_dry_run(config: Config, flags: Flags) -> AsyncIterator[Storage]:
+    """Open existing storage. Raises ConfigInvalid if that would force a new cluster, which can't be undone."""
+    if flags.ring_force_new_cluster and await must_start_embedded_storage(config):
+        raise make_flag_error(
+            "-ring.force-new-cluster",
+            "would remove the other nodes from the storage cluster, so a dry run can't use the flag. Repeat the dry "
+            "run without the flag, while the nodes are running",
+        )
+    async with open_storage(config, flags, CollectorRegistry()) as storage:
+        yield storage

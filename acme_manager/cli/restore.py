@@ -1,0 +1,179 @@
+"""`acme-manager-server restore FILE`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from shlex import quote
+from typing import BinaryIO
+
+from prometheus_client import CollectorRegistry
+
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, open_storage_for_dry_run
+from acme_manager.cli.prompts import parse_flag_value
+from acme_manager.cli.server_user import open_seekable_as_invoker, use_invoker_privileges
+from acme_manager.cli.storage_flags import DryRunFlags
+from acme_manager.config.model import Config, Flags
+from acme_manager.errors import BackupInvalid, make_flag_error
+from acme_manager.services.audit.outbox import AuditedCommand, audit_command
+from acme_manager.services.backup.backup import (
+    BackupReader,
+    BackupRestorer,
+    BackupSecretRecord,
+    get_backup_prefixes,
+    list_stored_keys,
+)
+from acme_manager.services.backup.directory import (
+    UNKNOWN_CLUSTER,
+    describe_cluster_backups,
+    group_by_cluster,
+    list_backups,
+)
+from acme_manager.services.backup.encryption import Identity, decrypt_to_callback, parse_private_keys
+from acme_manager.services.runtime.storage import open_storage
+from acme_manager.storage.embedded.folder import StorageFolder
+from acme_manager.storage.packing import PackingStorage
+from acme_manager.util.files import read_text_file
+
+_STORAGE_CONNECTIONS = 8
+
+
+async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None:
+    """Validate a whole backup file, then restore it into the configured storage. A directory means its newest backup.
+
+    Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
+    """
+    with use_invoker_privileges():
+        identities = _load_decryption_identities(flags)
+        is_directory = file.is_dir()  # noqa: ASYNC240 the command does nothing else meanwhile
+    if is_directory:
+        file = await _find_newest_backup(file, identities)
+        print(f"The newest backup is {file}" if flags.dry_run else f"Restoring {file}")
+
+    with open_seekable_as_invoker(file) as backup_file:
+        if flags.dry_run:
+            await _print_dry_run(config, flags, backup_file, identities)
+            return
+        validating_reader = BackupReader()
+        await decrypt_to_callback(backup_file, identities, validating_reader.feed_chunk)
+        start, end = validating_reader.finish_and_verify()
+        async with open_storage(
+            config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
+        ) as storage:
+            packing_storage = PackingStorage(storage, lambda: end.format)
+            restorer = BackupRestorer(storage=packing_storage, prefixes=get_backup_prefixes(config.vault))
+            await restorer.prepare_storage(
+                start, end, replace_existing=flags.backup_replace, is_backup_empty=validating_reader.empty
+            )
+            backup_file.seek(0)
+            async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
+                await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
+                await restorer.finish_restore()
+    print(f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). {_describe_next_step(config)}")
+
+
+async def _find_newest_backup(directory: Path, identities: Sequence[Identity]) -> Path:
+    """Return the newest backup in a directory. Raises BackupInvalid unless all backups there are of one cluster."""
+    with use_invoker_privileges():
+        backups = list_backups(directory)
+    if not backups:
+        raise BackupInvalid(
+            f"{directory} contains no file named acme-manager-TIME-CLUSTER.age: specify the backup's file"
+        )
+    backups_by_cluster = group_by_cluster(backups)
+    if len(backups_by_cluster) == 1:
+        if len(backups) > 1 and backups[-1].cluster == UNKNOWN_CLUSTER:
+            print(
+                f"The names of the backups in {directory} have no cluster ID, so they are taken to be of one cluster."
+            )
+        return backups[-1].path
+    lines = [f"{directory} has backups of several clusters, so nothing was restored:"]
+    for cluster_backups in backups_by_cluster.values():
+        newest = cluster_backups[-1].path
+        contents = await _describe_contents(newest, identities)
+        lines.append(f"  {describe_cluster_backups(cluster_backups)}. The newest is {quote(str(newest))} ({contents}).")
+    lines.append(
+        "A cluster gets a new ID when it is restored or starts with empty storage. Repeat the command with the file of "
+        "your choice in place of the directory (with Helm, set restore.file to the file's name)."
+    )
+    raise BackupInvalid("\n".join(lines))
+
+
+async def _describe_contents(file: Path, identities: Sequence[Identity]) -> str:
+    """Return the totals of a backup, or why the backup can't be restored."""
+    reader = BackupReader()
+    try:
+        with open_seekable_as_invoker(file) as backup_file:
+            await decrypt_to_callback(backup_file, identities, reader.feed_chunk)
+        reader.finish_and_verify()
+    except (BackupInvalid, OSError) as error:
+        return str(error)
+    return str(reader.totals)
+
+
+async def _print_dry_run(config: Config, flags: Flags, backup_file: BinaryIO, identities: Sequence[Identity]) -> None:
+    """List the secrets that the restore would change. Then raise the error with which the restore would stop."""
+    prefixes = get_backup_prefixes(config.vault)
+    backup_keys = set[str]()
+
+    async def collect_keys(secrets: Sequence[BackupSecretRecord]) -> None:
+        backup_keys.update(f"{prefixes[secret.below]}/{secret.key}" for secret in secrets)
+
+    reader = BackupReader(collect_keys)
+    await decrypt_to_callback(backup_file, identities, reader.feed_chunk)
+    header, footer = reader.finish_and_verify()
+    print(f"The backup was made at {header.made}; {reader.totals}")
+    if config.embedded is not None and StorageFolder(config.embedded.path).is_new:
+        print(f"Would create storage in {config.embedded.path}")
+        _print_secret_changes(backup_keys, ())
+    else:
+        async with open_storage_for_dry_run(config, flags) as storage:
+            restorer = BackupRestorer(storage=storage, prefixes=prefixes)
+            existing_keys = await list_stored_keys(storage, prefixes)
+            if await restorer.is_interrupted_restore_of(header):
+                print("Would continue an interrupted restore of this backup")
+                _print_secret_changes(backup_keys.difference(existing_keys), ())
+            else:
+                if flags.backup_replace or not existing_keys:
+                    _print_secret_changes(backup_keys, set(existing_keys))
+                await restorer.require_replaceable(
+                    existing_keys, footer, replace_existing=flags.backup_replace, is_backup_empty=reader.empty
+                )
+    print(DRY_RUN_SUMMARY)
+
+
+def _print_secret_changes(backup_keys: Collection[str], existing_keys: Collection[str]) -> None:
+    for key in sorted({*backup_keys, *existing_keys}):
+        if key not in existing_keys:
+            print(f"Would write {key}")
+        elif key in backup_keys:
+            print(f"Would overwrite {key}")
+        else:
+            print(f"Would delete {key}")
+
+
+def _describe_next_step(config: Config) -> str:
+    if config.embedded is None:
+        return "Start the servers."
+    if config.embedded.kubernetes is not None:
+        return "Start the StatefulSet. All pods except the one with this volume must have empty volumes."
+    return (
+        "Start the server on this host first. Other nodes get the data when they join with empty storage; do not copy "
+        "this node's data to them."
+    )
+
+
+def _load_decryption_identities(flags: Flags) -> Sequence[Identity]:
+    passphrase_file = flags.backup_passphrase_file
+    identity_file = flags.backup_identity_file
+    passphrase = ""
+    if passphrase_file:
+        passphrase = parse_flag_value(
+            "-backup.passphrase-file", lambda path: read_text_file(Path(path)).rstrip("\r\n"), passphrase_file
+        )
+    if not identity_file:
+        message = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
+        raise make_flag_error("-backup.identity-file", message)
+    return parse_flag_value(
+        "-backup.identity-file", lambda path: parse_private_keys(Path(path).read_bytes(), passphrase), identity_file
+    )

@@ -1,0 +1,121 @@
+"""The backups in a directory: their file names, their clusters, and which of them retention deletes.
+
+A server can't decrypt its backups, so the file name carries the cluster's ID, which is the ID in the storage identity.
+A restore creates a new ID. A restored cluster therefore never deletes the backups of its predecessor: the predecessor
+may still be running, or the administrator may have restored the wrong backup.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import msgspec
+
+UNKNOWN_CLUSTER = "unknown"  # backups of earlier releases, and of storage without an identity
+
+_CLUSTER_ID = re.compile(r"[0-9a-f]{16}")
+_TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+_FILE_NAME = re.compile(rf"acme-manager-(?P<time>\d{{8}}T\d{{6}}Z)(-(?P<cluster>{_CLUSTER_ID.pattern}))?\.age")
+_PARTIAL_FILE_NAME = re.compile(r"\.acme-manager-\d{8}T\d{6}Z.*\.new")
+_ABANDONED_FILE_AGE = timedelta(days=1)
+
+
+class BackupFile(msgspec.Struct, frozen=True, order=True):
+    """A backup in a directory, as its file name describes it. Backups sort from oldest to newest."""
+
+    made: datetime
+    cluster: str
+    path: Path
+
+
+class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """Keeps the newest `keep` backups, and all backups that are younger than `keep_for`.
+
+    The backups of `previous_clusters` count as those of the current cluster.
+    """
+
+    keep: int
+    keep_for: timedelta = timedelta(0)
+    previous_clusters: Collection[str] = ()
+
+    def covers(self, backup: BackupFile, new_backup: BackupFile) -> bool:
+        """Return True if the cluster that makes `new_backup` may delete `backup`."""
+        if backup.cluster in self.previous_clusters:
+            return True
+        return backup.cluster == new_backup.cluster and backup.cluster != UNKNOWN_CLUSTER
+
+    def select_expired(
+        self, backups: Iterable[BackupFile], new_backup: BackupFile, *, is_written: bool
+    ) -> Sequence[BackupFile]:
+        """Return the backups to delete, oldest first.
+
+        The new backup stays even if the clock was wrong, and counts towards `keep` only once it is written.
+        """
+        others = sorted(backup for backup in backups if backup != new_backup and self.covers(backup, new_backup))
+        kept_count = self.keep - 1 if is_written else self.keep
+        surplus = others[: max(0, len(others) - kept_count)]
+        if not self.keep_for:
+            return surplus
+        return [backup for backup in surplus if new_backup.made - backup.made > self.keep_for]
+
+
+def is_cluster_id(text: str) -> bool:
+    """Return True if the text has the form of a cluster's ID."""
+    return _CLUSTER_ID.fullmatch(text) is not None
+
+
+def name_new_backup(directory: Path, made: datetime, storage_id: str) -> BackupFile:
+    """Return the file for a new backup in a directory. `storage_id` is the ID in the storage identity."""
+    made = made.replace(microsecond=0)
+    stem = f"acme-manager-{made:{_TIME_FORMAT}}"
+    if not is_cluster_id(storage_id):
+        return BackupFile(made, UNKNOWN_CLUSTER, directory / f"{stem}.age")
+    return BackupFile(made, storage_id, directory / f"{stem}-{storage_id}.age")
+
+
+def list_backups(directory: Path) -> Sequence[BackupFile]:
+    """Return the backups in a directory, oldest first. Raises OSError."""
+    backups = []
+    for path in directory.iterdir():
+        name = _FILE_NAME.fullmatch(path.name)
+        if name is None or not path.is_file():
+            continue
+        with suppress(ValueError):  # the digits are no valid time, so this program has not written the file
+            made = datetime.strptime(name["time"], _TIME_FORMAT).replace(tzinfo=UTC)
+            backups.append(BackupFile(made, name["cluster"] or UNKNOWN_CLUSTER, path))
+    return sorted(backups)
+
+
+def list_abandoned_files(directory: Path, now: datetime) -> Sequence[Path]:
+    """Return the partial files that killed backup commands have left. Raises OSError."""
+    cutoff = (now - _ABANDONED_FILE_AGE).timestamp()
+    abandoned_files = []
+    for path in sorted(directory.iterdir()):
+        with suppress(FileNotFoundError):  # another node has just finished its backup
+            if _PARTIAL_FILE_NAME.fullmatch(path.name) and path.is_file() and path.stat().st_mtime < cutoff:
+                abandoned_files.append(path)
+    return abandoned_files
+
+
+def group_by_cluster(backups: Iterable[BackupFile]) -> Mapping[str, Sequence[BackupFile]]:
+    """Return the backups of each cluster, oldest first. The cluster with the oldest backup comes first."""
+    groups: dict[str, list[BackupFile]] = {}
+    for backup in sorted(backups):
+        groups.setdefault(backup.cluster, []).append(backup)
+    return groups
+
+
+def describe_cluster_backups(backups: Sequence[BackupFile]) -> str:
+    """Return the number, the cluster and the period of one cluster's sorted backups."""
+    oldest = backups[0]
+    newest = backups[-1]
+    origin = f"cluster {newest.cluster}"
+    if newest.cluster == UNKNOWN_CLUSTER:
+        origin = "an unknown cluster (no cluster ID in the file name)"
+    if len(backups) == 1:
+        return f"1 backup of {origin}, from {newest.made:%Y-%m-%d %H:%M} UTC"
+    return f"{len(backups)} backups of {origin}, from {oldest.made:%Y-%m-%d %H:%M} to {newest.made:%Y-%m-%d %H:%M} UTC"
