@@ -71,6 +71,7 @@ from acme_manager.services.wiring import Services, make_node_deps, make_services
 from acme_manager.storage import keys
 from acme_manager.storage.guarded import GuardedStorage
 from acme_manager.storage.login import VaultCredentialCache
+from acme_manager.storage.markers import StorageMarkers
 from acme_manager.storage.packing import PackingStorage
 from acme_manager.storage.vault import VaultStorage, open_vault
 from acme_manager.util.concurrency import WakeupEvent, run_in_background
@@ -87,13 +88,15 @@ _LOOPBACK_NAMES = ["localhost", "127.0.0.1", "::1"]
 
 @asynccontextmanager
 async def open_cluster_membership(
-    context: NodeContext, storage: VaultStorage, on_forget: Callable[[str], None]
+    context: NodeContext, storage: VaultStorage, on_forget: Callable[[str], None], markers: StorageMarkers | None = None
 ) -> AsyncIterator[Ring]:
     """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails.
 
-    `on_forget` is called with the address of each node that is removed from the cluster permanently.
+    `on_forget` is called with the address of each node that is removed from the cluster permanently. `markers`
+    replaces the marker files of the configuration.
     """
     config = context.settings.config
+    markers = markers or StorageMarkers.from_config(config, context.flags)
     settings = build_ring_settings(config, context.flags)
     prefix = config.vault.certificate_prefix
     try:
@@ -108,17 +111,23 @@ async def open_cluster_membership(
         keys.IDENTITY.build_path(prefix),
         location=_describe_storage_location(config.vault, settings.address.host),
         token_path=keys.strip_slashes(config.vault.token_prefix),
+        explain_why_not_to_start_empty=markers.explain_why_not_to_start_empty,
     )
     with bound_transport as transport:
-        async with open_ring(
-            settings,
-            transport=transport,
-            fences=fences,
-            clock=context.clock,
-            rng=random.Random(),  # noqa: S311 spreads load, not used for secrets
-            registry=context.registry,
-            on_forget=on_forget,
-        ) as ring:
+        async with (
+            open_ring(
+                settings,
+                transport=transport,
+                fences=fences,
+                clock=context.clock,
+                rng=random.Random(),  # noqa: S311 spreads load, not used for secrets
+                registry=context.registry,
+                on_forget=on_forget,
+            ) as ring,
+            run_in_background(
+                partial(markers.keep_current, lambda: "" if ring.storage.error else ring.storage.storage_id)
+            ),
+        ):
             yield ring
 
 
@@ -283,7 +292,10 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             credential_cache=VaultCredentialCache(folder and folder / _REFUSED_LOGIN_FILE_NAME),
         ) as storage,
         open_cluster_membership(
-            context, storage, embedded.schedule_node_removal if embedded else lambda _host: None
+            context,
+            storage,
+            embedded.schedule_node_removal if embedded else lambda _host: None,
+            embedded.markers if embedded else None,
         ) as ring,
         run_in_background() as issuer_nursery,
         open_leader_forwarder(

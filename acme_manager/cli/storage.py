@@ -56,6 +56,7 @@ from acme_manager.storage.embedded.folder import (
 )
 from acme_manager.storage.embedded.node import StorageNode
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.storage.markers import StorageMarkers
 from acme_manager.storage.vault import open_vault
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import open_for_atomic_replace
@@ -100,7 +101,9 @@ async def _run_storage_command(action: str, arguments: list[str], flags: Flags) 
 
 async def _build_node(config: Config, flags: Flags) -> StorageNode:
     assert config.embedded is not None
-    return await build_storage_node(config.embedded, flags, StorageFolder(config.embedded.path))
+    node = await build_storage_node(config.embedded, flags, StorageFolder(config.embedded.path))
+    node.markers = StorageMarkers.from_config(config, flags, node.stateful_set)
+    return node
 
 
 @asynccontextmanager
@@ -277,7 +280,8 @@ async def _reset_node_storage(config: Config, flags: DryRunFlags) -> None:
             raise Conflict(
                 "reset refused: this node may have the only copy of the data, because no other node answers with "
                 f"working storage. Start any node that is stopped, run `{PROGRAM} status` on each node, and follow its "
-                f"advice. To discard all data instead, move all files out of {path} on every node"
+                f"advice. To discard all data instead, move all files out of {path} on every node, start the servers, "
+                "and follow the advice in their logs"
             )
         old_data_path = folder.get_old_data_path(completed)
         if flags.dry_run:

@@ -297,6 +297,15 @@ class Flags:
     )
     ring_memberlist: Mapping[str, FlagValue] = flag_group(MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS)
 
+    storage_start_empty: str = flag(
+        "storage.start-empty",
+        "",
+        "After the loss of all stored data: start a new cluster without any data, instead of waiting for a restore. "
+        "The value is the ID of the lost cluster, which the server logs, so the flag has no effect on later losses.",
+        common=False,
+        own=True,
+    )
+
     cleanup: bool = flag(
         "cleanup",
         False,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
@@ -25,16 +26,26 @@ _MAX_READ_AGE_SECONDS = 0.25  # safe: a write needs the exact version, and a tak
 class FenceRecordStore:
     """Stores the fence record, for which all nodes compete, and the identity record, under two keys of a Storage.
 
-    `location` describes the storage for messages. `token_path` is the path of the API tokens in the same storage. The
-    caller sets timeouts.
+    `location` describes the storage for messages. `token_path` is the path of the API tokens in the same storage.
+    `explain_why_not_to_start_empty` returns a message if storage without either record has lost its data. The caller
+    sets timeouts.
     """
 
-    def __init__(self, storage: Storage, key: str, identity_key: str, location: str = "", token_path: str = "") -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        key: str,
+        identity_key: str,
+        location: str = "",
+        token_path: str = "",
+        explain_why_not_to_start_empty: Callable[[], Awaitable[str]] | None = None,
+    ) -> None:
         self._storage = storage
         self._key = key
         self._identity_key = identity_key
         self.location = location
         self.token_path = token_path
+        self.explain_why_not_to_start_empty = explain_why_not_to_start_empty
 
     async def read(self) -> tuple[FenceRecord | None, int]:
         """Return the fence record and its version. Raises Unavailable, or ValueError if the record is invalid.

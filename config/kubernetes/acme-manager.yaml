@@ -72,6 +72,24 @@ data:
       secret:
         from_file: /etc/acme-manager/secrets/tls-secret
 ---
+# The pods record here that the cluster has data, so that they create no empty storage after the loss of all volumes.
+# Like the volumes, the ConfigMap outlives the release.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: acme-manager-storage
+  namespace: "acme-manager"
+  labels:
+    app.kubernetes.io/name: acme-manager
+    app.kubernetes.io/instance: "acme-manager"
+    app.kubernetes.io/component: server
+    app.kubernetes.io/version: "0.1.0"
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+data:
+  start-empty: ""
+---
 # The members of embedded storage follow from the StatefulSet's number of replicas.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -85,6 +103,8 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [acme-manager], verbs: [get]}
+  # The pods record in this ConfigMap that the cluster has data.
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [acme-manager-storage], verbs: [get, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -20,6 +20,7 @@ class MemoryFence:
         self.delay = delay
         self.location = place
         self.token_path = "tokens"
+        self.explain_why_not_to_start_empty = None
         self.away = False
         self.fence: FenceRecord | None = None
         self.version = 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -158,6 +159,11 @@ class Embedded:
 
 class CommandFailed(Exception):
     """A command exited with an error. The message is its output."""
+
+
+def read_start_empty_flag(log: str) -> str:
+    """Return the flag that a node which has lost its data has last advised."""
+    return str(re.findall(r"-storage\.start-empty=[\w,]+", log)[-1])
 
 
 def processes_in(folder: Path) -> list[int]:

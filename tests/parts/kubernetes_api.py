@@ -1,4 +1,4 @@
-"""A mock of the two Kubernetes APIs that the server and Vault use: reading a StatefulSet, and TokenReview."""
+"""A mock of the Kubernetes APIs that the server and Vault use: a StatefulSet, its ConfigMap, and TokenReview."""
 
 from __future__ import annotations
 
@@ -29,6 +29,8 @@ class KubernetesApi:
     port: int = 0
     valid_token: str = ""
     spec: dict[str, Any] = attrs.field(factory=lambda: {"replicas": 3, "serviceName": "ring"})
+    config_map: dict[str, str] = attrs.field(factory=dict)
+    config_map_methods: tuple[str, ...] = ("GET", "PATCH")  # that the Role allows
     is_down: bool = False
 
     @property
@@ -41,12 +43,17 @@ class KubernetesApi:
         self.valid_token = token
         (self.service_account_path / "token").write_text(token)
 
-    def get_stateful_set(self, path: str, authorization: str) -> tuple[int, Any]:
-        """Return the status and body for a GET request."""
+    def answer(self, method: str, path: str, authorization: str, patch: Any = None) -> tuple[int, Any]:
+        """Return the status and body for a request about the StatefulSet or its ConfigMap."""
         if self.is_down:
             return 503, {"kind": "Status"}
         if authorization != f"Bearer {self.valid_token}":
             return 401, {"kind": "Status"}
+        if path == f"/api/v1/namespaces/{NAMESPACE}/configmaps/{STATEFUL_SET}-storage":
+            if method not in self.config_map_methods:
+                return 403, {"kind": "Status"}
+            self.config_map.update(patch["data"] if patch else {})
+            return 200, {"kind": "ConfigMap", "data": self.config_map}
         if path != f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{STATEFUL_SET}":
             return 404, {"kind": "Status"}
         return 200, {"kind": "StatefulSet", "spec": self.spec}
@@ -70,7 +77,14 @@ def kubernetes_api(folder: Path) -> Iterator[KubernetesApi]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            self._respond(*api.get_stateful_set(self.path, self.headers.get("Authorization", "")))
+            self._respond(*api.answer("GET", self.path, self.headers.get("Authorization", "")))
+
+        def do_PATCH(self) -> None:
+            patch = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            if self.headers["Content-Type"] != "application/merge-patch+json":
+                self._respond(415, {"kind": "Status"})
+                return
+            self._respond(*api.answer("PATCH", self.path, self.headers.get("Authorization", ""), patch))
 
         def do_POST(self) -> None:
             self._respond(*api.review_token(json.loads(self.rfile.read(int(self.headers["Content-Length"])))))

@@ -135,6 +135,7 @@ class StorageGuardDriver:
         self.voters: tuple[str, ...] = ()  # of the fence record that was last read
         self.fence_read_attempted = False
         self.error: WrongStorage | None = None  # why this node must not use its storage
+        self._loss_reason = ""  # why this node must not start a new cluster on empty storage
         self._first_check_finished = trio.Event()  # set even if the check failed
         self._unverified_reason = "storage has not been read yet"  # empty once a check has succeeded
         self._verified_fence: tuple[FenceRecord | None, int] | None = None  # last seen in the cluster's storage
@@ -454,7 +455,18 @@ class StorageGuardDriver:
             view = self.view.after_watermark_check(
                 *published_state, fence, is_leader=self._is_leader(), writes_lost=writes_lost
             )
+        would_start_empty = identity is None and fence is None and view.status is StorageStatus.SAME
+        self._loss_reason = await self._find_loss_reason() if would_start_empty else ""
         return view
+
+    async def _find_loss_reason(self) -> str:
+        """Return why empty storage must have lost its data, although no running node remembers the data."""
+        explain = self._record_store.explain_why_not_to_start_empty
+        reason = await explain() if explain is not None else ""
+        if not reason:
+            return ""
+        fence, _ = await self._read_fence()  # another node may have just started the cluster, and recorded that
+        return reason if fence is None else ""
 
     def _set_view(self, view: StorageVerificationState) -> None:
         """Replace the view, and wake the tasks that wait for a rollback."""
@@ -467,7 +479,7 @@ class StorageGuardDriver:
     def _update_and_log_storage_error(self) -> None:
         """Set `error`, and log it when it changes. The error is public on `/ready`, so only the log has addresses."""
         watermark = self.watermark
-        reason = self.view.explain_why_unusable(watermark, self._max_readable_format)
+        reason = self.view.explain_why_unusable(watermark, self._max_readable_format) or self._loss_reason
         if reason and reason != str(self.error):
             _log.error(
                 "this node can't become leader or write to storage until its storage problem is fixed. See the error "

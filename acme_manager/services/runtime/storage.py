@@ -61,9 +61,9 @@ async def run_embedded_storage(
 ) -> AsyncIterator[OpenBaoSupervisor | None]:
     """Run this node's OpenBao until the block ends, if embedded storage is configured.
 
-    With `may_create`, missing storage is created without the other nodes, because `ring_members` may have been copied
-    from another cluster. With `for_command`, this host needs no member's name. Raises ConfigInvalid if manual
-    intervention is needed, and EmbeddedStorageFailed.
+    With `may_create`, missing storage is created for a restore: despite the markers, and without the other nodes,
+    because `ring_members` may have been copied from another cluster. With `for_command`, this host needs no member's
+    name. Raises ConfigInvalid if manual intervention is needed, and EmbeddedStorageFailed.
     """
     metrics = EmbeddedMetrics(registry)
     if config.embedded is None:
@@ -75,9 +75,7 @@ async def run_embedded_storage(
     flags = apply_ring_members_to_flags(
         flags, () if may_create and not flags.ring_force_new_cluster else config.common.ring_members
     )
-    async with run_storage_node(
-        config.embedded, flags, metrics, may_create=may_create, for_command=for_command
-    ) as supervisor:
+    async with run_storage_node(config, flags, metrics, may_create=may_create, for_command=for_command) as supervisor:
         yield supervisor
 
 

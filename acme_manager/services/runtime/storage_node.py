@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from acme_manager.config.embedded import EmbeddedConfig
-from acme_manager.config.model import Flags, VaultConfig
+from acme_manager.config.model import Config, Flags, VaultConfig
 from acme_manager.errors import (
     ConfigInvalid,
     EmbeddedStorageUnusable,
@@ -31,6 +31,7 @@ from acme_manager.storage.embedded.node import (
 )
 from acme_manager.storage.embedded.supervisor import OpenBaoSupervisor, open_embedded_storage
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.storage.markers import StorageMarkers
 
 _LOOPBACK = "127.0.0.1"
 _POD_NAME = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9]+")
@@ -38,15 +39,19 @@ _POD_NAME = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9]+")
 
 @asynccontextmanager
 async def run_storage_node(
-    embedded: EmbeddedConfig, flags: Flags, metrics: EmbeddedMetrics, *, may_create: bool, for_command: bool = False
+    config: Config, flags: Flags, metrics: EmbeddedMetrics, *, may_create: bool, for_command: bool = False
 ) -> AsyncIterator[OpenBaoSupervisor]:
     """Run this node's OpenBao until the block ends; see `run_embedded_storage` in storage.py."""
+    embedded = config.embedded
+    assert embedded is not None
     try:
         async with open_storage_folder(embedded.path) as folder:
             if for_command and await _must_run_detached(embedded, flags):
                 node = await _build_detached_node(embedded, flags, folder)
             else:
                 node = await build_storage_node(embedded, flags, folder)
+            if not may_create:
+                node.markers = StorageMarkers.from_config(config, flags, node.stateful_set)
             if flags.ring_force_new_cluster:
                 await force_single_node_cluster(node)
             if may_create and node.address:

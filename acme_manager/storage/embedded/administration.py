@@ -70,7 +70,10 @@ async def fetch_cluster_status(node: StorageNode, admin_client: BaoAdminClient) 
         place = node.address
         marker = node.folder.data_marker
         if marker is None:
-            reason = find_reason_to_delay_creation(place.host, place.members, peers, node.folder.skipped_members)
+            loss_reason = await node.explain_why_not_to_start_empty(peers.values())
+            reason = find_reason_to_delay_creation(
+                place.host, place.members, peers, node.folder.skipped_members, loss_reason
+            )
             return StorageClusterStatus(
                 healthy=False, summary=node.stateful_set_error or reason or "the storage is being created"
             )
@@ -103,7 +106,8 @@ async def list_members_missing_for_creation(node: StorageNode) -> Sequence[str]:
     place = node.address
     peers = await node.make_peer_client().query_peers()
     missing = [member for member, peer in peers.items() if peer.data_state is PeerDataState.UNKNOWN]
-    if reason := find_reason_to_delay_creation(place.host, place.members, peers, missing):
+    loss_reason = await node.explain_why_not_to_start_empty(peers.values())
+    if reason := find_reason_to_delay_creation(place.host, place.members, peers, missing, loss_reason):
         raise Conflict(reason)
     return missing
 

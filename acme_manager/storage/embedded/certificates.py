@@ -40,6 +40,7 @@ class NodeClaims(msgspec.Struct, frozen=True, kw_only=True):
 
     members: Sequence[str] = ()  # the cluster members in this node's configuration
     forced: int = 0  # how often a new cluster was forced from this node's data, after a permanent loss of quorum
+    marked_clusters: Sequence[str] = ()  # the clusters that have had data, according to this node's marker files
 
 
 class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,12 +88,18 @@ def parse_node_claims(certificate: Mapping[str, Any]) -> tuple[NodeClaims, str]:
     """Return a node's claims and the name of its CA, from a certificate as `ssl` decodes it."""
     uri = next((value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"), "")
     given = {name: values[0] for name, values in parse_qs(urlsplit(uri).query).items()}
-    claims = NodeClaims(members=tuple(given.get("members", "").split()), forced=int(given.get("forced", 0)))
+    claims = NodeClaims(
+        members=tuple(given.get("members", "").split()),
+        forced=int(given.get("forced", 0)),
+        marked_clusters=tuple(given.get("marked", "").split()),
+    )
     return claims, "".join(value for ((_, value),) in certificate.get("issuer", ()))
 
 
 def _claims_to_uri(claims: NodeClaims) -> x509.UniformResourceIdentifier:
-    query = urlencode({"members": " ".join(claims.members), "forced": claims.forced})
+    query = urlencode(
+        {"members": " ".join(claims.members), "forced": claims.forced, "marked": " ".join(claims.marked_clusters)}
+    )
     return x509.UniformResourceIdentifier(f"acme-manager:?{query}")
 
 

@@ -35,6 +35,7 @@ class StoragePeer(msgspec.Struct, frozen=True, kw_only=True):
     port: int = 0
     ahead: float = 0.0
     ca_name: str = ""  # identifies the storage secret that the member uses
+    marked_clusters: frozenset[str] = frozenset()  # the clusters that have had data, according to the member's markers
 
 
 UNREACHABLE = StoragePeer()
@@ -43,13 +44,17 @@ _MAX_CLOCK_SKEW_SECONDS = 30.0  # OpenBao backdates its own certificates by this
 
 
 def find_reason_to_delay_creation(
-    own_host: str, members: Collection[str], peers: Mapping[str, StoragePeer], skipped_members: Collection[str] = ()
+    own_host: str,
+    members: Collection[str],
+    peers: Mapping[str, StoragePeer],
+    skipped_members: Collection[str] = (),
+    loss_reason: str = "",
 ) -> str:
     """Return why a node without data, which could not join yet, has to wait; empty if the node creates the storage.
 
     The first member of the sorted list creates the storage once all others report that they have none and list the same
     members, which can't be true for two nodes. `skipped_members` are members that an administrator chose not to wait
-    for.
+    for. `loss_reason` is set if the cluster has had data, and must not start empty.
     """
     expected = frozenset(members) - {
         member for member in skipped_members if member in peers and peers[member].data_state is PeerDataState.UNKNOWN
@@ -57,6 +62,8 @@ def find_reason_to_delay_creation(
     others = {member: peers[member] for member in sorted(expected) if member != own_host}
     if reason := _find_creation_blocker(own_host, members, others):
         return reason
+    if loss_reason:
+        return loss_reason
     if missing := [member for member, peer in others.items() if peer.data_state is PeerDataState.UNKNOWN]:
         return (
             f"waiting for {format_name_list(missing)}: the storage of a new cluster is created when all its members "

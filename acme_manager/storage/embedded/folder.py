@@ -300,11 +300,15 @@ def format_snapshot_file_name(at: datetime) -> str:
 
 
 class SnapshotSchedule(msgspec.Struct, frozen=True, kw_only=True):
-    """The folder of scheduled snapshots, the seconds between them, and the number that is kept."""
+    """The folder of scheduled snapshots, the seconds between them, and the number that is kept.
+
+    Only snapshots with `cluster` in their name count, so that a new cluster never deletes those of a lost cluster.
+    """
 
     folder: Path
     interval: float
     keep: int
+    cluster: str = ""
 
     def find_latest_snapshot_time(self, now: float) -> float:
         """Return the Unix time of the latest snapshot, or 0 if there is none.
@@ -316,7 +320,8 @@ class SnapshotSchedule(msgspec.Struct, frozen=True, kw_only=True):
 
     def make_snapshot_path(self, at: datetime) -> Path:
         """Return the path for a snapshot that is saved at this time."""
-        return self.folder / format_snapshot_file_name(at)
+        file = self.folder / format_snapshot_file_name(at)
+        return file.with_stem(f"{file.stem}-{self.cluster}")
 
     def remove_excess_snapshots(self, now: float) -> None:
         """Remove the oldest snapshots if there are too many."""
@@ -336,10 +341,14 @@ class SnapshotSchedule(msgspec.Struct, frozen=True, kw_only=True):
             if abs(now - file.stat().st_mtime) > _ABANDONED_SNAPSHOT_AGE_SECONDS:
                 file.unlink(missing_ok=True)
 
+    def count_foreign_snapshots(self) -> int:
+        """Return the number of snapshots that are never removed, because their name lacks this cluster's ID."""
+        return len(set(self.folder.glob("storage-*.snapshot")).difference(self._list_snapshot_files()))
+
     def _list_snapshots_oldest_first(self, now: float) -> list[Path]:
         return sorted(
             self._list_snapshot_files(), key=lambda file: (not is_recorded_in_future(file.stat().st_mtime, now), file)
         )
 
     def _list_snapshot_files(self) -> list[Path]:
-        return list(self.folder.glob("storage-*.snapshot"))
+        return list(self.folder.glob(f"storage-*-{self.cluster}.snapshot"))

@@ -93,7 +93,7 @@ class _Joiner:
         node = self._node
         await self._wait_until_member_of_stateful_set()
         node_id = node.generate_raft_node_id()
-        node.folder.reset_data()
+        node.prepare_empty_data_folder()
         async with node.run_openbao(node_id) as bao:
             if await self._wait_to_join(bao):
                 health = await wait_until_usable(node, bao)
@@ -106,7 +106,7 @@ class _Joiner:
 
     async def _create_storage(self, node_id: str) -> None:
         node = self._node
-        node.folder.reset_data()
+        node.prepare_empty_data_folder()
         async with node.run_openbao(node_id, create=True, private=True) as bao:
             with trio.move_on_after(_CREATION_TIMEOUT_SECONDS):
                 health = await wait_until_usable(node, bao)
@@ -141,7 +141,10 @@ class _Joiner:
             if node.address != address:
                 raise _MembersChanged
             peers = await peer_client.query_peers()
-            reason = find_reason_to_delay_creation(address.host, address.members, peers, node.folder.skipped_members)
+            loss_reason = await node.explain_why_not_to_start_empty(peers.values())
+            reason = find_reason_to_delay_creation(
+                address.host, address.members, peers, node.folder.skipped_members, loss_reason
+            )
             stateful_set_reason = await self._find_stateful_set_reason_to_delay_creation()
             if not reason and not stateful_set_reason:
                 return False

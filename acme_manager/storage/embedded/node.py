@@ -30,7 +30,13 @@ from acme_manager.config.embedded import (
     StorageSecret,
 )
 from acme_manager.config.model import VaultConfig
-from acme_manager.errors import ConfigInvalid, EmbeddedStorageFailed, EmbeddedStorageUnusable, ValidationError
+from acme_manager.errors import (
+    ConfigInvalid,
+    EmbeddedStorageFailed,
+    EmbeddedStorageUnusable,
+    StorageUnavailable,
+    ValidationError,
+)
 from acme_manager.net.errors import VALIDITY_PERIOD_VERIFY_CODES, iter_error_chain
 from acme_manager.storage.embedded.admin_client import BaoAdminClient, BaoHealth
 from acme_manager.storage.embedded.certificates import (
@@ -45,6 +51,7 @@ from acme_manager.storage.embedded.folder import DATA_FOLDER, DataMarker, Snapsh
 from acme_manager.storage.embedded.program import WRONG_KEY, BaoLog, OpenBaoProcess, run_openbao_process
 from acme_manager.storage.embedded.stateful_set import StatefulSet, StatefulSetUnavailable
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.storage.markers import StorageMarkers
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.clock import SystemClock
 from acme_manager.util.concurrency import map_concurrently, run_in_background
@@ -351,6 +358,7 @@ class StorageNode:
     address: StorageNodeAddress | None
     stateful_set: StatefulSet | None = None
     stateful_set_error: str = ""  # why the last `refresh_members` failed
+    markers: StorageMarkers | None = None  # None if storage may be created even though the cluster has had data
     dev_options: DevModeOptions = attrs.field(factory=DevModeOptions)
     snapshots: SnapshotSchedule | None = None
     hosts_to_remove: set[str] = attrs.field(
@@ -403,6 +411,25 @@ class StorageNode:
                 self.folder.set_last_known_members(members)
         return True
 
+    async def explain_why_not_to_start_empty(self, peers: Iterable[StoragePeer] = ()) -> str:
+        """Return why new storage could replace lost data, according to the markers here and on the peers."""
+        if self.markers is None:
+            return ""
+        clusters_of_peers = {cluster for peer in peers for cluster in peer.marked_clusters}
+        try:
+            return await self.markers.explain_why_not_to_start_empty(clusters_of_peers)
+        except StorageUnavailable as error:
+            return str(error)
+
+    def prepare_empty_data_folder(self) -> None:
+        """Remove incomplete data. Raises EmbeddedStorageUnusable if complete data has appeared since the start."""
+        if not self.folder.is_new:
+            raise EmbeddedStorageUnusable(
+                f"data has appeared in {self.folder.path} while the server was waiting, probably because a disk was "
+                "mounted. Start the server again"
+            )
+        self.folder.reset_data()
+
     @property
     def may_have_peers(self) -> bool:
         """Whether the cluster has other members, or can get some while this node runs."""
@@ -450,7 +477,11 @@ class StorageNode:
         """Issue a new certificate for this node."""
         marker = self.folder.data_marker
         previous = self.keys.previous
-        claims = NodeClaims(members=address.members, forced=marker.forced if marker else 0)
+        claims = NodeClaims(
+            members=address.members,
+            forced=marker.forced if marker else 0,
+            marked_clusters=sorted(self.markers.read_local_clusters()) if self.markers and not marker else (),
+        )
         return issue_node_certificate(
             self.keys.ca_key, address.host, claims, previous_ca_key=previous.ca_key if previous else b""
         )
@@ -606,6 +637,7 @@ class StoragePeerClient:
             forced=claims.forced,
             ahead=health.server_time_utc - SystemClock().now().timestamp(),
             ca_name=authority,
+            marked_clusters=frozenset(claims.marked_clusters),
         )
 
     async def _diagnose_unresponsive_member(self, member: str, error: Exception) -> PeerDataState:

@@ -15,6 +15,7 @@ from typing import BinaryIO
 import httpx
 import structlog
 import trio
+from msgspec.structs import replace
 
 from acme_manager.errors import EmbeddedStorageFailed
 from acme_manager.net.errors import describe_connection_error
@@ -88,6 +89,7 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
         now = at.timestamp()
         within = partial(run_folder_io_in_thread, schedule.folder)
         try:
+            schedule = replace(schedule, cluster=await _fetch_short_cluster_id(bao))
             latest = await within(schedule.find_latest_snapshot_time, now)
             metrics.snapshot.labels(str(node.folder.path)).set(latest)
             if now >= latest + schedule.interval and (await bao.admin_client.send_request("GET", "sys/leader")).get(
@@ -103,6 +105,13 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
                 )
                 node.unaudited_snapshots.append(file)
                 await within(schedule.remove_excess_snapshots, now)
+                if foreign_count := await within(schedule.count_foreign_snapshots):
+                    _log.info(
+                        "kept snapshots that lack this cluster's ID in their name; delete them when you no longer need "
+                        "them",
+                        folder=str(schedule.folder),
+                        count=foreign_count,
+                    )
         except (VaultNoResponseError, VaultResponseError):  # there is no leader, which others report
             pass
         except (EmbeddedStorageFailed, OSError) as error:
@@ -124,6 +133,14 @@ async def run_scheduled_snapshots(node: StorageNode, bao: RunningBao, metrics: E
             )
             node.problems[part] = message if late else None
         await trio.sleep(_SCHEDULE_CHECK_INTERVAL_SECONDS)
+
+
+async def _fetch_short_cluster_id(bao: RunningBao) -> str:
+    """Return the start of OpenBao's cluster ID. Raises VaultNoResponseError until OpenBao knows the ID."""
+    cluster_id = (await bao.admin_client.fetch_health()).cluster_id
+    if not cluster_id:
+        raise VaultNoResponseError("has not reported its cluster ID yet")
+    return cluster_id[:8]
 
 
 async def _iterate_chunks(read: Callable[[int], Awaitable[bytes]]) -> AsyncIterator[bytes]:

@@ -1,6 +1,7 @@
 """Reads the members of the storage cluster from the Kubernetes StatefulSet to which this pod belongs.
 
-Only the StatefulSet tells a pod that was scaled away from a pod that is restarting, evicted or unreachable.
+Only the StatefulSet tells a pod that was scaled away from a pod that is restarting, evicted or unreachable. The
+ConfigMap `NAME-storage` beside the StatefulSet holds the storage markers (storage/markers.py).
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import httpx
 import msgspec
@@ -16,6 +17,7 @@ import trio
 
 from acme_manager.config.address import join_host_port
 from acme_manager.config.embedded import KubernetesConfig
+from acme_manager.errors import StorageDenied, StorageUnavailable
 from acme_manager.net.errors import describe_connection_error
 from acme_manager.net.tls import create_client_tls_context
 from acme_manager.net.tls_files import UnusableTlsFile
@@ -44,6 +46,10 @@ class _StatefulSetDocument(msgspec.Struct, frozen=True):
     spec: _StatefulSetSpec
 
 
+class _ConfigMapDocument(msgspec.Struct, frozen=True):
+    data: dict[str, str] = {}
+
+
 class StatefulSet:
     """The StatefulSet of the pod named `pod_name`, which ends with an ordinal."""
 
@@ -67,8 +73,39 @@ class StatefulSet:
         ordinals = range(spec.ordinals.start, spec.ordinals.start + spec.replicas)
         return sorted(self.config.build_pod_host(f"{self.name}-{ordinal}") for ordinal in ordinals)
 
+    async def read_config_map(self) -> Mapping[str, str]:
+        """Return the data of the ConfigMap with the markers. Raises StorageDenied and StorageUnavailable."""
+        return await self._request_config_map("GET")
+
+    async def update_config_map(self, key: str, value: str) -> None:
+        """Set one key of the ConfigMap with the markers. Raises StorageDenied and StorageUnavailable."""
+        await self._request_config_map("PATCH", {"data": {key: value}})
+
+    async def _request_config_map(self, method: str, patch: object = None) -> Mapping[str, str]:
+        name = f"{self.name}-storage"
+        failure = f"can't use the ConfigMap {self.config.namespace}/{name}"
+        try:
+            response = await self._send_request(
+                method, f"api/v1/namespaces/{self.config.namespace}/configmaps/{name}", patch
+            )
+        except StatefulSetUnavailable as error:
+            raise StorageUnavailable(str(error)) from None
+        if response.status_code in {403, 404}:
+            raise StorageDenied(
+                f"{failure} (status {response.status_code}). Create this ConfigMap, and give the pod's service account "
+                "a Role with the verbs 'get' and 'patch' for the ConfigMap"
+            )
+        try:
+            return msgspec.json.decode(response.raise_for_status().content, type=_ConfigMapDocument).data
+        except (httpx.HTTPStatusError, msgspec.DecodeError):
+            raise StorageUnavailable(
+                f"{failure}: the API server's response (status {response.status_code}) is not a ConfigMap. Check the "
+                "API server"
+            ) from None
+
     async def _fetch_spec(self) -> _StatefulSetSpec:
-        response = await self._send_request()
+        path = f"apis/apps/v1/namespaces/{self.config.namespace}/statefulsets/{self.name}"
+        response = await self._send_request("GET", path)
         if response.status_code in {401, 403}:
             raise self._build_error(
                 f"the API server denies access (status {response.status_code}). Give the pod's service account a Role "
@@ -86,7 +123,7 @@ class StatefulSet:
                 f"the API server's response (status {response.status_code}) is not a StatefulSet. Check the API server"
             ) from None
 
-    async def _send_request(self) -> httpx.Response:
+    async def _send_request(self, method: str, path: str, patch: object = None) -> httpx.Response:
         host = os.environ.get(_HOST_VARIABLE)
         port = os.environ.get(_PORT_VARIABLE, "443")
         if not host or not port.isdecimal():
@@ -95,13 +132,16 @@ class StatefulSet:
                 "storage.embedded.kubernetes with storage.embedded.members"
             )
         server = join_host_port(host, int(port))
-        url = f"https://{server}/apis/apps/v1/namespaces/{self.config.namespace}/statefulsets/{self.name}"
+        url = f"https://{server}/{path}"
         token, tls = await trio.to_thread.run_sync(self._read_service_account)
+        headers = {b"Authorization": b"Bearer " + token}
+        if patch is not None:
+            headers[b"Content-Type"] = b"application/merge-patch+json"
         reason = f"no response within {_REQUEST_TIMEOUT_SECONDS:g} s"
         try:
             with trio.move_on_after(_REQUEST_TIMEOUT_SECONDS):
                 async with httpx.AsyncClient(verify=tls, trust_env=False) as client:
-                    return await client.get(url, headers={b"Authorization": b"Bearer " + token})
+                    return await client.request(method, url, headers=headers, json=patch)
         except httpx.LocalProtocolError:  # its message would contain the token
             reason = "the service account's token is not valid in an HTTP header"
         except httpx.HTTPError as error:

@@ -38,6 +38,7 @@ from acme_manager.storage.embedded.timeouts import (
     UNRESPONSIVE_TIMEOUT_SECONDS,
 )
 from acme_manager.storage.errors import VaultNoResponseError, VaultResponseError
+from acme_manager.storage.markers import StorageMarkers
 from acme_manager.util.backoff import Backoff
 from acme_manager.util.concurrency import flatten_exception_group, run_in_background
 
@@ -73,6 +74,11 @@ class OpenBaoSupervisor:
     def address(self) -> StorageNodeAddress | None:
         """This node's address in the storage cluster, or None if there is no cluster."""
         return self._node.address
+
+    @property
+    def markers(self) -> StorageMarkers | None:
+        """The records that this cluster has data, including those on Kubernetes."""
+        return self._node.markers
 
     async def check_rejoined(self) -> str | None:
         """Return why this node is not yet a healthy member of the storage cluster after its start, or None."""
@@ -193,7 +199,9 @@ class OpenBaoSupervisor:
             await join_or_create_storage(node)
             stored_marker = folder.data_marker
         if stored_marker is None:
-            folder.reset_data()
+            if loss_reason := await node.explain_why_not_to_start_empty():
+                raise EmbeddedStorageUnusable(f"{folder.path}: {loss_reason}")
+            node.prepare_empty_data_folder()
         elif stored_marker.alone:
             folder.write_single_member_peers_file(stored_marker.node_id, node.raft_address)
         marker = stored_marker or DataMarker(node_id=node.generate_raft_node_id())

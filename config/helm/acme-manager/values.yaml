@@ -33,6 +33,9 @@ privateCA:
 storage:
   # embedded or vault. The type vault also stands for an external OpenBao.
   type: embedded
+  # After the loss of all data, the pods wait for a restore. To start without any data instead, set this value to the ID
+  # of the lost cluster, which the pods log. The value has no effect on later losses.
+  startEmpty: ""
   vault:
     url: ""
     # To log in with the pods' service account: the role in Vault's Kubernetes auth method.

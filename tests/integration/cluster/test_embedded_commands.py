@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pyrage
@@ -11,7 +12,8 @@ import trio
 
 from tests.integration.cluster.asking import is_noted, tokens_shown_by, until_written
 from tests.integration.site import eventually
-from tests.parts.embedded import GAP, CommandFailed, Traffic, open_embedded_cluster
+from tests.integration.storage.test_lost_storage import REFUSAL, wait_for_markers
+from tests.parts.embedded import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster, read_start_empty_flag
 from tests.parts.node import AS_ADMINISTRATOR, Node
 from tests.parts.program import PATIENCE
 
@@ -68,9 +70,7 @@ async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: 
             tokens.append(await until_written(first))
             await cluster.command(first, "storage", *words)
             if words[0] == "snapshot":
-                for node in cluster.nodes:
-                    cluster.power_off(node)
-                    cluster.lose_data(node)
+                await lose_all_data_and_allow_an_empty_start(cluster)
         await eventually(lambda: advises(first, "To switch the whole cluster to this node's storage"))
         async with first.anonymous(**AS_ADMINISTRATOR) as client:
             (await client.post("/api/v1/operations/accept-storage", timeout=PATIENCE)).raise_for_status()
@@ -84,6 +84,29 @@ async def test_readiness_advice_after_foreign_snapshot_preserves_data(tmp_path: 
         for node in cluster.nodes:
             with pytest.raises(CommandFailed, match="may have the only copy"):
                 await cluster.command(node, "storage", "reset")
+
+
+async def lose_all_data_and_allow_an_empty_start(cluster: Embedded) -> None:
+    """The first node, which would create the storage, also loses its markers, and learns of the loss from its peers."""
+    first = cluster.nodes[0]
+    for node in cluster.nodes:
+        await wait_for_markers(node)
+        cluster.power_off(node)
+        cluster.lose_data(node)
+    for folder in list(first.folder.glob("**/storage-markers")):
+        shutil.rmtree(folder)
+    for node in cluster.nodes:
+        node.program.start()
+
+    async def is_refusal_logged() -> bool:
+        return REFUSAL in first.program.log()
+
+    await eventually(is_refusal_logged, within=2 * PATIENCE)
+    with pytest.raises(CommandFailed, match=REFUSAL):
+        await cluster.command(first, "storage", "create")
+    for node in cluster.nodes:
+        cluster.power_off(node)
+        node.program.argv += (read_start_empty_flag(first.program.log()),)
 
 
 async def forgotten_by_the_ring(node: Node, name: str) -> bool:

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from acme_manager.util.concurrency import run_in_background
+from tests.integration.site import eventually
 from tests.parts.kubernetes_api import SERVICE
 from tests.parts.mounts import MOUNTS
 from tests.parts.stateful_set import Pods, open_pods
@@ -98,6 +99,30 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
         await pods.storage.until_whole(3, secret="other")
         async with pods.nodes[2].client(token) as client:
             assert (await client.get("/api/v1/certificate/metadata")).is_success
+
+
+async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(tmp_path: Path) -> None:
+    async with open_pods(tmp_path) as pods:
+
+        async def is_recorded() -> bool:
+            return bool(set(pods.api.config_map.values()) - {pods.api.config_map.get("start-empty")})
+
+        async def is_refusal_reported() -> bool:
+            return "no new cluster is started" in await pods.get_rollout_status(0)
+
+        await pods.scale(1)
+        await eventually(is_recorded)
+        (lost_cluster,) = pods.api.config_map.values()
+        await pods.terminate(0)
+        pods.delete_volume(0)
+        pods.start(0)
+        await eventually(is_refusal_reported, within=90)
+        assert not (pods.volume(0) / "data/complete").exists()
+        assert "storage.startEmpty" in await pods.get_rollout_status(0)
+        pods.api.config_map["start-empty"] = lost_cluster  # as the chart does, without a restart
+        await pods.wait_until_ready(0)
+        await eventually(is_recorded)
+        await pods.terminate(0)
 
 
 async def scale_and_verify(pods: Pods, replicas: int) -> None:

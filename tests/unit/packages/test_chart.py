@@ -19,6 +19,7 @@ from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_fl
 from acme_manager.config.flags import Flags
 from acme_manager.config.load import load_config
 from acme_manager.storage.embedded import supervisor
+from acme_manager.storage.markers import START_EMPTY_KEY
 from acme_manager.workers.process import SHUTDOWN_TIMEOUT_SECONDS
 from scripts.manual import blocks
 from scripts.packages import containers, manifest
@@ -61,7 +62,11 @@ monitoring:
   serviceMonitor: {enabled: true, labels: {release: prometheus}}
   prometheusRule: {enabled: true}
   dashboard: {enabled: true}
-backup: {enabled: true, recipients: ["ssh-ed25519 AAAA admin: laptop"], existingClaim: backups}
+backup:
+  enabled: true
+  recipients: ["ssh-ed25519 AAAA admin: laptop"]
+  existingClaim: backups
+  previousClusters: [unknown]
 serviceAccount: {name: pki, annotations: {team: pki}}
 podAnnotations: {team: pki}
 podLabels: {team: pki}
@@ -206,6 +211,19 @@ def test_restore_fills_the_first_volume_while_no_node_runs() -> None:
     assert {"name": "data", "persistentVolumeClaim": {"claimName": "data-pki-acme-manager-0"}} in pod["volumes"]
     claim = objects["PersistentVolumeClaim", "data-pki-acme-manager-0"]
     assert claim["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+
+
+def test_storage_marker_outlives_the_release_and_allows_an_empty_start_without_a_rollout() -> None:
+    objects = render(VALUES["everything"])
+    name = "pki-acme-manager-storage"
+    assert objects["ConfigMap", name]["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    rule = {"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get", "patch"]}
+    assert rule in objects["Role", "pki-acme-manager"]["rules"]
+    allowed = render(VALUES["everything"], "--set-string=storage.startEmpty=0123456789012345")
+    assert allowed["ConfigMap", name]["data"] == {START_EMPTY_KEY: "0123456789012345"}
+    assert get_pod(allowed) == get_pod(objects)  # a rollout would wait forever for the first replaced pod
+    with_vault = render(VALUES["vault"], "--set-string=storage.startEmpty=abc")
+    assert parse_server_flags(get_pod(with_vault)).storage_start_empty == "abc"
 
 
 def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:

@@ -19,6 +19,8 @@ metadata:
   {{- include "acme-manager.metadata" (list . "" "server") | nindent 2 }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get]}
+  # The pods record in this ConfigMap that the cluster has data.
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-storage], verbs: [get, patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

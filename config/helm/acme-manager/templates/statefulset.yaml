@@ -62,6 +62,9 @@ spec:
             - -server.self-signed-names={{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $host }},{{ $host }}.{{ .Values.clusterDomain }}
             # Requests keep arriving for a moment after Kubernetes has told a pod to stop.
             - -server.shutdown-delay=5s
+            {{- if and .Values.storage.startEmpty (not $embedded) }}
+            - -storage.start-empty={{ .Values.storage.startEmpty }}
+            {{- end }}
             {{- with .Values.extraArgs }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

@@ -23,7 +23,7 @@ async def test_a_command_knows_the_other_nodes_from_the_configuration_unless_it_
     join_members = []
 
     @asynccontextmanager
-    async def run(_embedded: EmbeddedConfig, flags: Flags, *_: Any, **_named: Any) -> AsyncIterator[None]:
+    async def run(_config: Config, flags: Flags, *_: Any, **_named: Any) -> AsyncIterator[None]:
         join_members.append(flags.ring_join_members)
         yield
 

@@ -61,6 +61,18 @@ def test_old_snapshots_make_room_on_a_full_disk_until_half_are_left(tmp_path: Pa
         assert sorted(tmp_path.iterdir()) == left
 
 
+def test_snapshots_of_other_clusters_are_never_removed(tmp_path: Path) -> None:
+    lost, new = (SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=1, cluster=name) for name in ("aa", "bb"))
+    foreign_files = {lost.make_snapshot_path(NOON), tmp_path / "storage-20200101T000000Z.snapshot"}
+    own_files = [new.make_snapshot_path(NOON + timedelta(hours=hour)) for hour in (1, 2, 3)]
+    for file in (*foreign_files, *own_files):
+        file.touch()
+    new.remove_oldest_for_space(NOON.timestamp())
+    new.remove_excess_snapshots(NOON.timestamp())
+    assert set(tmp_path.iterdir()) == {*foreign_files, own_files[-1]}
+    assert new.count_foreign_snapshots() == 2
+
+
 def test_stale_partial_snapshot_is_removed(tmp_path: Path) -> None:
     schedule = SnapshotSchedule(folder=tmp_path, interval=3600.0, keep=2)
     subprocess.run([sys.executable, "-c", KILLED, str(schedule.make_snapshot_path(NOON))], check=False)
@@ -128,8 +140,11 @@ async def wait_for_problem(folder: Path, words: str, interval: float = 3600.0) -
     async def follows(*_: object) -> dict[str, bool]:
         return {"is_self": False}
 
+    async def fetch_health():
+        return SimpleNamespace(cluster_id="0123abcd-ef")
+
     schedule = SnapshotSchedule(folder=folder, interval=interval, keep=2)
     node: Any = SimpleNamespace(snapshots=schedule, problems=problems, folder=SimpleNamespace(path=folder))
-    bao: Any = SimpleNamespace(admin_client=SimpleNamespace(send_request=follows))
+    bao: Any = SimpleNamespace(admin_client=SimpleNamespace(send_request=follows, fetch_health=fetch_health))
     async with run_in_background(partial(run_scheduled_snapshots, node, bao, EmbeddedMetrics(CollectorRegistry()))):
         await eventually(is_reported)
