@@ -49,6 +49,14 @@ async def is_accepted(node, token):
         return (await client.get("/api/v1/certificate/metadata")).is_success
 
 
+async def purge_folder(bao, folder):
+    for name in await bao.keys(folder):
+        if name.endswith("/"):
+            await purge_folder(bao, f"{folder}/{name.rstrip('/')}")
+        else:
+            await bao.api("DELETE", f"{ENGINE}/metadata/{folder}/{name}")
+
+
 async def test_single_node_without_its_data_directory_does_not_start_empty(tmp_path):
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
@@ -99,8 +107,7 @@ async def test_node_starts_no_cluster_in_an_emptied_vault(tmp_path):
             await node.start()
             await wait_for_markers(node)
             await node.program.stop()
-            for key in await bao.keys("certificates"):
-                await bao.api("DELETE", f"{ENGINE}/metadata/{key}")
+            await purge_folder(bao, "certificates")
             await node.start(ready=False)
 
             async def is_refusal_reported():

@@ -109,4 +109,5 @@ complete -c acme-manager-server -o server.tls-alpn-address -x -d 'Additional add
 complete -c acme-manager-server -o server.tls-cert-file -r -d 'File with the server\'s TLS certificate and chain.'
 complete -c acme-manager-server -o server.tls-client-ca-file -r -d 'File with CA certificates. If set, clients must present a TLS certificate issued by one of these CAs.'
 complete -c acme-manager-server -o server.tls-key-file -r -d 'File with the server\'s TLS private key.'
+complete -c acme-manager-server -o storage.start-empty -x -d 'After the loss of all stored data: start a new cluster without any data, instead of waiting for a restore. The value is the ID of the lost cluster, which the server logs, so the flag has no effect on later losses.'
 complete -c acme-manager-server -o version -d 'Print the version, then exit.'
