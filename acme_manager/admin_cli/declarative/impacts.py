@@ -46,8 +46,11 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
 
 
 def reject_disruptive_changes(changes: Sequence[Change]) -> None:
-    """Raise CliError if a change takes away something that is in use, or whose use is unknown."""
-    disruptive = list_disruptive_changes(changes)
+    """Raise CliError if a change deletes or renames something that is in use, or whose use is unknown.
+
+    A token's new secret is no reason: jobs that change its duration rely on getting that secret.
+    """
+    disruptive = [change for change in list_disruptive_changes(changes) if change.action != "replace"]
     if not disruptive:
         return
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]

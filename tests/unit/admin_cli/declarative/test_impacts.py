@@ -19,7 +19,6 @@ DISRUPTIVE_FILES = {
     "delete certificate web/www": WITHOUT_CERTIFICATE,
     "rename certificate web/www": FILE.replace("name: www", "name: front, moved_from: web/www"),
     "delete token web/agent": "version: 1\ntokens: []\n",
-    "replace token web/agent": FILE.replace("30d", "20d"),
     "delete team web": "version: 1\nteams: []\n",
 }
 
@@ -49,6 +48,13 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
         assert ["web1"] in [change["impact"]["hosts"] for change in refused.json()["changes"] if change["impact"]]
         assert await site.run("export") == exported
         assert await site.apply(text, "--prune", "--allow-in-use")
+
+
+async def test_a_new_secret_for_a_token_in_use_is_announced_but_needs_no_flag():
+    async with open_site() as site:
+        await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
+        replaced = await site.run("apply", FILE.replace("30d", "20d"), "--yes")
+        assert (replaced.exit_code, "On hosts: web1" in replaced.stdout) == (0, True)
 
 
 async def test_harmless_changes_of_resources_in_use_need_no_flag():
