@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 
 import click
@@ -12,7 +13,7 @@ from acme_manager.admin_cli.command import yes_option
 from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.impact import describe_impact
 from acme_manager.admin_cli.options import combine_options
-from acme_manager.admin_cli.output import confirm, print_note
+from acme_manager.admin_cli.output import can_prompt, confirm, print_note
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_value
 
@@ -45,12 +46,25 @@ def confirm_action(
 ) -> None:
     """Show an action's objects and impact, and return if the action is confirmed. A dry run ends the command here.
 
-    `action` is an imperative sentence without its period. Raises CliError as `confirm` does.
+    `action` is an imperative sentence without its period. Raises CliError as `confirm` does, and if the impact has
+    changed while the question was open.
     """
     end_if_dry_run(session, action, warning=warning, objects=objects, impacts=impacts)
     for line in _describe_details(objects, [impact for impact in impacts if impact["in_use"]]):
         print_note(line)
     confirm(f"{action}? {warning}".rstrip(), yes=yes)
+    if not yes:
+        for require_unchanged in session.impact_checks:
+            require_unchanged()
+
+
+def confirm_update(
+    session: Session, action: str, *, yes: bool, objects: Sequence[str], impacts: Sequence[JsonObject]
+) -> None:
+    """Like `confirm_action`, but ask only on a terminal, and only if the update takes something away that is in use."""
+    end_if_dry_run(session, action, objects=objects, impacts=impacts)
+    if any(impact["in_use"] for impact in impacts):
+        confirm_action(session, action, yes=yes or not can_prompt(), objects=objects, impacts=impacts)
 
 
 def end_if_dry_run(
@@ -78,7 +92,21 @@ def request_impacts(session: Session, client: ApiClient, action: str, **objects:
             print_note(f"Warning: the server could not tell what this affects: {error.message}", "yellow")
         return []
     impacts: list[JsonObject] = response["impacts"]
+    session.impact_checks.append(partial(_require_same_impacts, client, {"action": action, **objects}, list(impacts)))
     return impacts
+
+
+def _require_same_impacts(client: ApiClient, request: JsonObject, shown_impacts: Sequence[JsonObject]) -> None:
+    """Raise CliError if an object is no longer the one that the user has seen, or has further dependents."""
+    impacts = client.post("/impact", request, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"]
+    for shown, current in zip(shown_impacts, impacts, strict=True):
+        is_replaced = any(shown[field] != current[field] for field in ("exists", "serial"))
+        has_grown = any(not set(current[field]) <= set(shown[field]) for field in ("hosts", "tokens"))
+        if is_replaced or has_grown or current["dependent_count"] > shown["dependent_count"]:
+            raise CliError(
+                f"the {current['kind']} {current['id']} or its use has changed since the question was shown",
+                "Nothing was changed. Run the command again to see the current state.",
+            )
 
 
 def require_existing(session: Session, impacts: Sequence[JsonObject]) -> None:

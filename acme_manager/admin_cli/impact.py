@@ -8,23 +8,17 @@ from acme_manager.admin_cli.client import ApiClient, JsonObject
 from acme_manager.admin_cli.text import format_time
 
 _MAX_OBJECTS_PER_REQUEST = 1000
+_MAX_UPDATES_PER_REQUEST = 20  # each has lists of names, and a request can have 1 MiB
 _MAX_PRINTED_DEPENDENTS = 20
 
 
-def fetch_impacts(
-    client: ApiClient,
-    action: str,
-    *,
-    certificates: Sequence[str] = (),
-    tokens: Sequence[str] = (),
-    teams: Sequence[str] = (),
-) -> list[JsonObject]:
+def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[object]) -> list[JsonObject]:
     """Return the impact of an action on each object. Raises ApiError, with the status 404 from an older server."""
     impacts: list[JsonObject] = []
-    for field, object_ids in (("certificates", certificates), ("tokens", tokens), ("teams", teams)):
-        distinct_ids = list(dict.fromkeys(object_ids))
-        for start in range(0, len(distinct_ids), _MAX_OBJECTS_PER_REQUEST):
-            body = {"action": action, field: distinct_ids[start : start + _MAX_OBJECTS_PER_REQUEST]}
+    batch_size = _MAX_UPDATES_PER_REQUEST if action == "update" else _MAX_OBJECTS_PER_REQUEST
+    for field, objects in objects_by_field.items():
+        for start in range(0, len(objects), batch_size):
+            body = {"action": action, field: objects[start : start + batch_size]}
             impacts += client.post("/impact", body)["impacts"]
     return impacts
 

@@ -18,6 +18,7 @@ class Session:
         self.context_name = ""
         self.json = False
         self.is_dry_run = False
+        self.impact_checks: list[Callable[[], None]] = []  # each raises CliError if an impact has changed
         self.timeout_seconds: float | None = None
         self._clients: list[ApiClient] = []
 

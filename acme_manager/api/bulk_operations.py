@@ -84,6 +84,8 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `unable`: the first 100 certificates that can't get a key of the `new_key_type`, with the reason.
     - `per_day`: the number of certificates replaced per day, if the operation is spread over `days`.
     - `certificates`: the IDs of the selected certificates.
+    - `selection`: send this value when you start the operation, so that it starts only for these certificates. Empty
+      for `ari` and for drills.
     - `impact`: the hosts and clients that the revocations affect; null if the operation revokes nothing.
     """
 
@@ -97,6 +99,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     unable: list[BulkOperationFailureResponse]
     per_day: int
     certificates: list[str]
+    selection: str
     impact: Impact | None
     formula: str
 

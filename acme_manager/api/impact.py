@@ -13,33 +13,60 @@ from acme_manager.api.openapi import ANY_CALLER, describe_route
 from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer, require_viewer
-from acme_manager.domain.certificate import CertificateId
-from acme_manager.errors import CertificateNotFound, InvalidRequest
+from acme_manager.domain.certificate import CertificateId, CertificateParams
+from acme_manager.domain.request import TokenParams
+from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.token import Scope
+from acme_manager.errors import CertificateNotFound, InvalidRequest, TokenNotFound
+from acme_manager.services.access.token_validation import check_token_params, normalize_token_params
 from acme_manager.services.impact.model import Impact, ImpactAction, build_missing_impact
+from acme_manager.services.impact.updates import analyze_new_names, analyze_new_rights
+from acme_manager.util.concurrency import run_in_thread_if
 
 routes = Blueprint("impact", __name__, url_prefix="/api/v1")
 
 _MAX_OBJECTS_PER_REQUEST = 1000
+_MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
 _FIELDS_BY_ACTION = {
     ImpactAction.DELETE: ("certificates", "tokens", "teams"),
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens"),
     ImpactAction.RETIRE: ("root",),
+    ImpactAction.UPDATE: ("certificate_updates", "token_updates"),
 }
+
+
+@attrs.frozen(kw_only=True)
+class CertificateUpdateParams:
+    """A certificate's ID, and all names that the certificate would have."""
+
+    id: str = ""
+    names: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class TokenUpdateParams:
+    """A token's ID, and all rights that the token would have. Empty `domains` or `issuers` allow everything."""
+
+    id: str = ""
+    scope: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)
 class ImpactParams:
     """The body of POST `/api/v1/impact`.
 
-    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace` or `retire`.
+    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `retire` or `update`.
     - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
       the old certificate.
     - `tokens`: token IDs. `replace` gives the token a new secret.
     - `teams`: the owners of teams that are deleted together with their tokens.
     - `serials`: for `revoke`, serial numbers of the private CA `issuer`.
     - `root`: for `retire`, the SHA-256 fingerprint of a root of the private CA `issuer`.
+    - `certificate_updates`, `token_updates`: for `update`, the new names of certificates and new rights of tokens.
     """
 
     action: str = ""
@@ -49,6 +76,8 @@ class ImpactParams:
     issuer: str = ""
     serials: tuple[str, ...] = ()
     root: str = ""
+    certificate_updates: tuple[CertificateUpdateParams, ...] = ()
+    token_updates: tuple[TokenUpdateParams, ...] = ()
 
 
 class ImpactResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,10 +104,12 @@ async def analyze_impact() -> Response:
     viewer = await require_viewer(is_dry_run=True)
     params = await read_json_body(ImpactParams, strict=True)
     action = _validate_params(params)
-    if params.tokens or params.teams or params.issuer:
+    if params.tokens or params.token_updates or params.teams or params.issuer:
         viewer.require_admin_or_auditor()
     private_cas = current_services().private_cas
     impacts = [await _analyze_certificate(viewer, key, action) for key in params.certificates]
+    impacts += [await _analyze_certificate_update(viewer, update) for update in params.certificate_updates]
+    impacts += [await _analyze_token_update(update) for update in params.token_updates]
     impacts += await _analyze_tokens(params.tokens, action)
     impacts += await _analyze_teams(params.teams)
     if params.serials:
@@ -99,11 +130,17 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
             raise InvalidRequest(f"the action '{action}' does not apply to '{field}', but only to: {accepted}", field)
     if bool(params.issuer) != bool(params.serials or params.root):
         raise InvalidRequest("'serials' and 'root' need 'issuer', and 'issuer' needs one of them", "issuer")
-    if sum(map(len, (params.certificates, params.tokens, params.teams, params.serials))) > _MAX_OBJECTS_PER_REQUEST:
+    object_ids = {
+        "certificates": [*params.certificates, *(update.id for update in params.certificate_updates)],
+        "tokens": [*params.tokens, *(update.id for update in params.token_updates)],
+        "teams": params.teams,
+        "serials": params.serials,
+    }
+    if sum(map(len, object_ids.values())) > _MAX_OBJECTS_PER_REQUEST:
         raise InvalidRequest(f"the request names more than {_MAX_OBJECTS_PER_REQUEST} objects: send several requests")
-    for field in ("certificates", "tokens", "teams", "serials"):
-        if len(set(getattr(params, field))) < len(getattr(params, field)):
-            raise InvalidRequest(f"'{field}' names an object twice: remove the duplicate", field)
+    for field, ids in object_ids.items():
+        if len(set(ids)) < len(ids):
+            raise InvalidRequest(f"the request names one of its {field} twice: remove the duplicate", field)
     return action
 
 
@@ -118,6 +155,38 @@ async def _analyze_certificate(viewer: Viewer, key: str, action: ImpactAction) -
             return await services.impact.analyze_revocation_after_deletion(certificate_id)
         return build_missing_impact("certificate", key)
     return await services.impact.analyze_certificate(certificate, action)
+
+
+async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateParams) -> Impact:
+    services = current_services()
+    names = ",".join(update.names)
+    validate_field_sizes(CertificateParams(san=names))
+    try:
+        certificate = services.certificates.get_metadata(CertificateId.from_key(update.id), viewer.read_access)
+    except CertificateNotFound:
+        return build_missing_impact("certificate", update.id)
+    return await analyze_new_names(services.impact, certificate, update.names)
+
+
+async def _analyze_token_update(update: TokenUpdateParams) -> Impact:
+    services = current_services()
+    try:
+        token = services.tokens.get_token(update.id)
+    except TokenNotFound:
+        return build_missing_impact("token", update.id)
+    rights = normalize_token_params(
+        TokenParams(
+            username=token.username,
+            scope=update.scope,
+            domains=update.domains,
+            issuers=update.issuers,
+            duration="1d",  # required by the validation, but without effect on the analysis
+        )
+    )
+    await run_in_thread_if(len(rights.domains) > _MAX_INLINE_PATTERNS, check_token_params, rights)
+    return await analyze_new_rights(
+        services.impact, token, scope=list(map(Scope, rights.scope)), domains=rights.domains, issuers=rights.issuers
+    )
 
 
 async def _analyze_tokens(token_ids: Sequence[str], action: ImpactAction) -> list[Impact]:

@@ -154,6 +154,7 @@ class OperationParams:
     Options:
 
     - `preview`: change nothing, and return an estimate.
+    - `selection`: the value from a preview. The response is 409 if the filters now select other certificates.
     - `reason`: the revocation reason (RFC 5280), by number or name.
     - `revoke`: with `replace`, revoke the old certificates.
     - `same_key`: with `replace`, let hosts keep their keys even if `reason` is `keyCompromise`.
@@ -181,6 +182,7 @@ class OperationParams:
     ari: bool = False  # certificates that the CA wants renewed early (RFC 9773)
     issued_before: str = ""  # RFC 3339
     preview: bool = False  # only report what would happen
+    selection: str = ""  # the digest from a preview
     revoke: bool = False  # replace: revoke the old certificate once the new one is stored
     reason: str = ""  # for the revocation: a code of RFC 5280, by number or name
     same_key: bool = False  # replace, with reason keyCompromise: hosts may keep their keys

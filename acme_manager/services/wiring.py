@@ -300,7 +300,7 @@ def make_services(
         audit=audit,
         acme_clients=acme_clients,
     )
-    impact = build_impact_analyzer(deps, activity, host_access, acme_clients)
+    impact = build_impact_analyzer(deps, activity, host_access, lifecycle.authorization, acme_clients)
     operations = build_bulk_operations(
         deps, lifecycle, issuing.open_orders, renewal.renewals, limits.budgets, activity.reports, audit, impact
     )

@@ -119,6 +119,7 @@ class BulkOperationDraft(msgspec.Struct, frozen=True, kw_only=True):
         }
         values |= {"owners": tuple(dict.fromkeys(name for name in parse_owner_names() if name)), "preview": False}
         values |= {
+            "selection": "",  # belongs to one preview, not to the draft
             "issued_before": _complete_timestamp_as_utc(values["issued_before"]),
             "to": values["to"] if kind == "move" else "",
         }
@@ -307,7 +308,7 @@ async def submit_preview_bulk_operation(viewer: Viewer, form: Form) -> Response:
 
 @show_bulk_operation_form.on_submit("operation.start", address="operation-start")
 async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
-    """Start the operation if the confirmed number of certificates is still right."""
+    """Start the operation if it still selects the certificates of the preview, and their number was typed."""
     draft = BulkOperationDraft.from_form(form)
     service = current_services().operations
     total = len((await service.scan_affected_certificates(draft.chosen, draft.params)).left)
@@ -317,7 +318,9 @@ async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
             f"check the selection, then type {total} to confirm",
             _CONFIRMATION_FIELD,
         )
-    started, _ = await start_bulk_operation_with_audit(draft.chosen, draft.params)
+    started, _ = await start_bulk_operation_with_audit(
+        draft.chosen, attrs.evolve(draft.params, selection=form["selection"])
+    )
     return redirect_to("operation", id=started.id, flash="started")
 
 

@@ -17,9 +17,9 @@ from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, c
 from acme_manager.admin_cli.confirmation import (
     IRREVERSIBLE,
     confirm_action,
+    confirm_update,
     confirmation_options,
     describe_changes,
-    end_if_dry_run,
     request_impacts,
 )
 from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
@@ -177,16 +177,25 @@ def update_certificate(
         cleared |= {"key_type", "reuse_key"}
     current_settings = {name: stored[0][name] for name in _SETTING_FIELDS if name in stored[0] and name not in cleared}
     differences = describe_changes(stored[0], {**dict.fromkeys(cleared), **changes})
+    impacts = []
+    if options["domains"] or "san" in cleared:
+        settings = {**current_settings, **changes}
+        names = [settings.get("domain", stored[0]["domain"]), *filter(None, settings.get("san", "").split(","))]
+        impacts += request_impacts(
+            session, client, "update", certificate_updates=[{"id": reference.id, "names": names}]
+        )
     if options["revoke_old"]:
+        impacts += request_impacts(session, client, "replace", certificates=[reference.id])
         confirm_action(
             session,
             f"Update {reference.id}, and revoke its earlier versions",
             yes=options["yes"],
             warning=IRREVERSIBLE,
             objects=differences,
-            impacts=request_impacts(session, client, "replace", certificates=[reference.id]),
+            impacts=impacts,
         )
-    end_if_dry_run(session, f"Update {reference.id}", objects=differences)
+    else:
+        confirm_update(session, f"Update {reference.id}", yes=options["yes"], objects=differences, impacts=impacts)
     with _follow_order(session, client, reference):
         response = client.request(
             "PUT",

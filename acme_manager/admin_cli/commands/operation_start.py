@@ -152,13 +152,20 @@ def _start_operation(session: Session, kind: str, question: str, options: dict[s
         return ExitCode.SUCCESS if session.is_dry_run else ExitCode.FAILED
     print_note(_describe_preview(preview, limit=_MAX_CERTIFICATES_IN_PROMPT))
     confirm(question.format(format_count(preview["total"], "certificate")), yes=options["yes"])
-    operation = client.post(path, body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    operation = client.post(path, _bind_to_preview(body, preview, options), timeout_seconds=ORDER_TIMEOUT_SECONDS)
     if options["no_wait"] or "days" in body or "share" in body:
         follow = format_command("operation", "wait", operation["id"])
         session.print_result(operation, f"Started the bulk operation. To follow it, run: {follow}")
         return ExitCode.SUCCESS
     print_note(f"Started the bulk operation {operation['id']}.")
     return wait_for_operation(session, operation["id"])
+
+
+def _bind_to_preview(body: JsonObject, preview: JsonObject, options: dict[str, Any]) -> JsonObject:
+    """Return a request that acts only on the certificates that the user has confirmed. `--yes` confirms the filters."""
+    if options["yes"] or not preview.get("selection"):
+        return body
+    return {**body, "selection": preview["selection"]}
 
 
 def _list_certificates(preview: JsonObject, limit: int | None) -> list[str]:
@@ -199,9 +206,11 @@ def _apply_change(session: Session, route: str, question: str, options: dict[str
             print_note(line)
         confirm(question.format(format_count(total, "certificate")), yes=options["yes"])
         changed = 0
+        next_body = _bind_to_preview(body, result, options)
         with show_progress("Changing certificates") as update:
             while True:
-                result = client.post(path, body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+                result = client.post(path, next_body, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+                next_body = body  # the changes may have removed certificates from the selection
                 changed += result["changed"]
                 update("Changing certificates", changed, total)
                 if not result["left"] or not result["changed"]:

@@ -16,10 +16,9 @@ from acme_manager.admin_cli.command import Group
 from acme_manager.admin_cli.commands.access_review import print_access_review
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
+    confirm_update,
     confirmation_options,
     describe_changes,
-    dry_run_option,
-    end_if_dry_run,
     request_impacts,
 )
 from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
@@ -30,6 +29,7 @@ from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
 
 _NEVER = "never"
+_RIGHTS_FIELDS = ("scope", "domains", "issuers")
 _TOKEN_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SCOPE_HELP = "Any of create, read, update, delete and report."
 _EMPTY_VALUES_BY_SETTING: dict[str, JsonObject] = {
@@ -284,10 +284,10 @@ def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str,
 @_setting_options
 @click.option("--clear", multiple=True, type=click.Choice([*_EMPTY_VALUES_BY_SETTING]), help="Remove this setting.")
 @click.option("--restrict-reading", is_flag=True, help="Make an older token's patterns also limit what it can read.")
-@dry_run_option
+@confirmation_options
 @click.pass_obj
 def update_token(
-    session: Session, /, reference: str, clear: tuple[str, ...], restrict_reading: bool, **settings: Any
+    session: Session, /, reference: str, clear: tuple[str, ...], restrict_reading: bool, yes: bool, **settings: Any
 ) -> None:
     """Change the settings of a token. Its secret and expiry date stay the same.
 
@@ -301,9 +301,12 @@ def update_token(
         raise InvalidInput("no change was given", "Run 'acme-manager token update --help' to see the settings.")
     token = find_token(client, reference)
     other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
-    end_if_dry_run(
-        session, f"Update {_describe_token(token)}", objects=describe_changes(token, {**changes, **other_changes})
-    )
+    rights = {field: {**token, **changes}.get(field) or [] for field in _RIGHTS_FIELDS}
+    impacts = []
+    if not changes.keys().isdisjoint(_RIGHTS_FIELDS):
+        impacts = request_impacts(session, client, "update", token_updates=[{"id": token["id"], **rights}])
+    differences = describe_changes(token, {**changes, **other_changes})
+    confirm_update(session, f"Update {_describe_token(token)}", yes=yes, objects=differences, impacts=impacts)
     if changes:
         _warn_about_unknown_issuers(client.put("/token", {**changes, "id": token["id"], "keep_secret": True}))
     if renewable_for is not None:

@@ -15,18 +15,23 @@ from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_count
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
+_NARROWING_KEYS = {CERTIFICATE.noun: {"domain", "san"}, TOKEN.noun: {"scope", "domains", "issuers"}}
 
 
 def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
     """Return the changes with their impacts. An older server can't tell, so its impacts stay unknown."""
-    ids_by_action = defaultdict[str, defaultdict[str, list[str]]](lambda: defaultdict(list))
+    objects_by_request = defaultdict[tuple[str, str], dict[str, object]](dict)  # by action and field, then by ID
     for change in changes:
-        if _get_analyzed_action(change):
-            ids_by_action[_get_analyzed_action(change)][change.kind.section].append(_get_object_id(change))
+        action = _get_analyzed_action(change)
+        object_id = _get_object_id(change)
+        if action == "update":
+            objects_by_request[action, f"{change.kind.noun}_updates"][object_id] = _describe_update(change)
+        elif action:
+            objects_by_request[action, change.kind.section][object_id] = object_id
     impacts: dict[tuple[str, str, str], JsonObject] = {}
     try:
-        for action, ids_by_section in ids_by_action.items():
-            for impact in fetch_impacts(client, action, **ids_by_section):
+        for (action, field), objects in objects_by_request.items():
+            for impact in fetch_impacts(client, action, **{field: list(objects.values())}):
                 impacts[action, impact["kind"], impact["id"]] = impact
     except ApiError as error:
         if error.status not in _STATUSES_OF_OLDER_SERVERS:
@@ -48,9 +53,9 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
 def reject_disruptive_changes(changes: Sequence[Change]) -> None:
     """Raise CliError if a change deletes or renames something that is in use, or whose use is unknown.
 
-    A token's new secret is no reason: jobs that change its duration rely on getting that secret.
+    Updates are no reason: existing jobs rely on them, for example to narrow a token or to get its new secret.
     """
-    disruptive = [change for change in list_disruptive_changes(changes) if change.action != "replace"]
+    disruptive = [change for change in list_disruptive_changes(changes) if change.action in {"delete", "rename"}]
     if not disruptive:
         return
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
@@ -67,12 +72,21 @@ def reject_disruptive_changes(changes: Sequence[Change]) -> None:
 def _get_analyzed_action(change: Change) -> str:
     """Return the action of the impact analysis, or an empty string for a change that takes nothing away.
 
-    For those who fetch a certificate by its old name, a rename is a deletion. Hosts install a reissued certificate
-    automatically, and a renamed token keeps its secret.
+    For those who fetch a certificate by its old name, a rename is a deletion. A renamed token keeps its secret.
     """
     if change.action == "delete" or (change.action == "rename" and change.kind is CERTIFICATE):
         return "delete"
-    return "replace" if change.action == "replace" and change.kind is TOKEN else ""
+    if change.action == "replace" and change.kind is TOKEN:
+        return "replace"
+    may_narrow = not _NARROWING_KEYS.get(change.kind.noun, set()).isdisjoint(change.changed_keys)
+    return "update" if change.action in {"update", "replace"} and may_narrow else ""
+
+
+def _describe_update(change: Change) -> JsonObject:
+    settings = change.settings
+    if change.kind is CERTIFICATE:
+        return {"id": _get_object_id(change), "names": [settings["domain"], *settings.get("san", ())]}
+    return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in _NARROWING_KEYS[TOKEN.noun]}}
 
 
 def _get_object_id(change: Change) -> str:

@@ -31,8 +31,8 @@ from acme_manager.domain.restrictions import (
     lists_issuer_literally,
 )
 from acme_manager.domain.team import Team
-from acme_manager.domain.token import Token
-from acme_manager.errors import NameNotAllowed
+from acme_manager.domain.token import Scope, Token
+from acme_manager.errors import InvalidRequest, NameNotAllowed
 from acme_manager.services.access.approvals import Approvals
 from acme_manager.services.runtime.dependencies import NodeDeps
 
@@ -84,6 +84,17 @@ class CertificateAuthorizer:
         self._check_team_names(requested.owner, issuer, added)
         self._check_certificate_quota(requested)
         return issuer
+
+    def may_request_again(self, caller: Token, certificate: Certificate) -> bool:
+        """Return True if a token could request a certificate again after its deletion. Approvals are not checked."""
+        try:
+            check_token_restrictions(caller, certificate.issuer, certificate.identifiers)
+            self._check_issuer_allowed(caller, certificate.owner, certificate.issuer)
+        except (NameNotAllowed, InvalidRequest):
+            return False
+        # A name outside the team's patterns is allowed only while the owner still has a certificate for it.
+        disallowed_names = list_disallowed_names(self._get_team(certificate.owner).names, certificate.identifiers)
+        return Scope.CREATE.is_granted_by(caller.scope) and not disallowed_names
 
     def may_use_issuer(self, caller: Token, issuer: str) -> bool:
         """Return True if the caller may request new names from an issuer."""

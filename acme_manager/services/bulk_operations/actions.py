@@ -59,6 +59,7 @@ from acme_manager.services.bulk_operations.progress import (
     BulkProgressTrackerCache,
     UndeployedPredicate,
 )
+from acme_manager.services.bulk_operations.selection import require_previewed_selection
 from acme_manager.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
@@ -178,18 +179,20 @@ class BulkOperations:
         return preview
 
     async def list_selected_certificates(self, params: OperationParams) -> Sequence[Certificate]:
-        """Return the certificates that a selection matches now. Raises InvalidRequest."""
+        """Return the certificates that a selection matches now. Raises InvalidRequest, Conflict."""
         self.deps.state.require_loaded()
         if params.share:
             raise InvalidRequest("'share' is only allowed for operations that replace certificates", "share")
         state = self.deps.state
         selector = await self._resolve_selector(params)
         now = to_unix_milliseconds(self.deps.clock.now())
-        return [
+        selected = [
             certificate
             async for certificate in state.certificates.iter_records_cooperatively()
             if selector.matches(certificate, state.get_renewal_state(certificate), now)
         ]
+        await require_previewed_selection(params.selection, selected)
+        return selected
 
     async def scan_affected_certificates(
         self, kind: BulkOperationKind, params: OperationParams, created_by: str = ""
@@ -221,7 +224,8 @@ class BulkOperations:
     ) -> BulkOperation:
         """Validate and start an operation. `before_start` runs after all checks have passed.
 
-        Raises InvalidRequest (also if nothing is selected), Conflict (too many open operations), NotLeader.
+        Raises InvalidRequest (also if nothing is selected), Conflict (too many open operations, or another
+        selection than in the preview), NotLeader.
         """
         await self.wait_until_current()
         async with self._write_lock:
@@ -231,6 +235,9 @@ class BulkOperations:
                     "finish"
                 )
             tracker = await self.scan_affected_certificates(kind, params, created_by)
+            await require_previewed_selection(
+                params.selection, filter(None, map(self.deps.state.certificates.get, tracker.left))
+            )
             draft = tracker.operation
             total = len(tracker.left)
             if not total and not draft.selector.ari:

@@ -28,6 +28,7 @@ from acme_manager.errors import (
     StorageUnavailable,
 )
 from acme_manager.services.bulk_operations.actions import BulkOperations
+from acme_manager.services.bulk_operations.selection import compute_selection_digest
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
 from acme_manager.util.concurrency import map_concurrently
@@ -42,7 +43,7 @@ class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
     `left` is the number of certificates that are not processed yet. `failed` is the number of certificates that can't
     be changed. `errors` has the first error messages, by certificate. In a preview, `certificates` has the IDs of the
-    certificates that would be changed.
+    certificates that would be changed. Send its `selection` with the change, to change no other certificates.
     """
 
     selected: int
@@ -51,6 +52,7 @@ class BulkChangeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     failed: int
     errors: dict[str, str]
     certificates: list[str] = []
+    selection: str = ""
 
     @property
     def error_summary(self) -> str:
@@ -62,12 +64,12 @@ async def apply_bulk_change(
     change: Callable[[Certificate], Awaitable[object]],
     certificates: Collection[Certificate],
     *,
-    selected_count: int,
+    selected: Collection[Certificate],
     is_preview: bool,
 ) -> BulkChangeResult:
     """Apply a change to certificates concurrently, until a timeout. Raises NotLeader, StorageUnavailable.
 
-    `selected_count` includes the selected certificates that need no change.
+    `selected` includes the certificates that need no change.
     """
     done = set[str]()
     errors = dict[str, str]()
@@ -86,12 +88,13 @@ async def apply_bulk_change(
     with trio.move_on_after(_BULK_CHANGE_TIMEOUT_SECONDS):
         await map_concurrently(change_and_record_result, certificates, max_concurrency=_MAX_CONCURRENT_WRITES)
     return BulkChangeResult(
-        selected=selected_count,
+        selected=len(selected),
         changed=len(done),
         left=len(certificates) - len(done) - len(errors),
         failed=len(errors),
         errors=dict(sorted(errors.items())[:_MAX_REPORTED_ERRORS]),
         certificates=sorted(done) if is_preview else [],
+        selection=await compute_selection_digest(selected) if is_preview else "",
     )
 
 
@@ -120,9 +123,7 @@ class BulkMetadataChanges:
             if not params.preview:
                 await self.certificates.change_labels(certificate.id, params.add, params.remove)
 
-        return await apply_bulk_change(
-            relabel_certificate, to_change, selected_count=len(selected), is_preview=params.preview
-        )
+        return await apply_bulk_change(relabel_certificate, to_change, selected=selected, is_preview=params.preview)
 
     async def transfer_certificates(
         self, params: OperationParams, on_transferred: Callable[[str, str], None]
@@ -142,6 +143,4 @@ class BulkMetadataChanges:
             if not params.preview:
                 on_transferred(certificate.key, moved.key)
 
-        return await apply_bulk_change(
-            check_and_transfer, to_transfer, selected_count=len(selected), is_preview=params.preview
-        )
+        return await apply_bulk_change(check_and_transfer, to_transfer, selected=selected, is_preview=params.preview)

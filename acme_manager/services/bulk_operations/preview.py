@@ -43,6 +43,7 @@ from acme_manager.domain.token import Token
 from acme_manager.errors import IN_CONFIG_FILE_HINT, AcmeManagerError, InvalidRequest
 from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.bulk_operations.progress import BulkProgressTracker
+from acme_manager.services.bulk_operations.selection import compute_selection_digest
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.services.issuers.issuers import IssuerRegistry
@@ -83,7 +84,8 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     CSR. `readers` can read the new keys, if these replace compromised keys. `untold` is True if the selection is by
     ARI, and no CA announces upcoming revocations. `unable` lists the certificates that can't get the new key type, with
     the reason. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
-    keys of the selection. `impact` is None unless the operation revokes certificates.
+    keys of the selection, and `selection` is their digest; empty if the selection is random or may still grow.
+    `impact` is None unless the operation revokes certificates.
     """
 
     total: int
@@ -97,6 +99,7 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     unable: tuple[BulkOperationFailure, ...] = ()  # at most MOST_FAILURES
     per_day: int = 0
     certificates: Sequence[str] = ()
+    selection: str = ""
     impact: Impact | None = None
 
 
@@ -126,7 +129,9 @@ class BulkOperationPreviewer:
         tracker.check_serials_unambiguous()
         tracker.check_target_issuer_allowed(self.authorization)
         selected_keys = sorted(tracker.left)
-        async for certificate in CooperativeIterator(filter(None, map(deps.state.certificates.get, selected_keys))):
+        selected = list(filter(None, map(deps.state.certificates.get, selected_keys)))
+        is_selection_fixed = not (operation.share or operation.selector.ari)
+        async for certificate in CooperativeIterator(selected):
             issuer = operation.to or certificate.next_issuer
             issuers[issuer] += 1
             owners[certificate.owner] += 1
@@ -160,6 +165,7 @@ class BulkOperationPreviewer:
         return BulkOperationPreview(
             total=issuers.total(),
             certificates=selected_keys,
+            selection=await compute_selection_digest(selected) if is_selection_fixed else "",
             impact=await self._analyze_impact(operation, selected_keys, tracker.beside) if operation.revokes else None,
             unable=tuple(unable[:MAX_RECORDED_FAILURES]),
             per_day=math.ceil(issuers.total() / max(spread_seconds, seconds) * _SECONDS_PER_DAY)

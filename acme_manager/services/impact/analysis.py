@@ -61,7 +61,8 @@ class ImpactAnalyzer:
 
     async def analyze_certificate(self, certificate: Certificate, action: ImpactAction) -> Impact:
         """Return the impact of an action on a certificate. `REPLACE` replaces the key, and revokes all versions."""
-        return self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
+        impact = self.summarize("certificate", certificate.key, await self.list_dependents(certificate, action))
+        return replace(impact, serial=certificate.serial)
 
     async def analyze_revocation_after_deletion(self, certificate_id: CertificateId) -> Impact:
         """Return the impact of revoking a certificate that the server no longer has, but hosts may still serve."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 
 import attrs
@@ -14,7 +14,8 @@ from acme_manager.domain.host_report import InstalledCertificate
 from acme_manager.domain.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
-from acme_manager.domain.token import Scope
+from acme_manager.domain.token import Scope, Token
+from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.activity.fetches import CertificateFetch, CertificateFetchLog
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER, HostReport, HostReportRegistry
@@ -27,6 +28,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     """A host or client with versions of a certificate.
 
     - `versions`: the expiry of each version that it has installed or serves, by serial number; None if unknown.
+    - `token_ids`: the tokens with which a host has reported, or an API client has downloaded.
     - `installs_new_versions`: it is online, and gets a new version without anybody's help.
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
     """
@@ -37,6 +39,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     service: str = ""
     last_seen: datetime | None
     versions: Mapping[str, datetime | None]
+    token_ids: Sequence[str] = ()
     installs_new_versions: bool = False
     orders_again: bool = False
 
@@ -65,6 +68,7 @@ class HolderFinder:
     reports: HostReportRegistry
     fetches: CertificateFetchLog
     host_access: HostAccessInspector
+    authorization: CertificateAuthorizer
 
     def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
         """Yield all holders. Offline hosts count, because their services keep running."""
@@ -92,7 +96,10 @@ class HolderFinder:
             versions[served_serial] = served.end or expiry_by_serial.get(served_serial)
         last_seen = from_unix_milliseconds(host.last_reported_at(installed))
         tokens = self.host_access.list_tokens_of_host(host)
-        is_working = bool(tokens) and last_seen >= now - UNVERIFIED_AFTER
+        is_online = last_seen >= now - UNVERIFIED_AFTER
+        can_read = any(
+            Scope.READ.is_granted_by(token.scope) and token.read_access.covers(certificate) for token in tokens
+        )
         return Holder(
             kind=DependentKind.HOST,
             name=host.report.host,
@@ -100,9 +107,13 @@ class HolderFinder:
             service=installed.check,
             last_seen=last_seen,
             versions=versions,
-            installs_new_versions=is_working and versions.keys() == {normalize_serial(certificate.serial)},
-            orders_again=is_working and installed.listed and any(Scope.CREATE in token.scope for token in tokens),
+            token_ids=host.senders,
+            installs_new_versions=is_online and can_read and versions.keys() == {normalize_serial(certificate.serial)},
+            orders_again=is_online and installed.listed and self._can_request_again(tokens, certificate),
         )
+
+    def _can_request_again(self, tokens: Sequence[Token], certificate: Certificate) -> bool:
+        return any(self.authorization.may_request_again(token, certificate) for token in tokens)
 
 
 def _map_serials_to_expiry(certificate: Certificate) -> dict[str, datetime | None]:
@@ -144,5 +155,6 @@ def _build_api_client_holder(fetch: CertificateFetch, certificate: Certificate) 
         name=f"{fetch.program or fetch.by} at {fetch.address}" if fetch.address else fetch.program or fetch.by,
         certificate=certificate,
         last_seen=fetch.when,
+        token_ids=[fetch.by.removeprefix("token ")],
         versions={serial: _map_serials_to_expiry(certificate).get(serial)},
     )

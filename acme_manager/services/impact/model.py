@@ -22,6 +22,7 @@ class ImpactAction(enum.StrEnum):
     REVOKE_EARLIER = "revoke_earlier"
     REPLACE = "replace"
     RETIRE = "retire"
+    UPDATE = "update"
 
 
 class DependentKind(enum.StrEnum):
@@ -67,6 +68,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     """What an action on one object affects, according to the last reports, orders and downloads.
 
     - `exists`: false if the server has no such object, or the caller may not see it.
+    - `serial`: of a certificate, the serial number of its current version.
     - `dependents`: the first 100 of `dependent_count`, the earliest outage first.
     - `hosts`: the names of the hosts among the listed dependents.
     - `tokens`: the IDs of the tokens that stop working.
@@ -76,6 +78,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     id: str
     exists: bool = True
+    serial: str = ""
     in_use: bool
     summary: str
     dependents: Sequence[Dependent] = ()

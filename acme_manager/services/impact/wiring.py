@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.access.authorization import CertificateAuthorizer
 from acme_manager.services.access.host_access import HostAccessInspector
 from acme_manager.services.activity.wiring import ActivityServices
 from acme_manager.services.impact.analysis import ImpactAnalyzer
@@ -11,12 +12,18 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 
 
 def build_impact_analyzer(
-    deps: NodeDeps, activity: ActivityServices, host_access: HostAccessInspector, acme_clients: AcmeClientQueries
+    deps: NodeDeps,
+    activity: ActivityServices,
+    host_access: HostAccessInspector,
+    authorization: CertificateAuthorizer,
+    acme_clients: AcmeClientQueries,
 ) -> ImpactAnalyzer:
     """Build the impact analyzer."""
     return ImpactAnalyzer(
         deps=deps,
-        holders=HolderFinder(reports=activity.reports, fetches=activity.fetches, host_access=host_access),
+        holders=HolderFinder(
+            reports=activity.reports, fetches=activity.fetches, host_access=host_access, authorization=authorization
+        ),
         reports=activity.reports,
         fetches=activity.fetches,
         acme_clients=acme_clients,

@@ -7,9 +7,12 @@ from pathlib import Path
 
 import click
 import pytest
+import trio
+import trio.testing
 from structlog.testing import capture_logs
 
 from acme_manager.admin_cli.main import root
+from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.team import Team
 from acme_manager.suggestions import suggest_name
 from tests.parts.admin_cli import run_cli
@@ -18,6 +21,7 @@ from tests.unit.access.private_cas import ROOT
 from tests.unit.access.scene import DOMAIN, HOST, PROTECTED_DOMAIN, open_scene
 from tests.unit.admin_cli.test_commands import Cli
 from tests.unit.api.served import serving
+from tests.unit.services.world import certificate_params
 
 # Independent of the commands' own options: what the name says about a command.
 DESTRUCTIVE_NAME = re.compile(
@@ -55,7 +59,7 @@ DRY_RUNS = {
     "issuer add-root": ("test", ["root for test"], scenes.given_private_ca),
     "issuer retire-root": (f"test {ROOT.fingerprint}", [ROOT.fingerprint], scenes.given_private_ca),
     "token rotate": ("{host_token}", [HOST], None),
-    "token update": ("{token} --scope read", ["-> read"], None),
+    "token update": ("{host_token} --scope report", ["-> report", HOST], None),
     "token revoke": ("{host_token}", [HOST, "First outage: 20"], None),
     "team update": ("shop --max-token-days 5", ["max_token_days", "-> 5"], None),
     "team delete": ("shop", ["{token}", HOST], None),
@@ -124,6 +128,41 @@ async def test_dry_run_fails_for_an_object_that_does_not_exist(tmp_path):
                 "acme-client deny missing",
             ):
                 assert "missing" in await Cli(scene, server.url).text(f"{line} --dry-run", expect=1)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "certificate revoke shop/web",
+        "certificate delete shop/web",
+        "certificate replace-key shop/web",
+        "operation revoke --name web",
+        "operation label --name web --add b=c",
+    ],
+)
+async def test_a_confirmation_does_not_apply_to_a_certificate_that_has_taken_the_name(line, tmp_path, monkeypatch):
+    with capture_logs():
+        async with (
+            open_scene(tmp_path, scenes.given_named_certificate) as scene,
+            serving(scene.acme_test_server.http.app) as server,
+        ):
+            snapshots = []
+
+            async def replace_certificate():
+                await scene.services.removal.delete(CertificateId("shop", name="web"), revoke=False)
+                params = certificate_params(domain="other.shop.example", name="web")
+                await scene.services.certificates.request(scene.plain_token, params)
+                await trio.testing.wait_all_tasks_blocked()
+                snapshots.append(scene.snapshot())
+
+            def agree_later(*_arguments, **_options):
+                trio.from_thread.run(replace_certificate)
+                return True
+
+            monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+            monkeypatch.setattr(click, "confirm", agree_later)
+            assert "othing was changed" in await Cli(scene, server.url).text(line, expect=1)
+            assert snapshots == [scene.snapshot()]
 
 
 async def test_dry_run_keeps_a_context(tmp_path):

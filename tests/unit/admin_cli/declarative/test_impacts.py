@@ -50,11 +50,14 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
         assert await site.apply(text, "--prune", "--allow-in-use")
 
 
-async def test_a_new_secret_for_a_token_in_use_is_announced_but_needs_no_flag():
+@pytest.mark.parametrize(
+    ("old", "new"), [("30d", "20d"), ("30d", "30d, domains: [typo.example]"), ("a.example", "typo.example")]
+)
+async def test_an_update_that_affects_a_host_is_announced_but_needs_no_flag(old, new):
     async with open_site() as site:
         await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
-        replaced = await site.run("apply", FILE.replace("30d", "20d"), "--yes")
-        assert (replaced.exit_code, "On hosts: web1" in replaced.stdout) == (0, True)
+        updated = await site.run("apply", FILE.replace(old, new), "--yes")
+        assert (updated.exit_code, "On hosts: web1" in updated.stdout) == (0, True), updated
 
 
 async def test_harmless_changes_of_resources_in_use_need_no_flag():

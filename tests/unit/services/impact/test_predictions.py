@@ -8,6 +8,7 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
+from acme_manager.domain.team import Team
 from acme_manager.domain.times import parse_go_time
 from tests.unit.api.world import ADMIN, open_api
 from tests.unit.services.world import MovableClock, token_params
@@ -91,7 +92,7 @@ def get_outages_by_host(impact):
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
-@pytest.mark.parametrize("action", ["delete", "revoke", "revoke_earlier", "token", "bulk"])
+@pytest.mark.parametrize("action", ["delete", "revoke", "revoke_earlier", "token", "narrow", "bulk"])
 async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(action, seed):
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(seed))
@@ -102,6 +103,10 @@ async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(acti
         elif action == "token":
             impact = await fleet.predict("revoke", tokens=[fleet.tokens[0][0]])
             await fleet.send("DELETE", f"/token/{fleet.tokens[0][0]}", ADMIN)
+        elif action == "narrow":
+            rights = {"id": fleet.tokens[0][0], "scope": ["read"], "domains": ["mail.example.com"]}
+            impact = await fleet.predict("update", token_updates=[rights])
+            await fleet.send("PUT", "/token", ADMIN, {**rights, "keep_secret": True})
         elif action == "revoke_earlier":
             impact = await fleet.predict("revoke_earlier", certificates=["alice/www"])
             await fleet.send("POST", "/certificate/revoke-earlier?owner=alice", ADMIN, {"name": "www"})
@@ -112,7 +117,7 @@ async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(acti
                 assert preview["certificates"] == ["alice/www"]
                 impact = preview["impact"]
             await fleet.send("DELETE", "/certificate/www?owner=alice&revoke=true", ADMIN)
-        if action in {"delete", "token"}:
+        if action in {"delete", "token", "narrow"}:
             assert get_outages_by_host(impact) == await fleet.list_failing_hosts()
         else:
             assert set(impact["hosts"]) == fleet.list_hosts_with_revoked_certificate()
@@ -136,6 +141,36 @@ async def test_a_script_that_downloads_a_certificate_depends_on_the_certificate_
         assert "curl/8.5.0" in impact["summary"]
         assert datetime.fromisoformat(impact["outage_at"]) == parse_go_time(record["expires"])
         assert "immediately" in (await fleet.predict("replace", tokens=[token.id]))["summary"]
+
+
+@pytest.mark.parametrize(
+    ("names", "is_in_use"),
+    [(["wwww.example.com"], True), (["WWW.example.com", "more.example.com"], False), (["*.example.com"], False)],
+)
+async def test_only_a_dropped_name_affects_the_hosts_of_a_reissued_certificate(names, is_in_use):
+    async with open_api(clock=MovableClock()) as api:
+        fleet = Fleet(api, random.Random(0))
+        await fleet.populate()
+        await fleet.install("a", "www")
+        impact = await fleet.predict("update", certificate_updates=[{"id": "alice/www", "names": names}])
+        assert ("a" in impact["hosts"]) == is_in_use
+
+
+@pytest.mark.parametrize("team_names", [(), ("*.example.com",), ("*.other.example",)])
+async def test_an_agent_is_expected_to_recover_only_if_its_request_succeeds(team_names):
+    async with open_api(clock=MovableClock()) as api:
+        fleet = Fleet(api, random.Random(0))
+        await fleet.populate()
+        _, headers = fleet.tokens[0]
+        request = {"issuer": "test", "domain": "db.example.com", "name": "db"}
+        await fleet.send("POST", "/certificate", headers, request)
+        report = {"host": "db", "certificates": [{"name": "db", "listed": True}]}
+        await fleet.send("POST", "/certificate/report", headers, report)
+        await api.services.teams.save_team("alice", Team(names=team_names))
+        impact = await fleet.predict("revoke", certificates=["alice/db"])
+        await fleet.send("DELETE", "/certificate/db?owner=alice&revoke=true", ADMIN)
+        response = await api.client.post("/api/v1/certificate", json=request, headers=headers)
+        assert (impact["outage_at"] is None) == (response.status_code == 201)
 
 
 @pytest.mark.parametrize(

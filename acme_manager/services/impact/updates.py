@@ -1,0 +1,70 @@
+"""Predicts which hosts and clients lose something when a certificate drops names, or a token is narrowed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+
+from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.names import parse_san_leniently
+from acme_manager.domain.request import format_truncated_name_list
+from acme_manager.domain.token import Scope, Token
+from acme_manager.services.impact.analysis import ImpactAnalyzer
+from acme_manager.services.impact.holders import Holder
+from acme_manager.services.impact.model import Dependent, DependentKind, Impact
+
+_NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
+
+
+async def analyze_new_names(analyzer: ImpactAnalyzer, certificate: Certificate, names: Sequence[str]) -> Impact:
+    """Return the impact of reissuing a certificate for these names. Only dropped names affect anybody."""
+    new_names = parse_san_leniently(",".join(names))
+    dropped_names = sorted(
+        name
+        for name in parse_san_leniently(f"{certificate.domain},{certificate.san}")
+        if name not in new_names and f"*.{name.partition('.')[2]}" not in new_names
+    )
+    holders = await analyzer.list_holders(certificate) if dropped_names else []
+    effect = f"The new certificate is not valid for {format_truncated_name_list(dropped_names)}."
+    now = analyzer.deps.clock.now()
+    return analyzer.summarize("certificate", certificate.key, [holder.to_dependent(effect, now) for holder in holders])
+
+
+async def analyze_new_rights(
+    analyzer: ImpactAnalyzer, token: Token, *, scope: Sequence[Scope], domains: Sequence[str], issuers: Sequence[str]
+) -> Impact:
+    """Return the impact of giving a token these rights, on the holders that get certificates with that token."""
+    narrowed = _apply_rights(token, scope, domains, issuers)
+    accounts = analyzer.acme_clients.get_account_ids_for_token(token.id)
+    now = analyzer.deps.clock.now()
+    dependents: list[Dependent] = []
+    async for certificate in analyzer.deps.state.certificates.iter_records_cooperatively():
+        if certificate.owner != token.username:
+            continue
+        for holder in await analyzer.list_holders(certificate):
+            is_acme_client = holder.kind is DependentKind.ACME_CLIENT
+            uses_token = certificate.acme_account in accounts if is_acme_client else token.id in holder.token_ids
+            if uses_token and _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed):
+                dependents.append(holder.to_dependent(_NARROWED_ACCESS_EFFECT, holder.get_earliest_expiry(now)))
+    return analyzer.summarize("token", token.id, dependents)
+
+
+def _apply_rights(token: Token, scope: Sequence[Scope], domains: Sequence[str], issuers: Sequence[str]) -> Token:
+    """Return a token with other rights. New patterns replace a host's list of certificates, and limit reading."""
+    has_same_patterns = (token.domains, token.issuers) == (tuple(domains), tuple(issuers))
+    return attrs.evolve(
+        token,
+        scope=tuple(scope),
+        domains=tuple(domains),
+        issuers=tuple(issuers),
+        certificates=token.certificates if has_same_patterns else (),
+        limits_reading=token.limits_reading or not token.write_access.is_restricted,
+    )
+
+
+def _can_get_renewal(holder: Holder, token: Token) -> bool:
+    """Return True if a token lets a holder get the next version. The server renews all but ACME clients' orders."""
+    if holder.kind is DependentKind.ACME_CLIENT:
+        return Scope.CREATE.is_granted_by(token.scope) and token.write_access.covers(holder.certificate)
+    return Scope.READ.is_granted_by(token.scope) and token.read_access.covers(holder.certificate)
