@@ -463,10 +463,23 @@ def _expand_owner_exclusions(owners: tuple[str, ...], all_owners: AbstractSet[st
     excluded = {owner.removeprefix("!") for owner in owners if owner.startswith("!") and owner not in all_owners}
     if not excluded:
         return owners
-    if len(excluded) < len(owners) or not excluded < all_owners:
+    if any(not owner.startswith("!") or owner in all_owners for owner in owners):
         raise InvalidRequest(
             "invalid 'owners' parameter: list either owners to include or owners to exclude, not both. '!NAME' "
-            "excludes an owner. Exclude only owners that have certificates, and leave at least one owner selected",
+            "excludes an owner",
+            "owners",
+        )
+    unknown_owners = sorted(excluded - all_owners)
+    if unknown_owners:
+        raise InvalidRequest(
+            f"invalid 'owners' parameter: '!{unknown_owners[0]}' excludes an owner that has no certificates"
+            f"{format_did_you_mean(unknown_owners[0], all_owners)}",
+            "owners",
+        )
+    if excluded == all_owners:
+        raise InvalidRequest(
+            "invalid 'owners' parameter: all owners are excluded. '!NAME' excludes an owner. Leave at least one owner "
+            "selected",
             "owners",
         )
     return tuple(sorted(all_owners - excluded))

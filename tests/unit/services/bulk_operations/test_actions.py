@@ -118,6 +118,8 @@ async def test_owners_can_be_left_out_but_not_by_mistake(autojump_clock: trio.ab
         for invalid_owners in (["!alcie"], ["!carol", "!alice"], ["!alice", "!bob", "!!carol"]):
             with pytest.raises(InvalidRequest, match="excludes an owner"):
                 await owners(*invalid_owners)
+        with pytest.raises(InvalidRequest, match=r"parameter: '!alcie' excludes .*did you mean 'alice'"):
+            await owners("!alcie")
 
 
 async def test_earlier_certificate_is_left_for_its_client_to_renew(autojump_clock: trio.abc.Clock) -> None:
