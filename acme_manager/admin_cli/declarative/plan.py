@@ -14,6 +14,7 @@ from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, KINDS, MOVED_FROM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.pruning import plan_deletions
+from acme_manager.admin_cli.declarative.restorable import add_restore_notes
 from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, check_declarations
 from acme_manager.admin_cli.declarative.server_state import (
     ExistingResource,
@@ -58,6 +59,7 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
         changes += plan_deletions(undeclared, existing[TOKEN.section], declarations, client.context.token)
     deleted = {(change.kind.noun, change.name) for change in changes if change.action == "delete"}
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
+    changes = add_restore_notes(client, changes)
     return Plan(add_impacts(client, changes), left, results.cluster_id)
 
 
