@@ -14,6 +14,8 @@ from acme_manager.admin_cli.errors import CliError
 from acme_manager.admin_cli.session import Session
 
 _MAX_TIMEOUT_SECONDS = 86400
+# The options that limit what a command acts on. Options made with `list_option` refuse empty values themselves.
+_SELECTING_OPTIONS = frozenset({"--owner", "--issuer", "--serial", "--serial-file", "--file", "--plan"})
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 
@@ -69,15 +71,30 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Refuse different values for an option that takes one value. Click would ignore all but the last.
 
-        Also replace Click's suggestions for an unknown option, which can be destructive.
+        Also refuse an empty selection, and replace Click's suggestions for an unknown option, which can be destructive.
         """
         try:
             if not ctx.resilient_parsing:
                 self._reject_repeated_options(ctx, args)
-            return super().parse_args(ctx, args)
+            remaining = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             names = [name for parameter in self.get_params(ctx) for name in parameter.opts if name.startswith("--")]
             raise click.UsageError(error.message + _format_suggestion(error.option_name, names), ctx) from None
+        if not ctx.resilient_parsing:
+            self._reject_empty_selection(ctx)
+        return remaining
+
+    def _reject_empty_selection(self, ctx: click.Context) -> None:
+        """In a command that asks for confirmation, keep an unset shell variable from widening the selection."""
+        if not any("--yes" in parameter.opts for parameter in self.params):
+            return
+        for parameter in self.params:
+            if _SELECTING_OPTIONS.isdisjoint(parameter.opts):
+                continue
+            value = ctx.params[str(parameter.name)]
+            values = value if parameter.multiple else [value]
+            if any(isinstance(text, str) and not text.strip() for text in values):
+                raise click.BadParameter("a value is empty. Give a value, or omit the option", ctx, parameter)
 
     def _reject_repeated_options(self, ctx: click.Context, args: list[str]) -> None:
         parameters = [copy(parameter) for parameter in self.get_params(ctx)]

@@ -1,0 +1,46 @@
+"""An unset shell variable never widens what a destructive command acts on."""
+
+from __future__ import annotations
+
+import click
+import pytest
+
+from tests.unit.admin_cli.test_dry_run import list_commands, list_options
+
+# Options that don't select objects. For most of these, an empty value means the default, or removes a setting.
+SETTINGS = {
+    *("--csr", "--dns-challenge", "--duration", "--http-challenge", "--new-issuer", "--out", "--output"),
+    *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--to", "--token-dir"),
+    "--new-key-type",
+}
+
+
+def parse(name, command, *options):
+    arguments = []
+    for parameter in command.params:
+        if parameter.required and parameter.opts[0] not in options:
+            arguments += ["x"] if isinstance(parameter, click.Argument) else [parameter.opts[0], "x"]
+    return command.make_context(name, [*arguments, *options])
+
+
+@pytest.mark.parametrize("value", ["", " "])
+def test_destructive_commands_refuse_an_empty_selection(value):
+    for name, command in list_commands():
+        if "--yes" not in list_options(command):
+            continue
+        for parameter in command.params:
+            if not isinstance(parameter, click.Option) or parameter.is_flag or not parameter.expose_value:
+                continue
+            option = max(parameter.opts, key=len)
+            if option not in SETTINGS and (name, option) != ("certificate update", "--key-type"):
+                with pytest.raises(click.BadParameter) as refusal:
+                    parse(name, command, option, value)
+                assert refusal.value.param is parameter, (name, option)
+
+
+@pytest.mark.parametrize(
+    ("name", "option"),
+    [("certificate update", "--purpose"), ("certificate list", "--owner"), ("certificate request", "--owner")],
+)
+def test_empty_value_with_a_meaning_is_accepted(name, option):
+    parse(name, dict(list_commands())[name], option, "")
