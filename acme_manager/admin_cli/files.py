@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import click
+
 from acme_manager.admin_cli.errors import CliError, InvalidInput
+from acme_manager.admin_cli.overwriting import KEEP_ALL_SECRETS, OverwriteRule, check_overwrite
+from acme_manager.admin_cli.text import escape_control_characters
 
 STANDARD_STREAM = "-"
 MAX_INPUT_BYTES = 16 * 1024 * 1024
@@ -49,14 +54,18 @@ def read_secret_file(name: str) -> str:
 
 
 @contextmanager
-def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes | Iterable[bytes]], None]]:
-    """Yield a function that replaces a file atomically. Raises InvalidInput at once if the file can't be created.
+def prepare_file(
+    path: Path, *, private: bool, rule: OverwriteRule = KEEP_ALL_SECRETS
+) -> Iterator[Callable[[bytes | Iterable[bytes]], None]]:
+    """Yield a function that replaces a file atomically. Raises InvalidInput at once if the file can't be written.
 
     Enter this block before a request whose response can't be fetched again, such as a new token. Only the user can read
-    a `private` file. On Windows, the file inherits the permissions of its folder instead.
+    a `private` file. On Windows, the file inherits the permissions of its folder instead. `rule` says which
+    existing files are refused, and which are backed up.
     """
     if path.is_dir():
         raise InvalidInput(f"can't write {path}: it is a folder", "Give the name of a file.")
+    check_overwrite(path, rule)
     is_device_or_pipe = path.exists() and not path.is_file()  # such as /dev/stdout, which must not be replaced
     target = path if is_device_or_pipe else path.resolve()
     temporary = target.with_name(f".{target.name}.{os.urandom(4).hex()}.tmp")
@@ -77,6 +86,7 @@ def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes | Ite
                 if not is_device_or_pipe:
                     os.fsync(file.fileno())
             if not is_device_or_pipe:
+                _back_up_if_needed(path, rule)
                 temporary.replace(target)
         except OSError as error:
             raise CliError(f"can't write {path}: {error.strerror}") from None
@@ -89,7 +99,28 @@ def prepare_file(path: Path, *, private: bool) -> Iterator[Callable[[bytes | Ite
             temporary.unlink(missing_ok=True)
 
 
-def write_file(path: Path, content: bytes | Iterable[bytes], *, private: bool) -> None:
+def _back_up_if_needed(path: Path, rule: OverwriteRule) -> None:
+    """Copy a file whose content would be lost, and say so. The file is read again, since a request may take long.
+
+    The backup is hidden, so a shell's `*` skips it, and keeps its extension, so `*.key` in `.gitignore` matches it. Its
+    name depends on the content, so a repeated command neither adds nor replaces a backup.
+    """
+    inspected = check_overwrite(path, rule)
+    loss = rule.describe_loss(inspected) if inspected and rule.describe_loss else ""
+    if not loss:
+        return
+    target = path.resolve()
+    content = target.read_bytes()
+    backup = target.with_name(f".backup-{hashlib.sha256(content).hexdigest()[:12]}-{target.name}")
+    if not backup.is_file() or backup.read_bytes() != content:
+        write_file(backup, content, private=True)
+    warning = f"Warning: {path} contained {loss}. The old file is kept as {backup}. Delete that backup if not needed."
+    click.echo(escape_control_characters(warning), err=True)
+
+
+def write_file(
+    path: Path, content: bytes | Iterable[bytes], *, private: bool, rule: OverwriteRule = KEEP_ALL_SECRETS
+) -> None:
     """Replace a file atomically. See `prepare_file`."""
-    with prepare_file(path, private=private) as write:
+    with prepare_file(path, private=private, rule=rule) as write:
         write(content)

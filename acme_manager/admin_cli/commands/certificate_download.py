@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Collection
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +12,7 @@ import click
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.commands.certificate_key_files import build_download_rule, get_kind_rule
 from acme_manager.admin_cli.commands.certificate_lookup import CertificateRef, certificate_argument, find_certificate
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
@@ -21,6 +22,7 @@ from acme_manager.admin_cli.confirmation import (
 from acme_manager.admin_cli.errors import CliError, InvalidInput, NoAccess
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
 from acme_manager.admin_cli.output import is_terminal, print_json, print_note, print_or_save, read_secret
+from acme_manager.admin_cli.overwriting import check_overwrite
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_command
 
@@ -77,15 +79,20 @@ def download_certificate(
     if to_standard_output:
         end_if_dry_run(session, f"Print the part '{part}' of {reference.id}")
     else:
-        _confirm_overwrite(session, [Path(output or "")], yes=options["yes"])
+        _confirm_overwrite(session, {Path(output or ""): part}, yes=options["yes"])
+    password = ""
     if part == "pkcs12":
-        content = _fetch_pkcs12(session, reference, password_file, legacy=legacy)
+        client = _require_token_of_owner(session, reference)
+        password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
+        content = _fetch_pkcs12(client, reference, password, legacy=legacy)
     elif part == "key":
         content = _fetch_private_key(session, reference)
     else:
         content = _fetch_public_part(session.client, reference, part)
     if not to_standard_output:
-        write_file(Path(output or ""), content, private=part in _SECRET_PARTS)
+        path = Path(output or "")
+        rule = build_download_rule(part, path, lambda: _fetch_public_part(session.client, reference, "leaf"), password)
+        write_file(path, content, private=part in _SECRET_PARTS, rule=rule)
         session.print_result({"id": reference.id, "files": [output]}, f"Wrote {output}.")
     elif session.json:
         print_json({"id": reference.id, part: content.decode()})
@@ -116,9 +123,11 @@ def _save_pem_files(session: Session, reference: CertificateRef, folder: Path, *
             "Download the key too, with an API token of the owner. If the key is kept elsewhere, remove that file, or "
             "add --part fullchain --output FILE.",
         )
-    _confirm_overwrite(session, files, yes=yes)
-    for path, content in files.items():
-        write_file(path, content, private=path == key_path)
+    part_by_path = {path: "key" if path == key_path else "fullchain" for path in files}
+    _confirm_overwrite(session, part_by_path, yes=yes)
+    for path, part in reversed(part_by_path.items()):  # the key first, while the old certificate identifies the old key
+        rule = build_download_rule(part, path, lambda: files[certificate_path])
+        write_file(path, files[path], private=path == key_path, rule=rule)
     names = list(map(str, files))
     session.print_result({"id": reference.id, "files": names}, f"Wrote {' and '.join(names)}.")
 
@@ -136,11 +145,13 @@ def _is_key_of_another_certificate(key_path: Path, chain: bytes) -> bool:
     return key.public_key() != x509.load_pem_x509_certificate(chain).public_key()
 
 
-def _confirm_overwrite(session: Session, paths: Collection[Path], *, yes: bool) -> None:
-    existing = [str(path) for path in paths if path.is_file()]
+def _confirm_overwrite(session: Session, part_by_path: Mapping[Path, str], *, yes: bool) -> None:
+    for path, part in part_by_path.items():
+        check_overwrite(path, get_kind_rule(part))
+    existing = [str(path) for path in part_by_path if path.is_file()]
     if existing:
         confirm_action(session, f"Overwrite {' and '.join(existing)}", yes=yes)
-    end_if_dry_run(session, f"Write {' and '.join(map(str, paths))}")
+    end_if_dry_run(session, f"Write {' and '.join(map(str, part_by_path))}")
 
 
 def _has_token_of_owner(session: Session, reference: CertificateRef) -> bool:
@@ -173,8 +184,6 @@ def _fetch_private_key(session: Session, reference: CertificateRef) -> bytes:
     return str(key).encode()
 
 
-def _fetch_pkcs12(session: Session, reference: CertificateRef, password_file: str | None, *, legacy: bool) -> bytes:
-    client = _require_token_of_owner(session, reference)
-    password = read_secret("Password for the PKCS#12 file", password_file, "--password-file", repeat=True)
+def _fetch_pkcs12(client: ApiClient, reference: CertificateRef, password: str, *, legacy: bool) -> bytes:
     body = {**reference.body, "password": password, "legacy": legacy}
     return client.request("POST", "/certificates/pkcs12", query={"owner": reference.owner}, body=body).content

@@ -25,6 +25,7 @@ from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
 from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_line, print_note
+from acme_manager.admin_cli.overwriting import build_token_rule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
 
@@ -219,7 +220,9 @@ def rotate_token(
         warning="The old secret stops working immediately.",
         impacts=request_impacts(session, client, "revoke" if end_acme_accounts else "replace", tokens=[token["id"]]),
     )
-    _issue_secret(session, lambda: send(query={"end_acme_accounts": end_acme_accounts}).json(), output, "Rotated")
+    _issue_secret(
+        session, lambda: send(query={"end_acme_accounts": end_acme_accounts}).json(), output, "Rotated", token["id"]
+    )
 
 
 def _print_acme_accounts(client: ApiClient, token: JsonObject, *, are_ending: bool) -> None:
@@ -247,12 +250,14 @@ def _warn_about_unknown_issuers(token: JsonObject) -> None:
         )
 
 
-def _issue_secret(session: Session, send: Callable[[], JsonObject], output: str, verb: str) -> None:
+def _issue_secret(
+    session: Session, send: Callable[[], JsonObject], output: str, verb: str, token_id: str | None = None
+) -> None:
     """Send a request that returns a new secret, and output the secret. An unwritable file fails before the request."""
     if output == STANDARD_STREAM:
         token = send()
     else:
-        with prepare_file(Path(output), private=True) as write:
+        with prepare_file(Path(output), private=True, rule=build_token_rule(token_id)) as write:
             token = send()
             try:
                 write(f"{token.pop('token')}\n".encode())

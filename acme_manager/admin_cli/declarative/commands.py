@@ -14,6 +14,7 @@ from acme_manager.admin_cli.errors import CliError, ExitCode
 from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
 from acme_manager.admin_cli.options import Function, combine_options
 from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
+from acme_manager.admin_cli.overwriting import OverwriteRule
 from acme_manager.admin_cli.session import Session
 from acme_manager.admin_cli.text import escape_control_characters, format_count
 
@@ -98,7 +99,8 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
         json.dumps(document, indent=2) + "\n" if session.json else _format_export_header(owners) + format_yaml(document)
     )
     if output and output != STANDARD_STREAM:
-        write_file(Path(output), text.encode(), private=False)
+        rule = OverwriteRule(describe_loss=lambda content: _describe_other_owners(content, owners))
+        write_file(Path(output), text.encode(), private=False, rule=rule)
     else:
         print_line(text.removesuffix("\n"))
     if len(text) > MAX_FILE_CHARACTERS:
@@ -117,6 +119,22 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
             f"Not exported: {format_count(len(existing[CERTIFICATE.section].others), 'certificate')} of agents, ACME "
             "clients, other key holders or the server itself."
         )
+
+
+def _describe_other_owners(content: bytes, owners: Sequence[str]) -> str:
+    """Name the owners in an existing resource file that an export of `owners` leaves out."""
+    from acme_manager.admin_cli.declarative.mistakes import InvalidFile
+    from acme_manager.admin_cli.declarative.parser import parse_resource_file
+
+    if not owners:
+        return ""
+    try:
+        sections = parse_resource_file(content.decode("utf-8-sig", errors="replace"), "")
+    except InvalidFile:
+        return "resources whose owners can't be read" if b"owner" in content else ""
+    declared_owners = {declaration.settings["owner"] for section in sections.values() for declaration in section}
+    other_owners = sorted(declared_owners - set(owners))
+    return f"resources of other owners ({', '.join(other_owners)})" if other_owners else ""
 
 
 def _format_export_header(owners: Sequence[str]) -> str:
@@ -237,7 +255,7 @@ def apply(
         confirm(f"Apply {format_count(len(plan.changes), 'change')} to {session.context.urls[0]}{warning}?", yes=yes)
     report = OutcomeReport(plan, as_json=session.json)
     token_directory = TokenDirectory(Path(token_dir) if token_dir else None)
-    token_directory.check_writable(change.settings for change in plan.changes if change.creates_secret)
+    token_directory.check_writable(change for change in plan.changes if change.creates_secret)
     executor = PlanExecutor(session, token_directory, report.add_outcome)
     try:
         executor.apply_changes(plan.changes)

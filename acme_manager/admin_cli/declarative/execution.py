@@ -128,7 +128,7 @@ class PlanExecutor:
 
     def _send_change(self, client: ApiClient, change: Change) -> Outcome:
         if change.creates_secret:
-            with self._token_directory.prepare_writer(change.settings) as write_secret:
+            with self._token_directory.prepare_writer(change) as write_secret:
                 secret = _issue_token_secret(client, change)
                 file = write_secret(secret)
             return Outcome(change, "applied", secret="" if file else secret, secret_file=file)
