@@ -31,10 +31,12 @@ from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
 )
-from acme_manager.agent.files.install import InstallRefused, remove_certificate_files
+from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
+from acme_manager.agent.files.key_origins import AgentKey
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.files.link_repair import repair_links
+from acme_manager.agent.files.retained_keys import read_reusable_key
 from acme_manager.agent.hooks import try_defer_revocation
 from acme_manager.agent.planning.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.client import build_request_from_config, build_request_params
@@ -444,13 +446,18 @@ class PlanExecutor:
             step.server_certificate, revoke=self.context.config.common.revoke_on_delete
         )
         self.context.metrics.count_certificate_operation(step.server_certificate.issuer, "deleted")
-        await self._remove_local_files(step)
+        await self._remove_local_files(step, revoked=self.context.config.common.revoke_on_delete)
 
-    async def _remove_local_files(self, step: PlannedStep) -> None:
+    async def _remove_local_files(self, step: PlannedStep, *, revoked: bool = False) -> None:
         if self._installs_files:
-            await self._change_files_and_queue_hooks(
-                step, partial(remove_certificate_files, self.context.certificate_files(step.identity).paths)
+            entry = self.context.state_file.entries.get(step.identity)
+            remove = partial(
+                self.context.certificate_files(step.identity).remove,
+                self.context.clock.now(),
+                requested_here=entry is not None and entry.ours,
+                revoked=revoked,
             )
+            await self._change_files_and_queue_hooks(step, remove)
         await self.context.state_file.set_entry(step.identity, None)
 
     async def _store_received_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
@@ -513,7 +520,7 @@ class PlanExecutor:
             self.context.certificate_files(step.identity).install,
             bundle=metadata.bundle,
             previous_certificate=expected_certificate,
-            rotates_keys=_rotates_keys(step.configured, metadata),
+            agent_key=AgentKey(rotates=_rotates_keys(step.configured, metadata)),
         )
         files = await self._change_files_and_queue_hooks(step, partial(install, parts, self.context.clock.now()))
         if files:
@@ -604,6 +611,9 @@ class PlanExecutor:
             key = ""
             if common.certificate_dir is not None:
                 key = (await self._read_installed_files(step)).key
+                if not key and step.server_certificate is None:
+                    paths = self.context.certificate_files(step.identity).paths
+                    key = await trio.to_thread.run_sync(read_reusable_key, paths)
             if not key and self.backup is not None and step.server_certificate is not None:
                 key = await self.backup.load(step.server_certificate) or ""
             if key:

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
 from functools import cached_property, partial
 from itertools import filterfalse
 from pathlib import Path
@@ -39,6 +40,7 @@ from acme_manager.agent.destinations.results import (
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
+from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner, revoke_replaced_versions
 from acme_manager.agent.inspection import (
@@ -392,6 +394,7 @@ class AgentRunner:
             server_certificates = {**prepared.plan_input.server, **executor.received_certificates}
             self.metrics.server_list.certificates = server_certificates
             prepared = replace(prepared, plan_input=replace(prepared.plan_input, server=server_certificates))
+            await _delete_expired_retained_keys(prepared.plan_input, server_certificates)
         problems += await self.trust_files.update_all_issuers(prepared.context)
         deployed = hooks.due_deployments.keys()
         command_errors = [*pre_command_errors, *await hooks.run_post_commands()]
@@ -593,6 +596,15 @@ class AgentRunner:
             *postponed,
             *executor.nonfatal_errors,
         ]
+
+
+async def _delete_expired_retained_keys(plan_input: PlanInput, server: Mapping[str, Certificate]) -> None:
+    """Delete the retained keys that have expired by both clocks, this host's and the server's."""
+    folder = plan_input.config.common.certificate_dir
+    if folder is not None:
+        today = datetime.fromtimestamp(min(plan_input.clock_readings), UTC).date()
+        csrs = [certificate.csr for certificate in server.values() if certificate.csr]
+        await trio.to_thread.run_sync(delete_expired_keys, folder, today, csrs)
 
 
 def _log_planned_steps(steps: Sequence[PlannedStep]) -> None:

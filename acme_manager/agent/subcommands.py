@@ -27,6 +27,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.dry_run import list_planned_changes
 from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.files.retained_keys import list_retained_key_files
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.hooks import HookRunner
 from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, StepAction
@@ -333,6 +334,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         if problem:
             return problem
         print_result(identity, outcome, {})
+        await trio.to_thread.run_sync(_print_retained_keys, common, identity)
         for path in files:
             if path.exists():
                 print(
@@ -382,6 +384,13 @@ def _print_files_to_remove(common: CommonSection, identity: str) -> None:
     if common.certificate_dir is not None:
         for path in list_files_to_remove(get_certificate_paths(common, identity)):
             print(f"  {path}")
+
+
+def _print_retained_keys(common: CommonSection, identity: str) -> None:
+    """Print a note about each private key of a deleted certificate that stays on this host. Blocks."""
+    if common.certificate_dir is not None:
+        for path in list_retained_key_files(get_certificate_paths(common, identity)):
+            print(f"A private key is retained for a restore. If nothing needs the key, delete {path}", file=sys.stderr)
 
 
 async def _print_other_hosts_using(server_client: ServerClient, certificate: Certificate) -> None:

@@ -50,10 +50,24 @@ from acme_manager.agent.files.install import (
     was_install_interrupted,
 )
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
+from acme_manager.agent.files.key_origins import (
+    AgentKey,
+    compute_key_id,
+    read_agent_keys,
+    read_keys_by_id,
+    write_agent_keys,
+)
 from acme_manager.agent.files.layout import CertificatePaths, get_certificate_paths
 from acme_manager.agent.files.link_repair import find_link_damage
 from acme_manager.agent.files.permissions import FileOwnership, FilePermissions, read_file_permissions
 from acme_manager.agent.files.replaced_keys import list_replaced_key_files, save_last_key_copies
+from acme_manager.agent.files.retained_keys import (
+    is_retained_agent_key,
+    list_retained_key_files,
+    read_reusable_key,
+    release_retained_key,
+    retain_keys,
+)
 from acme_manager.agent.planning.model import CertificatePlanInput, FileState, InstalledFilesState
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.service_config import find_config_file_referencing
@@ -85,7 +99,7 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def read_all_private_keys(self) -> list[str]:
-        """Return the installed key, the pending key, the keys of the stored versions, and the replaced keys."""
+        """Return the installed key, and the pending, stored, replaced and retained keys."""
         paths = self.paths
         stored_key_files = (paths.pending_key, *_list_stored_key_files(paths))
         return [key for key in (self._read_file_text(paths.key), *map(read_stored_key, stored_key_files)) if key]
@@ -127,12 +141,13 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
         *,
         bundle: bool,
         previous_certificate: str | None = None,
-        rotates_keys: bool = False,
+        agent_key: AgentKey | None = None,
     ) -> tuple[str, ...]:
         """Validate and install the parts, and return the file names relative to `certificate_dir`.
 
         Return no names if another host that shares the folder has installed this certificate since
-        `previous_certificate` was read. With `rotates_keys`, earlier keys are deleted with their versions.
+        `previous_certificate` was read. `agent_key` is recorded as the origin of the key, unless an administrator has
+        put that key on this host.
         """
         configured = self.configured or ConfiguredCertificate(domain="", issuer="")
         common = self.common
@@ -178,15 +193,24 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
                 and self.read_installed().certificate == parts.certificate
             ):
                 return ()
-        installer.install_certificate_files(
-            paths, files, self._ownership, folder_mode=common.certificate_dir_perm, rotates_keys=rotates_keys
-        )
+            key_id = compute_key_id(parts.key)
+            _record_key_origin(paths, key_id, agent_key)
+        installer.install_certificate_files(paths, files, self._ownership, folder_mode=common.certificate_dir_perm)
         sync_permissions_of_stored_versions(paths)
         with lock_certificate_folder(paths, folder_mode=common.certificate_dir_perm):
             if not key_matches_certificate(read_stored_key(paths.pending_key), parts.certificate):
                 save_last_key_copies(paths, [paths.pending_key], ())  # the CA may still be working on that order
             paths.pending_key.unlink(missing_ok=True)
+            release_retained_key(paths, key_id)
         return self.list_existing_files()
+
+    def remove(self, now: datetime, *, requested_here: bool, revoked: bool) -> None:
+        """Retain the certificate's keys, then delete its files. If a key can't be retained, nothing is deleted."""
+        paths = self.paths
+        if paths.versions.exists():
+            with lock_certificate_folder(paths, folder_mode=self.common.certificate_dir_perm):
+                retain_keys(paths, now, requested_here=requested_here, revoked=revoked)
+        installer.remove_certificate_files(paths)
 
     def list_existing_files(self) -> tuple[str, ...]:
         """Return the names of this certificate's existing files, relative to `certificate_dir`."""
@@ -240,6 +264,26 @@ class CertificateFiles(msgspec.Struct, frozen=True, kw_only=True):
             ) from error
 
 
+def _record_key_origin(paths: CertificatePaths, key_id: str, agent_key: AgentKey | None) -> None:
+    """Record the origin of a key that is about to be installed, and forget the keys that are gone.
+
+    A key that is already on this host without a record was provided by an administrator, and gets no record.
+    """
+    if agent_key is None:  # an import, or a version that was installed before
+        return
+    retained_files = list_retained_key_files(paths)
+    keys_on_host = read_keys_by_id([*paths.list_public_paths(), *paths.versions.rglob("*"), *retained_files])
+    agent_keys = {
+        recorded_id: AgentKey(rotates=recorded.rotates and agent_key.rotates)
+        for recorded_id, recorded in read_agent_keys(paths).items()
+        if recorded_id in keys_on_host
+    }
+    waiting_keys = read_keys_by_id([paths.pending_key, *filter(is_retained_agent_key, retained_files)])
+    if key_id in waiting_keys or key_id not in keys_on_host:
+        agent_keys.setdefault(key_id, agent_key)
+    write_agent_keys(paths, agent_keys)
+
+
 def inspect_certificate_files(common: CommonSection, subject: CertificatePlanInput) -> InstalledFilesState:
     """Return the state of one certificate's files; `common.certificate_dir` must be set."""
     try:
@@ -277,6 +321,15 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
     installed_fingerprint = hash_pem_text(certificate_text) if certificate is FileState.PRESENT else ""
     if chain is FileState.MISSING and _was_issued_without_chain(common, paths, subject.entry, installed_fingerprint):
         chain = FileState.PRESENT
+    reusable_key = read_reusable_key(paths) if key is FileState.MISSING else ""
+    reusable_key_type = ""
+    with suppress(ValueError):
+        reusable_key_type = detect_key_type(reusable_key) if reusable_key else ""
+    was_restored = (
+        bool(reusable_key)
+        and subject.server_certificate is not None
+        and key_matches_csr(reusable_key, subject.server_certificate.csr)
+    )
     return InstalledFilesState(
         certificate=certificate,
         key=key,
@@ -286,13 +339,16 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
             key_text, certificate_text, subject.server_certificate, has_pending_key=has_pending_key
         ),
         key_type=installed_key_type,
+        reusable_key_type=reusable_key_type,
         pending_key_matches=has_pending_key,
         renewed_on_server=_is_other_version_of_server_certificate(
             subject.server_certificate, installed_fingerprint, certificate_text, key_text
         ),
         stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
         link_damage=str(damage or ""),
-        unrecorded=has_pending_key or (not damage and _was_requested_with_preexisting_key(paths, subject, key_text)),
+        unrecorded=has_pending_key
+        or was_restored
+        or (not damage and _was_requested_with_preexisting_key(paths, subject, key_text)),
         formats=frozenset(
             file_format
             for file_format in CertificateFileFormat
@@ -307,11 +363,11 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
 
 def _list_stored_key_files(paths: CertificatePaths) -> list[Path]:
     version_keys = [paths.versions / str(number) / paths.key.name for number in list_version_numbers(paths)]
-    return [*version_keys, *list_replaced_key_files(paths)]
+    return [*version_keys, *list_replaced_key_files(paths), *list_retained_key_files(paths)]
 
 
 def _has_stored_key_for(paths: CertificatePaths, server_certificate: Certificate | None) -> bool:
-    """Return True if a stored version or a replaced key has the key of the server's certificate."""
+    """Return True if a stored version, or a replaced or retained key, has the key of the server's certificate."""
     return server_certificate is not None and any(
         key_matches_csr(read_stored_key(file), server_certificate.csr) for file in _list_stored_key_files(paths)
     )

@@ -170,16 +170,15 @@ def install_certificate_files(
     ownership: FileOwnership,
     *,
     folder_mode: int | None,
-    rotates_keys: bool = False,
 ) -> None:
     """Install the files as a new version under their public paths. On InstallRefused, nothing has changed.
 
     A managed public path that has no file in this version is removed. The keys of deleted versions are saved, unless
-    the certificate `rotates_keys` routinely.
+    they are recorded as rotating routinely.
     """
     try:
         with lock_certificate_folder(paths, folder_mode=folder_mode):
-            _write_and_activate_version(paths, list(files), ownership, rotates_keys=rotates_keys)
+            _write_and_activate_version(paths, list(files), ownership)
     except LookupError as error:
         raise InstallRefused(
             f"the owner or group of the files can't be set: {error}. Check the certificate's 'owner' and 'group' "
@@ -248,15 +247,13 @@ def _convert_to_install_error(paths: CertificatePaths, error: OSError) -> Instal
     return InstallRefused(f"{error.filename2 or error.filename or paths.versions}: {error.strerror}{hint}")
 
 
-def _write_and_activate_version(
-    paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership, *, rotates_keys: bool
-) -> None:
+def _write_and_activate_version(paths: CertificatePaths, files: list[FileToInstall], ownership: FileOwnership) -> None:
     if not paths.plain:
         require_symlink_support(paths.versions)
     _recover_interrupted_install(paths)
     _adopt_unmanaged_files(paths, {paths.certificate, paths.key, paths.chain, *(new.public_path for new in files)})
     new_number = _write_version_folder(paths, files, ownership)
-    _delete_unused_versions(paths, new_number, rotates_keys=rotates_keys)
+    _delete_unused_versions(paths, new_number)
     if paths.plain:  # plain files are written in place, which does not update their permissions
         for version_file in files:
             if version_file.public_path.is_file() and not version_file.public_path.is_symlink():
@@ -270,7 +267,7 @@ def _write_and_activate_version(
     activate_version(paths, new_number)
 
 
-def _delete_unused_versions(paths: CertificatePaths, new_number: int, *, rotates_keys: bool) -> None:
+def _delete_unused_versions(paths: CertificatePaths, new_number: int) -> None:
     """Delete all versions but the new version and the installed version, which stays for a rollback.
 
     This precedes the switch, so that after an interruption a rollback can't return to a rejected version. A version
@@ -282,8 +279,8 @@ def _delete_unused_versions(paths: CertificatePaths, new_number: int, *, rotates
     for folder in (paths.versions / str(number) for number in numbers):
         if folder in kept_folders or find_config_file_referencing(folder.resolve().iterdir()):
             continue
-        if not rotates_keys or installed_number not in numbers:
-            save_last_key_copies(paths, folder.iterdir(), (file for kept in kept_folders for file in kept.iterdir()))
+        kept_files = (file for kept in kept_folders for file in kept.iterdir())
+        save_last_key_copies(paths, folder.iterdir(), kept_files, skip_rotating=installed_number in numbers)
         shutil.rmtree(folder)
 
 

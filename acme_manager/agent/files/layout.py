@@ -14,6 +14,7 @@ STATE_FILE_NAME = ".acme-manager-client.json"
 TOKENS_FILE_NAME = ".acme-manager-client.tokens"  # the renewed API tokens of this host
 NODES_FILE_NAME = ".acme-manager-client.nodes"  # the addresses of the server's nodes
 VERSIONS_FOLDER_NAME = ".acme-manager"
+RETAINED_KEYS_FOLDER_NAME = ".retained"  # in the folder of the versions
 CURRENT_MARKER_NAME = "current"
 COPIED_MARKER_NAME = "copied"
 
@@ -38,6 +39,8 @@ class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     versions: Path
     current: Path  # link to the installed version; public paths that are links point through it
     pending_key: Path  # the key of a certificate that is being requested
+    key_origins: Path  # the record of the keys that the agent has generated or fetched
+    retained_keys: Path  # the folder in which keys outlast the removal of the certificate
     copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
     plain: bool = False  # the public paths are plain files instead of links
@@ -88,6 +91,8 @@ def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePa
         versions=versions,
         current=versions / CURRENT_MARKER_NAME,
         pending_key=versions / "pending.key",
+        key_origins=versions / "key-origins.json",
+        retained_keys=folder / VERSIONS_FOLDER_NAME / RETAINED_KEYS_FOLDER_NAME / f"{identity}.d",
         copied=versions / COPIED_MARKER_NAME,
         store=folder / VERSIONS_FOLDER_NAME,
         plain=common.certificate_plain_files,

@@ -252,16 +252,15 @@ def guard_against_config_mistakes(plan_input: PlanInput, step: PlannedStep) -> P
 def _plan_creation(
     common: CommonSection, configured: ConfiguredCertificate, subject: CertificatePlanInput
 ) -> PlannedStep:
-    has_key = subject.disk.key is FileState.PRESENT
+    has_key = subject.disk.key is FileState.PRESENT or bool(subject.disk.reusable_key_type)
+    key_type = subject.disk.key_type or subject.disk.reusable_key_type
     must_keep_key = common.certificate_keyfile_no_generate
     if must_keep_key and not has_key and not configured.device_key:
         return subject.make_blocked_step(
             "there is no key file, and certificate_keyfile_no_generate is set: put the private key into "
             "certificate_dir, or remove that setting"
         )
-    wants_other_key = (
-        subject.disk.key_type != configured_key_type(configured) or configured.key_renewal is KeyRenewal.RENEW
-    )
+    wants_other_key = key_type != configured_key_type(configured) or configured.key_renewal is KeyRenewal.RENEW
     needs_new_key = not has_key or (wants_other_key and not must_keep_key)
     return subject.make_step(
         StepAction.CREATE, "the certificate does not exist on the server yet", new_key=needs_new_key

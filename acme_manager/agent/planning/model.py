@@ -92,6 +92,7 @@ class InstalledFilesState(msgspec.Struct, frozen=True, kw_only=True):
     pending_key_matches: bool = False  # a pending key matches the certificate that the server now has
     stored_key_matches: bool = False  # the key file is missing, but a stored key matches the server's certificate
     link_damage: str = ""  # damaged paths, which are rebuilt before any step; other fields show the repaired files
+    reusable_key_type: str = ""  # of the key that was retained when the certificate was removed; empty: none
     renewed_on_server: bool = False  # the server has another version for the same key and names
     unrecorded: bool = False  # requested with this host's key, by the Go original or by an interrupted run
     formats: frozenset[CertificateFileFormat] = frozenset()  # that exist and belong to the installed version

@@ -150,7 +150,7 @@ class Place:
         """Assert that only the links, the current version and the previous version remain."""
         names = {public.name for public in self.paths.list_public_paths()}
         assert {path.name for path in self.paths.key.parent.iterdir()} <= names
-        left = {path.name for path in self.paths.versions.iterdir()} - {"current", "copied"}
+        left = {path.name for path in self.paths.versions.iterdir()} - {"current", "copied", "key-origins.json"}
         left -= {path.name for path in self.paths.versions.glob("replaced-*.key")}
         assert len(left) <= 2
         assert all(name.isdecimal() for name in left)

@@ -134,9 +134,8 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         deleted = await agent.run("delete", "www.example.test", "-yes")
         assert (deleted.returncode, deleted.stdout) == (OK, b"pebble/www.example.test deleted\n"), deleted.stderr
         assert (await agent.once()).problems == []
-        assert [path.name for path in agent.certificates.rglob("*.*") if path.is_file()] == [
-            ".acme-manager-client.json"
-        ]
+        files = [path for path in agent.certificates.rglob("*.*") if path.is_file() and ".retained" not in path.parts]
+        assert [path.name for path in files] == [".acme-manager-client.json"]
         assert (await client.get("/api/v1/certificate/metadata")).json() == []
 
 

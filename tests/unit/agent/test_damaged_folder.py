@@ -5,20 +5,25 @@ from __future__ import annotations
 import random
 import shutil
 from collections.abc import Callable
+from datetime import timedelta
 from pathlib import Path
 
+import attrs
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from structlog.testing import capture_logs
 
+from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.run import OK, UNREACHABLE
 from acme_manager.agent.subcommands import AgentSubcommands
+from acme_manager.domain.certificate import certificate_from_json, certificate_to_json
 from tests.unit.agent.world import Host, host
 
 __all__ = ["host"]
 
 WWW = {"name": "www", "domain": "www.example.com", "issuer": "ca", "key_type": "ec256", "key_renewal": "keep"}
+MAIL = {"name": "mail", "domain": "mail.other.test", "issuer": "ca", "key_type": "ec256"}
 VERSIONS = ".acme-manager/www.d"
 TARGETS = ("www.crt", "www.key", "www.ca.crt", "www.combined.pem", f"{VERSIONS}/current", f"{VERSIONS}/copied")
 
@@ -61,6 +66,13 @@ def write_target_as_text(path: Path) -> None:
 FAULTS: list[Callable[[Path], None]] = [remove, remove, dangle, loop, empty, dereference, write_target_as_text]
 
 
+def damage_randomly(host: Host, chance: random.Random) -> None:
+    for target in chance.sample(TARGETS, chance.randint(1, len(TARGETS))):
+        path = host.certificates / target
+        if path.is_symlink() or path.exists():
+            chance.choice(FAULTS)(path)
+
+
 def assert_served(host: Host, key: str) -> None:
     assert host.text("www.key") == key
     assert key in host.text("www.combined.pem")
@@ -68,8 +80,33 @@ def assert_served(host: Host, key: str) -> None:
     assert leaf.public_key() == load_pem_private_key(key.encode(), None).public_key()
 
 
+def place_foreign_key(host: Host) -> str:
+    key = generate_private_key_pem("ec256")
+    host.certificates.mkdir(exist_ok=True)
+    (host.certificates / "www.key").unlink(missing_ok=True)
+    (host.certificates / "www.key").write_text(key)
+    (host.certificates / "www.key").chmod(0o600)
+    return key
+
+
 def find_copies(host: Host, key: str) -> list[Path]:
     return [path for path in host.certificates.rglob("*") if path.is_file() and key in path.read_text()]
+
+
+async def remove_entry_and_return(host: Host, entry: dict, *, plain: bool, restore: bool) -> list[str]:
+    """Remove the entry and put it back, and return the calls that the server must have received."""
+    key = host.text("www.key")
+    deleted = host.server.stored["www"]
+    host.configure(MAIL, certificate_plain_files=plain)
+    assert (await host.run()).exit_code == OK
+    assert not list(host.certificates.glob("www.*"))
+    assert [path.stat().st_mode & 0o777 for path in find_copies(host, key)] == [0o600]
+    if restore:
+        host.server.stored["www"] = deleted
+    host.configure(entry, MAIL, certificate_plain_files=plain)
+    assert (await host.run()).exit_code == OK
+    assert not list(host.certificates.glob(".acme-manager/.retained/*"))
+    return ["delete"] if restore else ["delete", "create"]
 
 
 @pytest.mark.parametrize("plain", [False, True])
@@ -77,23 +114,27 @@ def find_copies(host: Host, key: str) -> list[Path]:
 async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, plain: bool) -> None:
     chance = random.Random(seed)
     entry = {**WWW, "formats": ["combined"]}
-    host.configure(entry, certificate_plain_files=plain)
+    host.configure(entry, MAIL, certificate_plain_files=plain)
+    if seed % 2:
+        place_foreign_key(host)
     await host.run()
     key = host.text("www.key")
-    expected_calls = ["create"]
+    expected_calls = ["create", "create"]
+    is_recorded = True
     for round_number in range(10):
+        if is_recorded and chance.random() < 0.5:
+            expected_calls += await remove_entry_and_return(host, entry, plain=plain, restore=chance.random() < 0.5)
+            assert_served(host, key)
         if chance.random() < 0.3:
             host.server.renew_by_itself("www")
         if chance.random() < 0.2:
             entry["san"] = f"shop{round_number}.example.com"
-            host.configure(entry, certificate_plain_files=plain)
+            host.configure(entry, MAIL, certificate_plain_files=plain)
             expected_calls.append("update")
-        for target in chance.sample(TARGETS, chance.randint(1, len(TARGETS))):
-            path = host.certificates / target
-            if path.is_symlink() or path.exists():
-                chance.choice(FAULTS)(path)
+        damage_randomly(host, chance)
         if chance.random() < 0.3:
             remove(host.certificates / ".acme-manager-client.json")
+            is_recorded = False  # the agent deletes only certificates that it is known to have created
         if chance.random() < 0.3:
             host.server.away = True
             assert (await host.run()).exit_code == UNREACHABLE
@@ -157,3 +198,52 @@ async def test_replaced_key_outlives_its_version_unless_keys_rotate(host: Host, 
         host.server.renew_by_itself("www")
     assert host.text("www.key") != key
     assert [path.stat().st_mode & 0o777 for path in find_copies(host, key)] == [0o600] * copies
+
+
+def issue_with_server_key(host: Host) -> str:
+    key = generate_private_key_pem("ec256")
+    stored = host.server._issue({**WWW, "csr": build_base64_csr(key, WWW["domain"], "")})
+    metadata = certificate_from_json({**certificate_to_json(stored.certificate), "csr": ""})
+    host.server.stored["www"] = attrs.evolve(stored, certificate=metadata, private_key=key)
+    return key
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_rotation_deletes_fetched_keys_but_no_foreign_key(host: Host, seed: int) -> None:
+    chance = random.Random(seed)
+    host.configure()
+    foreign_keys = [place_foreign_key(host)]
+    (host.certificates / "www.crt").write_text(
+        host.server._issue({**WWW, "csr": build_base64_csr(foreign_keys[0], WWW["domain"], "")}).cert
+    )
+    fetched_keys = []
+    for _ in range(6):
+        host.server.ahead += timedelta(seconds=1)
+        host.clock.at += timedelta(seconds=1)
+        fetched_keys.append(issue_with_server_key(host))
+        assert (await host.run(pull_only=True)).exit_code == OK
+        assert host.text("www.key") == fetched_keys[-1]
+        assert all(find_copies(host, key) for key in foreign_keys)
+        assert not any(find_copies(host, key) for key in fetched_keys[:-2])
+        if chance.random() < 0.4:
+            foreign_keys.append(place_foreign_key(host))
+
+
+@pytest.mark.parametrize("case", ["generated", "foreign", "restored", "revoked"])
+async def test_retained_key_is_deleted_only_when_nothing_can_need_it(host: Host, case: str) -> None:
+    host.configure(WWW, MAIL)
+    if case == "foreign":
+        place_foreign_key(host)
+    await host.run()
+    key = host.text("www.key")
+    deleted = host.server.stored["www"]
+    host.configure(MAIL, revoke_on_delete=case == "revoked")
+    await host.run()
+    if case == "restored":
+        host.server.stored["www"] = deleted
+    host.clock.at += timedelta(days=90)
+    await host.run()
+    assert bool(find_copies(host, key)) is (case != "revoked")
+    host.clock.at += timedelta(days=31)
+    await host.run()
+    assert bool(find_copies(host, key)) is (case in {"foreign", "restored"})

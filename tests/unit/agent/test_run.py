@@ -182,8 +182,8 @@ async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     assert len(host.server.stored) == 3
     assert (await host.run(max_deletions="unlimited")).exit_code == OK
     assert list(host.server.stored) == ["ca/stays.example.com"]
-    left = {path.name.partition(".")[0] for path in host.certificates.rglob("*") if not path.is_dir()}
-    assert left == {"", "stays"}
+    files = [path for path in host.certificates.rglob("*") if not (path.is_dir() or ".retained" in path.parts)]
+    assert {path.name.partition(".")[0] for path in files} == {"", "stays", "key-origins"}
     assert host.counted("local_certificate_deleted_total") == 2
 
 

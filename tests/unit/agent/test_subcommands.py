@@ -43,7 +43,8 @@ async def test_delete_removes_the_last_certificate_from_server_and_host(
     assert undone.startswith(f"{NAME}: not deleted automatically, because the configuration lists no certificates")
     assert await delete(host, NAME) == OK
     assert host.server.calls == ["create", "delete"]
-    assert [path.name for path in host.certificates.rglob("*") if not path.is_dir()] == [RECORD]
+    files = [path for path in host.certificates.rglob("*") if not (path.is_dir() or ".retained" in path.parts)]
+    assert [path.name for path in files] == [RECORD]
     assert hook_log.read_text() == f"{NAME}\n"
     assert (await host.run()).exit_code == OK
 
