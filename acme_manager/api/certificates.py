@@ -179,9 +179,10 @@ async def renew_certificate() -> Response:
 async def restore_certificate() -> Response:
     """Restore a deleted certificate.
 
-    Restores the certificate with its private key. A deleted certificate can be restored until the storage cleanup
-    permanently removes it. A revoked certificate can't be restored. Returns 409 if the certificate was requested again
-    after the deletion. Requires the scope `delete`.
+    Restores the private key too, if the server generated the key. The server never had the key of a certificate that
+    was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it. A
+    revoked certificate can't be restored. Returns 409 if the certificate was requested again after the deletion.
+    Requires the scope `delete`.
     """
     viewer, caller, params = await _authorize_and_read_params(RenewParams, Scope.DELETE)
     return await _build_write_response(

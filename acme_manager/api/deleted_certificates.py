@@ -19,7 +19,7 @@ from acme_manager.api.viewer import require_viewer
 from acme_manager.api.views.deleted_certificates import list_deleted_certificates
 from acme_manager.domain.audit import format_actor_name
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
-from acme_manager.services.certificates.deleted_list import DeletedCertificate
+from acme_manager.services.certificates.deleted_list import DeletedCertificate, KeyHolder
 
 routes = Blueprint("deleted_certificates", __name__, url_prefix="/api/v1/certificates/deleted")
 
@@ -45,6 +45,8 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `revoked`: null if the storage cleanup may have destroyed the certificate without a revocation.
     - `restorable_until`: the storage cleanup keeps the certificate at least until then. Empty if cleanup is off.
     - `not_restorable_reason`: why `restorable` is false.
+    - `key_holder`: `server` if a restore includes the private key. `requester` if the certificate was requested with
+      a CSR, so that the server never had the key. Empty if the certificate has expired or can't be restored.
     """
 
     certificate: CertificateReference
@@ -56,6 +58,7 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     restorable: bool
     restorable_until: str
     not_restorable_reason: str
+    key_holder: KeyHolder
 
 
 @routes.get("")
@@ -94,6 +97,7 @@ def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
         restorable=not entry.obstacle,
         restorable_until=_format_optional_time(entry.restorable_until),
         not_restorable_reason=entry.obstacle,
+        key_holder=entry.key_holder,
     )
 
 

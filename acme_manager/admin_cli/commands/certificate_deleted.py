@@ -18,6 +18,13 @@ def _describe_restorability(entry: JsonObject) -> str:
     return f"Until {format_time(entry['restorable_until'])}" if entry["restorable_until"] else "No time limit"
 
 
+def _describe_key_holder(entry: JsonObject) -> str:
+    if not entry["restorable"]:
+        return ""
+    descriptions = {"server": "On the server", "requester": "Only with the requester (CSR)"}
+    return descriptions.get(entry.get("key_holder", ""), "Unknown")
+
+
 _COLUMNS: Columns = {
     "ID": lambda entry: entry["certificate"]["id"],
     "Names": "names",
@@ -25,6 +32,7 @@ _COLUMNS: Columns = {
     "Deleted by": "deleted_by",
     "Revoked": "revoked",
     "Restorable": _describe_restorability,
+    "Private key": _describe_key_holder,
 }
 
 

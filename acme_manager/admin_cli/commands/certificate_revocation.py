@@ -204,7 +204,7 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
 @click.argument("certificate_id", metavar="ID")
 @click.pass_obj
 def restore_certificate(session: Session, certificate_id: str) -> None:
-    """Restore a deleted certificate with its private key.
+    """Restore a deleted certificate, and its private key if the server generated the key.
 
     ID is OWNER/ISSUER/DOMAIN or OWNER/NAME. A revoked certificate can't be restored.
     """
@@ -216,3 +216,8 @@ def restore_certificate(session: Session, certificate_id: str) -> None:
     record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()
     record.pop("private_key", None)
     session.print_result({"id": reference.id, **record}, f"Restored {reference.id}.")
+    if record.get("csr") and not session.json:
+        print_note(
+            "The private key was not restored, because the server never had it (CSR). If an agent requested the "
+            "certificate, put the entry back into its configuration: the agent installs the key that it has retained."
+        )

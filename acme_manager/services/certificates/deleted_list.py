@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
+from typing import Literal
 
 import attrs
 import msgspec
@@ -37,6 +38,8 @@ from acme_manager.util.concurrency import CooperativeIterator, map_concurrently,
 _MAX_CONCURRENT_READS = 4
 _LIST_TIMEOUT_SECONDS = 20.0
 
+KeyHolder = Literal["server", "requester", ""]
+
 
 class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate that was deleted, with or without revocation."""
@@ -55,6 +58,13 @@ class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         if self.certificate is not None:
             return [str(identifier) for identifier in self.certificate.identifiers]
         return [self.id.domain] if self.id.domain else []
+
+    @property
+    def key_holder(self) -> KeyHolder:
+        """Who has the private key. Empty if that is unknown, or if the certificate can't be restored."""
+        if self.certificate is None or self.obstacle:
+            return ""
+        return "requester" if self.certificate.csr else "server"
 
 
 class DeletedCertificatePage(msgspec.Struct, frozen=True):

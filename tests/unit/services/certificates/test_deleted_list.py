@@ -14,6 +14,7 @@ from acme_manager.domain.certificate import CertificateId
 from acme_manager.domain.search import parse_search_terms
 from acme_manager.errors import CertificateNotFound
 from tests.fakes.storage import MemoryStorage
+from tests.unit.services.certificates.test_actions import csr_for
 from tests.unit.services.world import ALICE, NOW, MovableClock, certificate_params, open_world
 
 TOKENS = {owner: attrs.evolve(ALICE, id=f"t-{owner}", username=owner) for owner in ("alice", "alice-2")}
@@ -108,3 +109,14 @@ async def test_expired_certificate_is_restorable_until_the_listed_time(cleanup):
         assert (entry.names, entry.revoked, entry.obstacle) == (["example.com"], False, "")
         assert entry.restorable_until == (NOW + timedelta(days=398) if cleanup else None)
         assert (await world.removal.restore(entry.id, ALICE)).private_key == stored.private_key
+
+
+@pytest.mark.parametrize("has_csr", [False, True])
+async def test_key_holder_says_whether_a_restore_returns_the_key(has_csr):
+    async with open_world() as world:
+        params = certificate_params(csr=csr_for("example.com") if has_csr else "")
+        stored = await world.certificates.request(ALICE, params)
+        await world.removal.delete(stored.certificate.id, revoke=False)
+        [entry] = (await read_page(world)).entries
+        restored = await world.removal.restore(entry.id, ALICE)
+        assert (entry.key_holder, bool(restored.private_key)) == (("requester", False) if has_csr else ("server", True))
