@@ -29,7 +29,7 @@ from tests.parts.hosts import Network
 from tests.parts.node import AS_ADMINISTRATOR, Node, new_node
 from tests.parts.place import Place
 from tests.parts.program import EVERYWHERE, free_ports
-from tests.parts.zygote import completed
+from tests.parts.zygote import COMMAND_TIMEOUT_SECONDS, completed
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _POLL_INTERVAL_SECONDS = 0.4
@@ -147,10 +147,12 @@ class Embedded:
                     return
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
 
-    async def command(self, node: Node, *words: str) -> str:
+    async def command(self, node: Node, *words: str, timeout_seconds: float = COMMAND_TIMEOUT_SECONDS) -> str:
         """Run `acme-manager-server …` for a node, and return the output. Raises CommandFailed."""
         flags = [word for word in node.program.argv if word.startswith("-ring.")]
-        done = await completed([*words, *flags], folder=node.folder, env={"HOME": str(node.folder)})
+        done = await completed(
+            [*words, *flags], folder=node.folder, env={"HOME": str(node.folder)}, timeout_seconds=timeout_seconds
+        )
         output = (done.stdout + done.stderr).decode()
         if done.returncode:
             raise CommandFailed(output)

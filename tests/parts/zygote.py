@@ -45,6 +45,7 @@ _NEW_NETWORK = 0x40000000  # CLONE_NEWNET of setns(2)
 _NEW_MOUNTS = 0x20000  # CLONE_NEWNS of unshare(2)
 _MAX_REQUEST_BYTES = 1 << 16
 _TIMEOUT_SECONDS = 300.0  # on a busy machine, the first request waits long for the imports
+COMMAND_TIMEOUT_SECONDS = _TIMEOUT_SECONDS
 _POLL_INTERVAL_SECONDS = 0.001
 # The programs and their libraries import these modules only when they need them.
 _LAZILY_IMPORTED_MODULES = (
@@ -177,7 +178,13 @@ def current() -> Zygote | None:
 
 
 async def completed(
-    arguments: Sequence[str], *, folder: Path, env: Mapping[str, str], program: str = "server", stdin: bytes = b""
+    arguments: Sequence[str],
+    *,
+    folder: Path,
+    env: Mapping[str, str],
+    program: str = "server",
+    stdin: bytes = b"",
+    timeout_seconds: float = COMMAND_TIMEOUT_SECONDS,
 ) -> subprocess.CompletedProcess[bytes]:
     """Run the server, or the `client`, to completion. Raises trio.TooSlowError."""
     assert _zygote is not None
@@ -186,7 +193,7 @@ async def completed(
             arguments, program=program, folder=folder, env=env, log=output.fileno(), errors=errors.fileno(), stdin=stdin
         )
         try:
-            with trio.fail_after(_TIMEOUT_SECONDS):
+            with trio.fail_after(timeout_seconds):
                 while process.poll() is None:  # noqa: ASYNC110 there is no event to wait for
                     await trio.sleep(0.02)
         finally:

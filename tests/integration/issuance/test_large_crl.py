@@ -1,6 +1,6 @@
 """A long CRL in embedded storage: revocation, a bulk operation, the agent, nginx, and a restore.
 
-With `--long`, the CRL has 100,000 entries, and the test takes about a quarter of an hour. With `-s`, the test prints
+With `--long`, the CRL has 100,000 entries, and the test can take more than an hour. With `-s`, the test prints
 how long revocation, backup and restore take.
 """
 
@@ -109,9 +109,9 @@ async def test_long_crl_is_served_installed_and_restored(tmp_path, entries, bulk
             await run_agent(site)
         assert await site.accepts_each(good, stolen, bulk[0]) == [True, False, False]
         with step("backup"):
-            await back_up(site)
+            await back_up(site, timeout_seconds=STEP_TIMEOUT_SECONDS)
         with step("restore"):
-            await lose_everything_and_restore(site)
+            await lose_everything_and_restore(site, timeout_seconds=STEP_TIMEOUT_SECONDS)
             from_backup = await served_serials(site)
         assert stolen.leaf.serial_number in from_backup
         with step(f"{len(from_backup)} entries came from the backup; the agent restores the others"):
