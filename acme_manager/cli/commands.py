@@ -21,6 +21,8 @@ from acme_manager.cli.goflags import (
 from acme_manager.config.flag_types import Flag, list_declared_flags
 from acme_manager.suggestions import suggest_name
 
+# These flags preview or limit a deletion, so a command refuses two values. A service may override its unit's values.
+_SAFEGUARD_FLAGS = ("dry-run", "yes", "backup.keep", "backup.keep-for", "backup.replace", "client.max-deletions")
 _HELP_WIDTH_COLUMNS = 100
 
 
@@ -155,7 +157,9 @@ def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
 
 def _reject_invalid_flags(invocation: ParsedCommandLine, words: Sequence[str]) -> None:
     try:
-        parse_flags(invocation.declared_flags, words)
+        parse_flags(
+            invocation.declared_flags, words, single_valued=_SAFEGUARD_FLAGS if invocation.command else ("dry-run",)
+        )
     except UsageError as error:
         exit_with_usage_error(f"{invocation.title}: {error}")
 

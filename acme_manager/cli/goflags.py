@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NoReturn, TypeVar
 
 import attrs
@@ -81,10 +81,13 @@ def exit_with_usage_error(message: str) -> NoReturn:
     raise SystemExit(2)
 
 
-def parse_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, FlagValue]:
+def parse_flags(
+    flags: Sequence[Flag], arguments: Sequence[str], *, single_valued: Collection[str] = ()
+) -> dict[str, FlagValue]:
     """Parse flags into values by name. Raises UsageError.
 
-    If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all.
+    If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all. The flags in `single_valued`
+    must not have different values.
     """
     flags_by_name = {flag.name: flag for flag in flags}
     values: dict[str, FlagValue] = {}
@@ -105,7 +108,10 @@ def parse_flags(flags: Sequence[Flag], arguments: Sequence[str]) -> dict[str, Fl
             if flag.kind is not FlagType.BOOL and not words:
                 raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({get_value_placeholder(flag)})")
             value = "true" if flag.kind is FlagType.BOOL else words.pop(0)
-        values[name] = _parse_and_accumulate_value(flag, value, values.get(name))
+        parsed = _parse_and_accumulate_value(flag, value, values.get(name))
+        if name in single_valued and values.get(name, parsed) != parsed:
+            raise UsageError(f"-{name} was given twice with different values: give one value")
+        values[name] = parsed
     return values
 
 

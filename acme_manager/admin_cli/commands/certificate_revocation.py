@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
 
 import click
@@ -21,7 +22,8 @@ from acme_manager.admin_cli.confirmation import (
     request_impacts,
     require_existing,
 )
-from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.deleted_certificates import find_deleted_certificate
+from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
 from acme_manager.admin_cli.output import print_note, show_progress
 from acme_manager.admin_cli.session import Session
@@ -213,7 +215,17 @@ def restore_certificate(session: Session, certificate_id: str) -> None:
         search = format_command("certificate", "list-deleted", certificate_id)
         raise InvalidInput(f"'{certificate_id}' is not the ID of a certificate", f"To find the ID, run: {search}")
     query = {"owner": reference.owner}
-    record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()
+    try:
+        record = session.client.request("POST", "/certificate/restore", query=query, body=reference.body).json()
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        deleted = find_deleted_certificate(session.client, reference.owner, reference.id.partition("/")[2])
+        reason = deleted["not_restorable_reason"] if deleted else ""
+        raise CliError(
+            f"{reference.id} can't be restored. {reason}" if reason else error.message,
+            f"To see the deleted certificates, run: {format_command('certificate', 'list-deleted')}",
+        ) from None
     record.pop("private_key", None)
     session.print_result({"id": reference.id, **record}, f"Restored {reference.id}.")
     if record.get("csr") and not session.json:

@@ -29,6 +29,7 @@ from acme_manager.domain.bulk_operation import (
 )
 from acme_manager.domain.caa import CaaCheckResult
 from acme_manager.domain.certificate import Certificate
+from acme_manager.domain.confusables import format_did_you_mean
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.names import Identifier, guess_dns_zone
 from acme_manager.domain.rate_limits import (
@@ -182,6 +183,7 @@ class BulkOperationPreviewer:
                 *(await tracker.describe_unmatched_serials()),
                 *_build_earlier_version_warnings(len(tracker.beside)),
                 *move_warnings,
+                *(self._build_unknown_owner_warnings(operation) if selected else ()),
                 *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(
                     f"{name} does not announce upcoming revocations: specify the serial numbers"
@@ -295,6 +297,12 @@ class BulkOperationPreviewer:
         return IssuerPreview(
             certificates=certificate_count, seconds=round(duration, 1), limit=limit, room=remaining_orders
         )
+
+    def _build_unknown_owner_warnings(self, operation: BulkOperation) -> Iterator[str]:
+        known_owners = self.deps.state.certificates.owners()
+        for owner in operation.selector.owners:
+            if owner not in known_owners:
+                yield f"the owner '{owner}' has no certificates{format_did_you_mean(owner, known_owners)}"
 
     def _build_general_warnings(
         self,

@@ -11,6 +11,7 @@ from msgspec.structs import asdict, replace
 
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.certificate import Certificate, CertificateId
+from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.ports.acme_clients import AcmeClientQueries
@@ -160,9 +161,11 @@ class ImpactAnalyzer:
                 holders.append(self.holders.build_host_holder(host, installed, certificate, now))
         if holders:
             first_to_fail = min(holders, key=lambda holder: holder.get_earliest_expiry(now))
-            return first_to_fail.to_dependent(
-                _LOST_ACCESS_EFFECTS[DependentKind.HOST], first_to_fail.get_earliest_expiry(now)
-            )
+            effect = _LOST_ACCESS_EFFECTS[DependentKind.HOST]
+            other_keys = [holder.certificate.key for holder in holders if holder is not first_to_fail]
+            if other_keys:
+                effect += f" It also has {format_truncated_name_list(other_keys)}."
+            return first_to_fail.to_dependent(effect, first_to_fail.get_earliest_expiry(now))
         return Dependent(
             kind=DependentKind.HOST,
             owner=host.owner,

@@ -336,3 +336,14 @@ async def test_earlier_versions_that_the_ca_has_not_revoked_are_not_reported_as_
         output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=4)
         assert "1 earlier version is still valid at the CA; the server keeps retrying" in output
         assert "the CA is down" in await cli.text(f"certificate show {DOMAIN}")
+
+
+async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_mistyped_owner():
+    async with open_cli() as cli:
+        request = "certificate request {} --name old --owner shop --issuer test"
+        assert "Warning" not in await cli.text(request.format("a.shop.example"))
+        await cli.run("certificate delete shop/old --yes")
+        assert "acme-manager certificate restore shop/old" in await cli.text(request.format("b.shop.example"))
+        await cli.run("certificate revoke shop/old --yes")
+        assert "was revoked" in await cli.text("certificate restore shop/old", expect=1)
+        assert "'shpo' has no certificates" in await cli.text("operation revoke --owner shop --owner shpo --dry-run")

@@ -158,3 +158,12 @@ def test_warnings_of_a_command_are_sentences_on_a_terminal(tmp_path):
     code, output = run_on_terminal(agent, [*words, "-client.manager-url=ftp://127.0.0.1"])
     assert code == 1
     assert [line.partition(":")[0] for line in output.splitlines()] == ["Warning", "Error"]
+
+
+@pytest.mark.parametrize(
+    ("program", "words"),
+    [(SERVER, "backup folder -backup.keep=30 -backup.keep=1"), (AGENT, "delete mail -dry-run -dry-run=false")],
+)
+def test_a_command_refuses_two_values_for_a_safeguard(program, words, capsys):
+    code, _, errors = run_until_exit(program, words.split(), capsys)
+    assert (code, "twice with different values" in errors) == (2, True)
