@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -13,6 +14,7 @@ import attrs
 from prometheus_client import CollectorRegistry
 
 from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, open_storage_for_dry_run
+from acme_manager.cli.output_file import BACKUP, require_replaceable_output
 from acme_manager.cli.prompts import choose_message_stream, parse_flag_value
 from acme_manager.cli.server_user import resolve_output_path, use_invoker_privileges
 from acme_manager.cli.storage_flags import DryRunFlags
@@ -44,10 +46,11 @@ _STORAGE_CONNECTIONS = 8
 async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None:
     """Write all data in storage to an encrypted file. If `target` is a directory, create a new file in it.
 
-    Raises ConfigInvalid, BackupInvalid, OSError and storage errors.
+    Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
     """
     started_at = SystemClock().now()
     policy = _parse_retention_policy(flags, target)
+    require_replaceable_output(target, BACKUP)
     config = await _locate_storage_to_back_up(config, flags)
     prefixes = get_backup_prefixes(config.vault)
     if flags.dry_run:
@@ -56,7 +59,6 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
             creator = BackupCreator(storage=existing_storage, prefixes=prefixes)
             _print_dry_run(await _choose_backup_file(creator, target, started_at), policy)
         return
-    header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at))
     async with (
         open_storage(config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS) as storage,
         track_backup_outcome(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
@@ -64,6 +66,7 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
         recipients = _parse_backup_recipients(flags)
         creator = BackupCreator(storage=storage, prefixes=prefixes)
         backup = await _choose_backup_file(creator, target, started_at)
+        header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(started_at), cluster=backup.cluster)
         if policy is not None and policy.keep_for:
             _free_disk_space(backup, policy)
         command = AuditedCommand(
@@ -177,6 +180,13 @@ def _print_kept_backups(new_backup: BackupFile, policy: RetentionPolicy) -> None
     """Name the backups that retention never deletes, so that they don't stay unnoticed."""
     with use_invoker_privileges():
         backups = list_backups(new_backup.path.parent)
+    for backup in backups:
+        if policy.covers(backup, new_backup) and backup.is_dated_after(new_backup.made):
+            print(
+                f"Warning: {backup.path} is dated in the future, so retention neither counts nor deletes that backup. "
+                "Check this host's clock. If the clock is right, delete the file or move it to another directory.",
+                file=sys.stderr,
+            )
     foreign_backups = [backup for backup in backups if not policy.covers(backup, new_backup)]
     for cluster, cluster_backups in group_by_cluster(foreign_backups).items():
         print(

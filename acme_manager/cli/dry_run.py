@@ -13,6 +13,7 @@ from acme_manager.config.model import Config, Flags
 from acme_manager.errors import make_flag_error
 from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.storage import must_start_embedded_storage, open_storage
+from acme_manager.util.files import is_replaced_when_written
 
 DRY_RUN_SUMMARY = "Dry run: nothing was changed."
 
@@ -20,7 +21,7 @@ DRY_RUN_SUMMARY = "Dry run: nothing was changed."
 def describe_file_write(file: Path) -> str:
     """Return the line of a dry run for an output file."""
     with use_invoker_privileges():
-        is_overwritten = file.is_file() and file != Path("/dev/stdout")
+        is_overwritten = is_replaced_when_written(file)
     return f"Would overwrite {file}" if is_overwritten else f"Would write {file}"
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from shlex import quote
@@ -11,12 +12,15 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, open_storage_for_dry_run
 from acme_manager.cli.prompts import parse_flag_value
+from acme_manager.cli.safety_copy import SafetyCopy
 from acme_manager.cli.server_user import open_seekable_as_invoker, use_invoker_privileges
 from acme_manager.cli.storage_flags import DryRunFlags
 from acme_manager.config.model import Config, Flags
 from acme_manager.errors import BackupInvalid, make_flag_error
+from acme_manager.ring.storage_guard.identity import StorageIdentity
 from acme_manager.services.audit.outbox import AuditedCommand, audit_command
 from acme_manager.services.backup.backup import (
+    BackupHeader,
     BackupReader,
     BackupRestorer,
     BackupSecretRecord,
@@ -25,14 +29,18 @@ from acme_manager.services.backup.backup import (
 )
 from acme_manager.services.backup.directory import (
     UNKNOWN_CLUSTER,
+    BackupFile,
     describe_cluster_backups,
     group_by_cluster,
+    is_cluster_id,
     list_backups,
+    parse_backup_name,
 )
-from acme_manager.services.backup.encryption import Identity, decrypt_to_callback, parse_private_keys
+from acme_manager.services.backup.encryption import Identity, decrypt_to_callback, parse_private_keys, unlock_key_file
 from acme_manager.services.runtime.storage import open_storage
 from acme_manager.storage.embedded.folder import StorageFolder
 from acme_manager.storage.packing import PackingStorage
+from acme_manager.util.clock import SystemClock
 from acme_manager.util.files import read_text_file
 
 _STORAGE_CONNECTIONS = 8
@@ -43,8 +51,10 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
 
     Raises ConfigInvalid, BackupInvalid, Conflict, OSError and storage errors.
     """
+    if flags.backup_skip_safety_copy and not flags.backup_replace:
+        raise make_flag_error("-backup.skip-safety-copy", "has no effect without -backup.replace: remove the flag")
     with use_invoker_privileges():
-        identities = _load_decryption_identities(flags)
+        key_file, identities = _load_backup_key(flags)
         is_directory = file.is_dir()  # noqa: ASYNC240 the command does nothing else meanwhile
     if is_directory:
         file = await _find_newest_backup(file, identities)
@@ -52,7 +62,7 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
 
     with open_seekable_as_invoker(file) as backup_file:
         if flags.dry_run:
-            await _print_dry_run(config, flags, backup_file, identities)
+            await _print_dry_run(config, flags, file, backup_file, key_file)
             return
         validating_reader = BackupReader()
         await decrypt_to_callback(backup_file, identities, validating_reader.feed_chunk)
@@ -62,14 +72,70 @@ async def restore_backup(config: Config, flags: DryRunFlags, file: Path) -> None
         ) as storage:
             packing_storage = PackingStorage(storage, lambda: end.format)
             restorer = BackupRestorer(storage=packing_storage, prefixes=get_backup_prefixes(config.vault))
+            safety_copy = await _inspect_existing_data(config, flags, restorer, file, start, key_file)
             await restorer.prepare_storage(
-                start, end, replace_existing=flags.backup_replace, is_backup_empty=validating_reader.empty
+                start,
+                end,
+                replace_existing=flags.backup_replace,
+                is_backup_empty=validating_reader.empty,
+                before_erasing=safety_copy.save,
             )
             backup_file.seek(0)
             async with audit_command(config.vault, AuditedCommand("restore", "storage.restore", str(file), start.made)):
                 await decrypt_to_callback(backup_file, identities, BackupReader(restorer.restore_secrets).feed_chunk)
                 await restorer.finish_restore()
     print(f"{end.secrets} secrets restored, as of {start.made} (the time of the backup). {_describe_next_step(config)}")
+
+
+async def _inspect_existing_data(
+    config: Config, flags: Flags, restorer: BackupRestorer, file: Path, header: BackupHeader, key_file: bytes
+) -> SafetyCopy:
+    """Warn if storage holds the data of another cluster, and return the unsaved safety copy of the existing data."""
+    identity = await restorer.read_existing_identity()
+    if identity is not None and not identity.restoring:
+        _compare_clusters(file, header, identity)
+    return SafetyCopy(
+        config=config,
+        storage=restorer.storage,
+        identity=identity,
+        restored_file=file,
+        key_file=key_file,
+        is_skipped=flags.backup_skip_safety_copy,
+    )
+
+
+def _compare_clusters(file: Path, header: BackupHeader, identity: StorageIdentity) -> None:
+    """Print a message unless the backup is known to be of the cluster whose data is in storage."""
+    cluster = header.cluster
+    named_backup = parse_backup_name(file)
+    if not is_cluster_id(cluster) and named_backup is not None:
+        cluster = named_backup.cluster
+    if not is_cluster_id(cluster):
+        print("The backup has no cluster ID, so it may be of another cluster than the data in storage.")
+    elif cluster != identity.id:
+        print(
+            f"Warning: the backup is of another cluster ({cluster}) than the data in storage ({identity.id}). A "
+            "cluster gets a new ID when it is restored or starts with empty storage.",
+            file=sys.stderr,
+        )
+
+
+def _select_newest(backups: Sequence[BackupFile]) -> Path:
+    """Return the newest of the sorted backups. A backup that is dated in the future is only the last resort."""
+    now = SystemClock().now()
+    past_backups = [backup for backup in backups if not backup.is_dated_after(now)]
+    newest = (past_backups or backups)[-1]
+    for backup in backups:
+        if backup.is_dated_after(now):
+            outcome = "is used only because no backup has a plausible date"
+            if backup != newest:
+                outcome = "was skipped. To restore that backup, specify its file in place of the directory"
+            print(
+                f"Warning: {backup.path} is dated in the future, so its age is unknown. The backup {outcome}. Check "
+                "this host's clock.",
+                file=sys.stderr,
+            )
+    return newest.path
 
 
 async def _find_newest_backup(directory: Path, identities: Sequence[Identity]) -> Path:
@@ -86,10 +152,10 @@ async def _find_newest_backup(directory: Path, identities: Sequence[Identity]) -
             print(
                 f"The names of the backups in {directory} have no cluster ID, so they are taken to be of one cluster."
             )
-        return backups[-1].path
+        return _select_newest(backups)
     lines = [f"{directory} has backups of several clusters, so nothing was restored:"]
     for cluster_backups in backups_by_cluster.values():
-        newest = cluster_backups[-1].path
+        newest = _select_newest(cluster_backups)
         contents = await _describe_contents(newest, identities)
         lines.append(f"  {describe_cluster_backups(cluster_backups)}. The newest is {quote(str(newest))} ({contents}).")
     lines.append(
@@ -111,7 +177,7 @@ async def _describe_contents(file: Path, identities: Sequence[Identity]) -> str:
     return str(reader.totals)
 
 
-async def _print_dry_run(config: Config, flags: Flags, backup_file: BinaryIO, identities: Sequence[Identity]) -> None:
+async def _print_dry_run(config: Config, flags: Flags, file: Path, backup_file: BinaryIO, key_file: bytes) -> None:
     """List the secrets that the restore would change. Then raise the error with which the restore would stop."""
     prefixes = get_backup_prefixes(config.vault)
     backup_keys = set[str]()
@@ -120,7 +186,7 @@ async def _print_dry_run(config: Config, flags: Flags, backup_file: BinaryIO, id
         backup_keys.update(f"{prefixes[secret.below]}/{secret.key}" for secret in secrets)
 
     reader = BackupReader(collect_keys)
-    await decrypt_to_callback(backup_file, identities, reader.feed_chunk)
+    await decrypt_to_callback(backup_file, parse_private_keys(key_file), reader.feed_chunk)
     header, footer = reader.finish_and_verify()
     print(f"The backup was made at {header.made}; {reader.totals}")
     if config.embedded is not None and StorageFolder(config.embedded.path).is_new:
@@ -134,11 +200,14 @@ async def _print_dry_run(config: Config, flags: Flags, backup_file: BinaryIO, id
                 print("Would continue an interrupted restore of this backup")
                 _print_secret_changes(backup_keys.difference(existing_keys), ())
             else:
+                safety_copy = await _inspect_existing_data(config, flags, restorer, file, header, key_file)
                 if flags.backup_replace or not existing_keys:
                     _print_secret_changes(backup_keys, set(existing_keys))
                 await restorer.require_replaceable(
                     existing_keys, footer, replace_existing=flags.backup_replace, is_backup_empty=reader.empty
                 )
+                if existing_keys:
+                    safety_copy.print_dry_run()
     print(DRY_RUN_SUMMARY)
 
 
@@ -163,7 +232,8 @@ def _describe_next_step(config: Config) -> str:
     )
 
 
-def _load_decryption_identities(flags: Flags) -> Sequence[Identity]:
+def _load_backup_key(flags: Flags) -> tuple[bytes, Sequence[Identity]]:
+    """Return the unlocked content of the identity file, and its keys. The file may be a pipe, so it is read once."""
     passphrase_file = flags.backup_passphrase_file
     identity_file = flags.backup_identity_file
     passphrase = ""
@@ -174,6 +244,9 @@ def _load_decryption_identities(flags: Flags) -> Sequence[Identity]:
     if not identity_file:
         message = "is missing: set it to the file with the private key that matches the backup's -backup.recipient"
         raise make_flag_error("-backup.identity-file", message)
-    return parse_flag_value(
-        "-backup.identity-file", lambda path: parse_private_keys(Path(path).read_bytes(), passphrase), identity_file
-    )
+
+    def load_key_file(path: str) -> tuple[bytes, Sequence[Identity]]:
+        content = unlock_key_file(Path(path).read_bytes(), passphrase)
+        return content, parse_private_keys(content)
+
+    return parse_flag_value("-backup.identity-file", load_key_file, identity_file)

@@ -194,6 +194,7 @@ SERVER = CliCommand(
                 "backup.identity-file",
                 "backup.passphrase-file",
                 "backup.replace",
+                "backup.skip-safety-copy",
                 "ring.force-new-cluster",
                 "dry-run",
             ),

@@ -23,7 +23,7 @@ from acme_manager.util.files import get_user_name
 
 _log = structlog.get_logger(__name__)
 _ROOT_ID = 0
-_STANDARD_STREAM = Path("-")
+STANDARD_STREAM = Path("-")
 
 
 def switch_to_server_user(config: Config, *, permanently: bool = False) -> None:
@@ -88,7 +88,7 @@ def open_seekable_as_invoker(file: Path) -> BinaryIO:
     `-` is standard input.
     """
     with use_invoker_privileges():
-        source = os.fdopen(os.dup(sys.stdin.fileno()), "rb") if file == _STANDARD_STREAM else file.open("rb")
+        source = os.fdopen(os.dup(sys.stdin.fileno()), "rb") if file == STANDARD_STREAM else file.open("rb")
     if source.seekable():
         return source
     with source:
@@ -103,7 +103,7 @@ def resolve_output_path(path: Path, default_name: str) -> Path:
 
     `-` is standard output.
     """
-    if path == _STANDARD_STREAM:
+    if path == STANDARD_STREAM:
         return Path("/dev/stdout")
     with use_invoker_privileges():
         return path / default_name if path.is_dir() else path

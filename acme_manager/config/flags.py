@@ -405,7 +405,13 @@ class Flags:
         "backup.replace",
         False,
         "For restore: first delete ACME Manager's existing data, which is everything under the storage paths that "
-        "certificate_prefix and token_prefix set in config.yml.",
+        "certificate_prefix and token_prefix set in config.yml. The command saves a safety copy of that data.",
+        common=False,
+    )
+    backup_skip_safety_copy: bool = flag(
+        "backup.skip-safety-copy",
+        False,
+        "For restore with -backup.replace: erase the existing data without saving a copy of it.",
         common=False,
     )
 

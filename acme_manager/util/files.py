@@ -81,6 +81,11 @@ def _add_path_to_disk_full_error(path: Path) -> Iterator[None]:
         raise
 
 
+def is_replaced_when_written(path: Path) -> bool:
+    """Return True if `open_for_atomic_replace` would replace an existing file, unlike a pipe or a descriptor."""
+    return path.is_file() and not _FILE_DESCRIPTOR_PATH.fullmatch(str(path))
+
+
 def _open_special_file(path: Path) -> BinaryIO | None:
     """Open a file that can't be replaced: a pipe, a device, or a descriptor like /dev/stdout. Return None otherwise.
 
@@ -90,7 +95,7 @@ def _open_special_file(path: Path) -> BinaryIO | None:
         mode = path.stat().st_mode
     except FileNotFoundError:
         return None
-    if stat.S_ISDIR(mode) or (stat.S_ISREG(mode) and not _FILE_DESCRIPTOR_PATH.fullmatch(str(path))):
+    if stat.S_ISDIR(mode) or is_replaced_when_written(path):
         return None
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)

@@ -83,9 +83,8 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await issue(site, "later")
             assert await third.read(ACCOUNT) == account
 
-        with case("the way back to what was there before an upgrade"):
-            await roll_back_upgrade(node, restore, placeholders)
-            assert (await read(node, "first"), await read(node, "later")) == (renewed, None)
+        with case("the way back to what was there before an upgrade, and undoing that restore as its output advises"):
+            await roll_back_upgrade_and_undo(node, restore, placeholders, renewed)
 
 
 async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path: Path) -> None:
@@ -128,12 +127,24 @@ async def refuse_backup_of_unused_storage(node: Node, recipient: str) -> None:
     assert not (node.folder / "unused.age").exists()
 
 
-async def roll_back_upgrade(node: Node, refused: list[str], placeholders: dict[str, str]) -> None:
+async def roll_back_upgrade_and_undo(
+    node: Node, refused: list[str], placeholders: dict[str, str], renewed: dict[str, Any]
+) -> None:
+    output = await roll_back_upgrade(node, refused, placeholders)
+    assert (await read(node, "first"), await read(node, "later")) == (renewed, None)
+    assert "the backup is of another cluster" in output
+    (safety_copy,) = re.findall(r"repeat this command with (\S+) as the file", output)
+    await roll_back_upgrade(node, refused, {**placeholders, "FILE": safety_copy})
+    assert await read(node, "later")
+
+
+async def roll_back_upgrade(node: Node, refused: list[str], placeholders: dict[str, str]) -> str:
     await node.program.stop()
     assert "storage already has" in await run(node, refused, fails=True)
     (restore,) = read_documented_commands("operations/upgrade", "Roll back an upgrade", placeholders)
-    await run(node, restore)
+    output = await run(node, restore)
     await node.start()
+    return output
 
 
 def read_documented_commands(page: str, heading: str, placeholders: dict[str, str]) -> list[list[str]]:

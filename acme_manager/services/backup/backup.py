@@ -2,7 +2,7 @@
 
 | line | content |
 |---|---|
-| first | `{"acme_manager_backup": 1, "id": …, "made": …}` |
+| first | `{"acme_manager_backup": 1, "id": …, "made": …, "cluster": …}` |
 | others | `{"below": "certificate_prefix", "key": "alice/letsencrypt/example.com", "versions": [{…}, …]}`: one secret |
 | last | `{"secrets": 1234, "format": 4}`: their number, and the version of records in storage (domain/formats.py) |
 
@@ -53,11 +53,15 @@ _GZIP_WBITS = 31  # selects the gzip container in zlib
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True):
-    """The first line of a backup. `id` is random, and `made` is when the backup began."""
+    """The first line of a backup. `id` is random, and `made` is when the backup began.
+
+    `cluster` is the ID in the storage identity. Earlier releases neither write nor read that field.
+    """
 
     acme_manager_backup: int = _BACKUP_FILE_VERSION
     id: str
     made: str
+    cluster: str = ""
 
 
 class BackupSecretRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -197,6 +201,7 @@ class BackupCreator:
 
     storage: Storage
     prefixes: Mapping[Prefix, str]
+    allow_newer_format: bool = False  # only a newer release can restore such a backup
     totals: BackupTotals = attrs.field(factory=BackupTotals, init=False)  # of the secrets read so far
     _skipped_keys: set[str] = attrs.field(factory=set, init=False)  # already read, or excluded
 
@@ -290,7 +295,8 @@ class BackupCreator:
         """Return the storage identity. Raises BackupInvalid if the format is too new, or a restore is unfinished."""
         record = (await self.storage.get(keys.IDENTITY.build_path(self.prefixes["certificate_prefix"]))).value
         identity = StorageIdentity(id="none") if record is None else identity_from_json(record)
-        check_data_format_supported(identity.format, "storage")
+        if not self.allow_newer_format:
+            check_data_format_supported(identity.format, "storage")
         if identity.restoring:
             raise BackupInvalid(
                 "a restore into this storage has not finished: wait for the restore, or run it again if it was "
@@ -311,9 +317,18 @@ class BackupRestorer:
     prefixes: Mapping[Prefix, str]
 
     async def prepare_storage(
-        self, header: BackupHeader, footer: BackupFooter, *, replace_existing: bool, is_backup_empty: bool
+        self,
+        header: BackupHeader,
+        footer: BackupFooter,
+        *,
+        replace_existing: bool,
+        is_backup_empty: bool,
+        before_erasing: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Purge existing data with all its versions, and reserve storage for the restore. Raises Conflict."""
+        """Purge existing data with all its versions, and reserve storage for the restore. Raises Conflict.
+
+        `before_erasing` is called if there is data that may be erased. If the call fails, the data stays.
+        """
         if await self.is_interrupted_restore_of(header):
             _log.info("continuing an interrupted restore")
             return
@@ -321,14 +336,21 @@ class BackupRestorer:
         await self.require_replaceable(
             existing_keys, footer, replace_existing=replace_existing, is_backup_empty=is_backup_empty
         )
+        if existing_keys and before_erasing is not None:
+            await before_erasing()
         await map_concurrently(self.storage.purge, existing_keys, max_concurrency=_MAX_CONCURRENT_REQUESTS)
         identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
         if not await self._fence_store.create_identity_if_missing(identity):
             raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
 
+    async def read_existing_identity(self) -> StorageIdentity | None:
+        """Return the identity of the data that storage holds now, if there is one."""
+        identity, _ = await self._fence_store.read_identity()
+        return identity
+
     async def is_interrupted_restore_of(self, header: BackupHeader) -> bool:
         """Return True if storage holds an unfinished restore of this backup."""
-        identity, _ = await self._fence_store.read_identity()
+        identity = await self.read_existing_identity()
         return identity is not None and identity.restoring == header.id
 
     async def require_replaceable(

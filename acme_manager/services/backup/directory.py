@@ -15,6 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.domain.clock_skew import is_recorded_in_future
+
 UNKNOWN_CLUSTER = "unknown"  # backups of earlier releases, and of storage without an identity
 
 _CLUSTER_ID = re.compile(r"[0-9a-f]{16}")
@@ -30,6 +32,10 @@ class BackupFile(msgspec.Struct, frozen=True, order=True):
     made: datetime
     cluster: str
     path: Path
+
+    def is_dated_after(self, now: datetime) -> bool:
+        """Return True if the backup's time is in the future by more than clocks may differ, so its age is unknown."""
+        return is_recorded_in_future(self.made.timestamp(), now.timestamp())
 
 
 class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,9 +59,14 @@ class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     ) -> Sequence[BackupFile]:
         """Return the backups to delete, oldest first.
 
-        The new backup stays even if the clock was wrong, and counts towards `keep` only once it is written.
+        The new backup stays even if the clock was wrong, and counts towards `keep` only once it is written. Backups
+        that are dated in the future don't count, and stay: the clock that is wrong may be this host's.
         """
-        others = sorted(backup for backup in backups if backup != new_backup and self.covers(backup, new_backup))
+        others = sorted(
+            backup
+            for backup in backups
+            if backup != new_backup and self.covers(backup, new_backup) and not backup.is_dated_after(new_backup.made)
+        )
         kept_count = self.keep - 1 if is_written else self.keep
         surplus = others[: max(0, len(others) - kept_count)]
         if not self.keep_for:
@@ -77,17 +88,22 @@ def name_new_backup(directory: Path, made: datetime, storage_id: str) -> BackupF
     return BackupFile(made, storage_id, directory / f"{stem}-{storage_id}.age")
 
 
+def parse_backup_name(path: Path) -> BackupFile | None:
+    """Return the backup that a file's name describes, or None if `backup` has not chosen that name."""
+    name = _FILE_NAME.fullmatch(path.name)
+    if name is None:
+        return None
+    try:
+        made = datetime.strptime(name["time"], _TIME_FORMAT).replace(tzinfo=UTC)
+    except ValueError:
+        return None
+    return BackupFile(made, name["cluster"] or UNKNOWN_CLUSTER, path)
+
+
 def list_backups(directory: Path) -> Sequence[BackupFile]:
     """Return the backups in a directory, oldest first. Raises OSError."""
-    backups = []
-    for path in directory.iterdir():
-        name = _FILE_NAME.fullmatch(path.name)
-        if name is None or not path.is_file():
-            continue
-        with suppress(ValueError):  # the digits are no valid time, so this program has not written the file
-            made = datetime.strptime(name["time"], _TIME_FORMAT).replace(tzinfo=UTC)
-            backups.append(BackupFile(made, name["cluster"] or UNKNOWN_CLUSTER, path))
-    return sorted(backups)
+    backups = map(parse_backup_name, directory.iterdir())
+    return sorted(backup for backup in backups if backup is not None and backup.path.is_file())
 
 
 def list_abandoned_files(directory: Path, now: datetime) -> Sequence[Path]:

@@ -10,10 +10,13 @@ import hashlib
 import io
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, BinaryIO
 
 import pyrage
 import trio
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
 from pyrage import passphrase as protected
 from pyrage import ssh, x25519
 
@@ -43,28 +46,50 @@ def parse_recipient_key(text: str) -> Recipient:
         raise InvalidRequest(f"must be a public key like age1… or ssh-ed25519 …: {error}") from None
 
 
-def parse_private_keys(content: bytes, passphrase: str = "") -> Sequence[Identity]:
-    """Parse a file with private keys, as `age-keygen` or `ssh-keygen` writes it. Raises InvalidRequest.
-
-    It may be encrypted with a passphrase itself, as by `age -p`.
-    """
-    try:
+def unlock_key_file(content: bytes, passphrase: str) -> bytes:
+    """Return the plain content of a key file, which may be encrypted as by `age -p`. Raises InvalidRequest."""
+    with suppress(UnicodeDecodeError):  # `parse_private_keys` reports such content
         content = convert_utf16_to_utf8(content)
-        if content.startswith(_ENCRYPTED_FILE_HEADERS):
-            if not passphrase:
-                raise InvalidRequest(
-                    "is protected by a passphrase: set -backup.passphrase-file to a file that contains the passphrase"
-                )
-            content = protected.decrypt(content, passphrase)
-        if content.startswith(b"-----BEGIN"):
-            return [ssh.Identity.from_buffer(content)]
-        lines = [line.strip() for line in content.decode("utf-8-sig").splitlines()]
-        identities = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
+    if not content.startswith(_ENCRYPTED_FILE_HEADERS):
+        return content
+    if not passphrase:
+        raise InvalidRequest(
+            "is protected by a passphrase: set -backup.passphrase-file to a file that contains the passphrase"
+        )
+    try:
+        return bytes(protected.decrypt(content, passphrase))
     except pyrage.DecryptError:
         raise InvalidRequest(
             "can't be read with the passphrase in -backup.passphrase-file: check that the passphrase belongs to this "
             "key"
         ) from None
+
+
+def derive_recipient_keys(content: bytes) -> Sequence[Recipient]:
+    """Return the public keys for the private keys in an unlocked key file. Raises InvalidRequest."""
+    if not content.startswith(b"-----BEGIN"):
+        return [identity.to_public() for identity in parse_private_keys(content)]
+    is_openssh = content.startswith(b"-----BEGIN OPENSSH")
+    load_key = serialization.load_ssh_private_key if is_openssh else serialization.load_pem_private_key
+    try:
+        public_key = load_key(content, None).public_key()
+        line = public_key.public_bytes(serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise InvalidRequest(f"the public key of the SSH private key can't be determined: {error}") from None
+    return [parse_recipient_key(line.decode())]
+
+
+def parse_private_keys(content: bytes, passphrase: str = "") -> Sequence[Identity]:
+    """Parse a file with private keys, as `age-keygen` or `ssh-keygen` writes it. Raises InvalidRequest.
+
+    It may be encrypted with a passphrase itself, as by `age -p`.
+    """
+    content = unlock_key_file(content, passphrase)
+    try:
+        if content.startswith(b"-----BEGIN"):
+            return [ssh.Identity.from_buffer(content)]
+        lines = [line.strip() for line in content.decode("utf-8-sig").splitlines()]
+        identities = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
     except (pyrage.IdentityError, UnicodeDecodeError):
         identities = []
     if not identities:

@@ -35,13 +35,13 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
         scenarios = {
             "backup": ((str(files), recipient, "-backup.keep=1"), f"Would delete {files}/acme-manager-"),
             "restore": (restore, f"Would delete {token_folder}"),
-            "storage ca-request": ((str(files / "existing"),), f"Would overwrite {files / 'existing'}"),
+            "storage ca-request": ((str(files / "existing"),), "is not a CSR"),
             "storage ca-signed": ((str(files / "existing"),), str(files / "existing")),
             "storage create": ((), "already initialized"),
             "storage forget": (("127.0.0.1",), "is healthy"),
             "storage reset": ((), "may have the only copy"),
             "storage restore": ((str(files / "snapshot"),), f"Would overwrite or delete {token_folder}"),
-            "storage snapshot": ((str(files / "existing"),), f"Would overwrite {files / 'existing'}"),
+            "storage snapshot": ((str(files / "snapshot"),), f"Would overwrite {files / 'snapshot'}"),
         }
         assert sorted(scenarios) == DESTRUCTIVE_COMMANDS
 
@@ -51,7 +51,12 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
             # The running server writes its other records at any time.
             secrets = [path for path in secrets if path.startswith(token_folder) or path.endswith("house-ca")]
             contents = {file: file.read_bytes() for file in files.iterdir()}
-            return secrets, contents, list(cluster.path(node).glob("*.snapshot"))
+            return (
+                secrets,
+                contents,
+                list(cluster.path(node).glob("*.snapshot")),
+                list(tmp_path.rglob("before-restore*")),
+            )
 
         async def check_dry_run(name):
             arguments, expected_output = scenarios[name]
@@ -65,6 +70,8 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
         before = await observe()
         for name in sorted(scenarios.keys() - {"restore", "storage reset"}):
             await check_dry_run(name)
+        with pytest.raises(CommandFailed, match="is not a storage snapshot"):
+            await cluster.command(node, "storage", "snapshot", str(files / "key"))
         await node.program.stop()
         await check_dry_run("restore")
         await check_dry_run("storage reset")

@@ -42,17 +42,17 @@ class Commands:
             monkeypatch.setattr(module, "open_storage", lambda *_, **_options: nullcontext(self.storage))
         for module in (backup, restore):
             monkeypatch.setattr(module, "audit_command", lambda *_: nullcontext())
+            monkeypatch.setattr(module, "SystemClock", lambda: SimpleNamespace(now=lambda: self.now))
         monkeypatch.setattr(restore, "PackingStorage", lambda storage, _get_format: storage)
-        monkeypatch.setattr(backup, "SystemClock", lambda: SimpleNamespace(now=lambda: self.now))
 
-    async def back_up(self, storage, **flags):
+    async def back_up(self, storage, target=None, **flags):
         self.storage = storage
         recipients = (str(self.key.to_public()),)
-        await backup.write_backup(CONFIG, DryRunFlags(backup_recipient=recipients, **flags), self.directory)
+        await backup.write_backup(CONFIG, DryRunFlags(backup_recipient=recipients, **flags), target or self.directory)
 
-    async def restore(self, file):
-        self.storage = MemoryStorage(SystemClock())
-        await restore.restore_backup(CONFIG, DryRunFlags(backup_identity_file=str(self.key_file)), file)
+    async def restore(self, file, storage=None, **flags):
+        self.storage = storage or MemoryStorage(SystemClock())
+        await restore.restore_backup(CONFIG, DryRunFlags(backup_identity_file=str(self.key_file), **flags), file)
         return self.storage
 
     def list_files(self):
@@ -121,6 +121,27 @@ async def test_no_cluster_loses_or_gets_the_backups_of_another(commands, capsys,
                 await commands.restore(commands.directory)
             assert set(re.findall(r"The newest is (\S+)", str(refusal.value))) == set(map(str, newest_files.values()))
             assert not await commands.storage.list(VAULT.certificate_prefix)
+
+
+async def test_backups_from_the_future_displace_nothing_and_are_reported(commands, capsys):
+    today = commands.now
+    for days in (900, 901):
+        commands.now = today + timedelta(days=days)
+        await commands.back_up(create_storage("a" * 16, "wrong clock"))
+    future_files = commands.list_files()
+    commands.now = today
+    await commands.restore(commands.directory)
+    assert "no backup has a plausible date" in capsys.readouterr().err
+    for days in range(3):
+        commands.now = today + timedelta(days=days)
+        for is_dry_run in (True, False):
+            await commands.back_up(create_storage("a" * 16, f"day {days}"), backup_keep=2, dry_run=is_dry_run)
+            assert capsys.readouterr().err.count("dated in the future") == 2
+    assert future_files < commands.list_files()
+    assert len(commands.list_files() - future_files) == 2
+    restored = await commands.restore(commands.directory)
+    assert (await restored.get(CERTIFICATE)).value == {"cert": "day 2"}
+    assert capsys.readouterr().err.count("was skipped") == 2
 
 
 async def test_refusal_shows_which_cluster_has_the_data(commands):
