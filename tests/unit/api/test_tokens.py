@@ -84,7 +84,8 @@ async def test_only_the_administrator_manages_tokens(
     method: str, path: str, headers: dict[str, str], message: str
 ) -> None:
     async with open_api() as api:
-        response = await api.client.open(PATH + path, method=method, json=TOKEN_BODY, headers=headers)
+        body = {} if method == "DELETE" else TOKEN_BODY
+        response = await api.client.open(PATH + path, method=method, json=body, headers=headers)
         assert (response.status_code, (await response.get_json())["error"]) == (401, message)
         assert "X-API-Key" in response.headers["WWW-Authenticate"]
 

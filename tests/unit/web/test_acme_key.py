@@ -111,8 +111,9 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
             assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
             api = Api(world=acme_site.world, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
             admin = await administrator(api)
-            message = "renew until they register again: www.example.com"
-            assert message in (await admin.get(f"token-revoke?id={token.id}")).text
+            impact = (await admin.get(f"token-revoke?id={token.id}")).id("impact").text
+            assert "www.example.com" in impact
+            assert "can't renew until it registers again" in impact
             assert "ACME clients" not in (await admin.get(f"token-revoke?id={unlimited.id}")).text
 
 
