@@ -34,7 +34,7 @@ from acme_manager.agent.planning.model import FailedServerQuery, PlannedStep, St
 from acme_manager.agent.run import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner, certificate_identity
 from acme_manager.agent.server.client import ServerClient, build_request_from_config
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.server.report import list_other_hosts_using_certificate
+from acme_manager.agent.server.report import get_reported_host_name
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.status import show_status
@@ -395,11 +395,9 @@ def _print_retained_keys(common: CommonSection, identity: str) -> None:
 
 async def _print_other_hosts_using(server_client: ServerClient, certificate: Certificate) -> None:
     """Print which other hosts are about to lose a certificate."""
-    other_hosts = await list_other_hosts_using_certificate(server_client, certificate)
+    other_hosts = set(await server_client.list_hosts_with_certificate(certificate)) - {get_reported_host_name()}
     if other_hosts:
-        print(
-            f"{certificate_identity(certificate)} is also configured on these hosts: {', '.join(sorted(other_hosts))}"
-        )
+        print(f"{certificate_identity(certificate)} is also used on these hosts: {', '.join(sorted(other_hosts))}")
 
 
 def _select_certificates_by_name(certificates: Collection[CertificateT], names: Names) -> Sequence[CertificateT]:

@@ -48,7 +48,11 @@ OPERATION_STATE_BADGES: Mapping[BulkOperationState, tuple[Severity, str]] = {
     BulkOperationState.DONE: (Severity.GOOD, "Done"),
 }
 OPERATION_KIND_TEXTS: Mapping[BulkOperationKind, tuple[str, str]] = {
-    BulkOperationKind.REPLACE: ("Replace", "Issue new certificates with new keys, and optionally revoke the old ones."),
+    BulkOperationKind.REPLACE: (
+        "Replace",
+        "Issue new certificates with new keys, and optionally revoke the old ones. A key that is set to be kept stays, "
+        "unless it has leaked or its type changes.",
+    ),
     BulkOperationKind.RENEW: ("Renew", "Renew now, in the same way as an automatic renewal."),
     BulkOperationKind.MOVE: ("Move", "Reissue and renew from another CA. Agents need no change."),
     BulkOperationKind.REVOKE: ("Revoke", "Revoke and delete without a replacement. Services that use them will break."),

@@ -126,7 +126,7 @@ def request_certificate(
         if body["dns_challenge"]:
             print_note(f"A wildcard needs DNS-01: using --dns-challenge {body['dns_challenge']}.")
     if body.get("name"):
-        _warn_if_name_was_deleted(client, owner or "", body["name"], may_ask=not dry_run)
+        _warn_if_name_was_deleted(client, owner or "", body["name"], is_dry_run=dry_run)
     if dry_run:
         return _check_request(session, client, owner, body)
     query = {"owner": owner, "queue": True, "purpose": purpose}
@@ -235,18 +235,19 @@ def renew_certificate(session: Session, /, **selection: Any) -> int:
     return _print_order_result(session, response, "Renewed")
 
 
-def _warn_if_name_was_deleted(client: ApiClient, owner: str, name: str, *, may_ask: bool) -> None:
+def _warn_if_name_was_deleted(client: ApiClient, owner: str, name: str, *, is_dry_run: bool) -> None:
     """Warn, and ask on a terminal, before a new certificate takes the name of one that could still be restored."""
     deleted = find_deleted_certificate(client, owner, name)
     if deleted is None or not deleted["restorable"]:
         return
     certificate_id = deleted["certificate"]["id"]
-    print_note(
-        f"Warning: the deleted certificate {certificate_id} can't be restored once a new certificate has its name. "
-        f"To restore it instead, run: {format_command('certificate', 'restore', certificate_id)}",
-        "yellow",
+    warning = (
+        f"Warning: the deleted certificate {certificate_id} can't be restored once a new certificate has its name."
     )
-    confirm("Request a new certificate with this name?", yes=not (may_ask and can_prompt()))
+    if is_dry_run or can_prompt():  # otherwise the advice would come too late
+        warning += f" To restore it instead, run: {format_command('certificate', 'restore', certificate_id)}"
+    print_note(warning, "yellow")
+    confirm("Request a new certificate with this name?", yes=is_dry_run or not can_prompt())
 
 
 def _encode_names(domains: tuple[str, ...]) -> JsonObject:

@@ -1,57 +1,48 @@
-"""Warns in a plan when a new certificate would take the place of a deleted certificate that can be restored."""
+"""Warns in a plan when a certificate would take the ID of a deleted certificate that can be restored."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 
 from acme_manager.admin_cli.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
+from acme_manager.admin_cli.deleted_certificates import find_restorable_ids
 from acme_manager.admin_cli.errors import ApiError
 from acme_manager.admin_cli.output import print_note
 from acme_manager.admin_cli.text import format_command
 
-_DELETED_PATH = "/certificates/deleted"
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 
 
 def add_restore_notes(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
-    """Return the changes, with a note on each certificate that could be restored instead of created."""
+    """Return the changes, with a note on each certificate that takes the ID of a restorable certificate."""
     new_ids_by_owner = defaultdict[str, set[str]](set)
-    for change in filter(_creates_certificate, changes):
+    for change in filter(_takes_certificate_id, changes):
         new_ids_by_owner[change.settings["owner"]].add(change.name)
     restorable_ids: set[str] = set()
     try:
         for owner, new_ids in new_ids_by_owner.items():
-            restorable_ids |= _find_restorable_ids(client, owner, new_ids)
+            restorable_ids |= find_restorable_ids(client, owner, new_ids)
     except ApiError as error:
         if error.status not in _STATUSES_OF_OLDER_SERVERS:
             print_note(f"Warning: can't check for deleted certificates to restore: {error.message}", "yellow")
     return [
-        _add_note(change) if _creates_certificate(change) and change.name in restorable_ids else change
+        _add_note(change) if _takes_certificate_id(change) and change.name in restorable_ids else change
         for change in changes
     ]
 
 
-def _creates_certificate(change: Change) -> bool:
-    return change.kind is CERTIFICATE and change.action == "create"
-
-
-def _find_restorable_ids(client: ApiClient, owner: str, new_ids: Collection[str]) -> set[str]:
-    """List an owner's deleted certificates. If these outnumber the new certificates, search for each new ID instead."""
-    entries = client.get_all(_DELETED_PATH, {"owner": owner}, limit=len(new_ids) + 1)
-    if len(entries) > len(new_ids):
-        listed_ids = {entry["certificate"]["id"] for entry in entries}
-        for certificate_id in sorted(set(new_ids) - listed_ids):
-            entries += client.get_all(_DELETED_PATH, {"owner": owner, "q": certificate_id})
-    return {entry["certificate"]["id"] for entry in entries if entry["restorable"]}
+def _takes_certificate_id(change: Change) -> bool:
+    return change.kind is CERTIFICATE and change.action in {"create", "rename"}
 
 
 def _add_note(change: Change) -> Change:
+    key_note = "gets a new key. " if change.action == "create" else ""
     note = (
-        "gets a new key. A deleted certificate with this ID can be restored with its key, but only before this change: "
+        f"{key_note}A deleted certificate with this ID can be restored with its key, but only before this change: "
         + format_command("certificate", "restore", change.name)
     )
     return change._replace(note="; ".join(filter(None, [change.note, note])))

@@ -8,9 +8,10 @@ determines its outcome.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode
 
@@ -231,6 +232,17 @@ class ServerClient:
         With `outdated`, return instead the hosts that had installed or served an earlier version in their last report,
         within a week. Each host maps to its installed fingerprint. Older servers return no hosts.
         """
+        return await self._list_reporting_hosts(
+            certificate, partial(self._is_matching_recent_report, outdated=outdated)
+        )
+
+    async def list_hosts_with_certificate(self, certificate: Certificate) -> Collection[str]:
+        """Return all hosts whose last report has the certificate, including offline and pull-only hosts."""
+        return (await self._list_reporting_hosts(certificate, lambda _report: True)).keys()
+
+    async def _list_reporting_hosts(
+        self, certificate: Certificate | CertificateStateEntry, is_wanted: Callable[[Mapping[str, Any]], bool]
+    ) -> Mapping[str, str]:
         try:
             document = await self._send_read_request(
                 "GET", f"/certificate/reports?{urlencode(_build_certificate_id_params(certificate))}"
@@ -240,11 +252,7 @@ class ServerClient:
                 return {}
             raise
         return self._parse_response_document(
-            lambda reports: {
-                report["host"]: report["fingerprint"]
-                for report in reports
-                if self._is_matching_recent_report(report, outdated=outdated)
-            },
+            lambda reports: {report["host"]: report["fingerprint"] for report in reports if is_wanted(report)},
             document,
         )
 

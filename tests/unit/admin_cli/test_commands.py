@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.admin_cli import client
 from acme_manager.domain.names import derive_certificate_name
+from acme_manager.domain.team import Team
 from acme_manager.errors import IssuanceFailed
 from tests.integration.site import case
 from tests.parts.admin_cli import CliResult, run_cli
@@ -343,7 +344,11 @@ async def test_commands_say_what_becomes_of_a_deleted_certificate_and_of_a_misty
         request = "certificate request {} --name old --owner shop --issuer test"
         assert "Warning" not in await cli.text(request.format("a.shop.example"))
         await cli.run("certificate delete shop/old --yes")
-        assert "acme-manager certificate restore shop/old" in await cli.text(request.format("b.shop.example"))
+        await cli.scene.services.teams.save_team("archive", Team())
+        await cli.run("certificate request c.shop.example --name old --owner archive --issuer test")
+        assert "shop/old can't be restored" in await cli.text("operation transfer --owner archive --to shop --dry-run")
+        assert "certificate restore shop/old" in await cli.text(request.format("b.shop.example --dry-run"))
+        assert "shop/old can't be restored" in await cli.text(request.format("b.shop.example"))
         await cli.run("certificate revoke shop/old --yes")
         assert "was revoked" in await cli.text("certificate restore shop/old", expect=1)
         assert "'shpo' has no certificates" in await cli.text("operation revoke --owner shop --owner shpo --dry-run")

@@ -205,7 +205,7 @@ async def test_delete_keeps_unmanaged_files(host: Host, capsys: pytest.CaptureFi
     assert await delete(host, NAME) == OK
     assert certificate.exists()
     output = capsys.readouterr().out
-    assert f"{NAME} is also configured on these hosts: web1\n" in output
+    assert f"{NAME} is also used on these hosts: web1\n" in output
     assert f"{certificate} was not deleted" in output
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import errno
 import os
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -102,6 +102,9 @@ class Server:
             raise self.others
         current = self.stored[_identity(certificate)].certificate.fingerprint if outdated else ""
         return {host: seen for host, seen in self.others.items() if not outdated or seen != current}
+
+    async def list_hosts_with_certificate(self, certificate: Certificate) -> Collection[str]:
+        return (await self.list_hosts_using_certificate(certificate)).keys()
 
     async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:
         return [f"{params['domain']}: port 80 leads elsewhere"] if self.refusing else []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from acme_manager.admin_cli.declarative import restorable
+from acme_manager.admin_cli import deleted_certificates
 from tests.unit.admin_cli.declarative.site import open_site
 
 
@@ -30,9 +30,17 @@ async def test_plan_gives_the_command_that_restores_a_pruned_certificate(monkeyp
         for name in "abc":  # more deleted certificates than new ones
             assert f"restore web/{name}" in (await get_notes(name))[f"web/{name}"]
         with monkeypatch.context() as older_server:
-            older_server.setattr(restorable, "_DELETED_PATH", "/certificates/no-such-route")
+            older_server.setattr(deleted_certificates, "_DELETED_PATH", "/certificates/no-such-route")
             assert await get_notes("a") == {"web/a": ""}
 
         command, *arguments = shlex.split(notes["web/a"].partition("acme-manager ")[2])
         assert (await site.run(command, None, *arguments)).exit_code == 0
         assert await get_notes("a") == {}
+
+
+async def test_plan_warns_when_a_rename_takes_the_id_of_a_deleted_certificate():
+    async with open_site() as site:
+        await site.apply(declare("a", "gone"))
+        await site.apply(declare("a"), "--prune")
+        renamed = declare("a").replace("name: a", "name: gone, moved_from: web/a")
+        assert "certificate restore web/gone" in (await site.run("diff", renamed)).stdout

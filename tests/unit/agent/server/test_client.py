@@ -267,6 +267,17 @@ async def test_hosts_use_a_certificate_if_they_reported_it_within_a_day_of_serve
     assert dict(servers.requests[0].url.params) == {"issuer": "ca", "domain": "*.example.com", "name": ""}
 
 
+async def test_pull_only_and_offline_hosts_also_have_a_certificate() -> None:
+    reports = [
+        {"host": "pull-only", "reported_at": "2026-11-24T12:00:00Z", "fingerprint": "f", "listed": False},
+        {"host": "offline", "reported_at": "2026-10-01T12:00:00Z", "fingerprint": "f", "listed": True},
+    ]
+    date = {"Date": "Tue, 24 Nov 2026 12:00:00 GMT"}
+    async with manager(Servers(httpx.Response(200, json=reports, headers=date))) as api:
+        hosts = await api.list_hosts_with_certificate(Certificate(issuer="ca", domain="example.com"))
+        assert list(hosts) == ["pull-only", "offline"]
+
+
 async def test_outdated_hosts_count_until_they_are_offline_for_a_week() -> None:
     def host(name: str, use: str, *, current: bool = True, day: int = 18) -> dict[str, Any]:
         at = f"2026-11-{day}T12:00:00Z"
