@@ -11,8 +11,9 @@ from tests.unit.admin_cli.test_dry_run import list_commands, list_options
 SETTINGS = {
     *("--csr", "--dns-challenge", "--duration", "--http-challenge", "--new-issuer", "--out", "--output"),
     *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--to", "--token-dir"),
-    "--new-key-type",
+    *("--new-key-type", "--rate-limit-window", "--renewable-for"),
 }
+SETTINGS_OF_ONE_COMMAND = {("certificate update", "--key-type"), ("token update", "--name")}
 
 
 def parse(name, command, *options):
@@ -32,7 +33,7 @@ def test_destructive_commands_refuse_an_empty_selection(value):
             if not isinstance(parameter, click.Option) or parameter.is_flag or not parameter.expose_value:
                 continue
             option = max(parameter.opts, key=len)
-            if option not in SETTINGS and (name, option) != ("certificate update", "--key-type"):
+            if option not in SETTINGS and (name, option) not in SETTINGS_OF_ONE_COMMAND:
                 with pytest.raises(click.BadParameter) as refusal:
                     parse(name, command, option, value)
                 assert refusal.value.param is parameter, (name, option)
