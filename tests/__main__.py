@@ -26,6 +26,8 @@ from typing import IO, NoReturn
 
 import attrs
 
+from tests.parts.priority import COMPUTING_NICENESS, set_session_niceness
+
 
 @attrs.frozen
 class Group:
@@ -222,9 +224,13 @@ def start(arguments: list[str], *, nice: bool = False, vault: str = "") -> Run:
     output = tempfile.TemporaryFile()  # noqa: SIM115 it lives as long as the run
     color = f"--color={'yes' if sys.stdout.isatty() else 'no'}"
     tied = "setpriv", "--pdeathsig", "TERM", "--"  # the run exits with this process, even after SIGKILL
-    command = [*tied, *(("nice", "-n", "10") if nice else ()), sys.executable, "-m", "pytest", color, *arguments]
+    command = [*tied, sys.executable, "-m", "pytest", color, *arguments]
     environ = os.environ | ({"ACME_MANAGER_TEST_VAULT": vault} if vault else {})
-    return Run(subprocess.Popen(command, stdout=output, stderr=output, process_group=0, env=environ), output, vault)
+    # In a common session, all runs together would get as much CPU time as one test server, although they host proxies.
+    process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True, env=environ)
+    if nice:
+        set_session_niceness(process.pid, COMPUTING_NICENESS)
+    return Run(process, output, vault)
 
 
 def interrupt(number: int, frame: FrameType | None) -> NoReturn:
@@ -235,7 +241,7 @@ def interrupt(number: int, frame: FrameType | None) -> NoReturn:
 
 
 def stop_runs(runs: list[Run]) -> None:
-    """Interrupt each run once: runs have their own process groups, so a terminal's signals don't reach them."""
+    """Interrupt each run once: runs have their own sessions, so a terminal's signals don't reach them."""
     for run in runs:
         run.process.send_signal(signal.SIGINT)
     until = time.monotonic() + _SHUTDOWN_GRACE_SECONDS

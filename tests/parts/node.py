@@ -16,6 +16,7 @@ import yaml
 from tests.parts.dns_server import DnsServer
 from tests.parts.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao
 from tests.parts.place import here
+from tests.parts.priority import get_node_niceness
 from tests.parts.program import Program, free_port, new_folder, on_free_ports
 from tests.parts.zygote import A_DAY_LATER, OurProgram
 
@@ -123,7 +124,7 @@ def node_in(folder: Path, address: str, flags: tuple[str, ...], *, name: str, co
     """Return a node for the files in a folder, without starting it."""
     argv = (*(command or COMMAND), f"-server.listen-address={address}", *flags)
     kind = Program if command else OurProgram
-    program = kind(argv=argv, folder=folder, env=_ENVIRONMENT)
+    program = kind(argv=argv, folder=folder, env=_ENVIRONMENT, niceness=get_node_niceness())
     section = yaml.safe_load((folder / "config.yml").read_text()).get("tls") or {}
     tls_settings = section.keys() & {"secret", "cert_file"}
     scheme = "https" if tls_settings or any(flag.startswith("-server.tls-cert-file=") for flag in flags) else "http"

@@ -25,6 +25,7 @@ import httpx
 import trio
 
 from tests.parts.place import THIS_MACHINE, Place, here, trusting
+from tests.parts.priority import set_session_niceness
 
 Address = tuple[str, int]
 T = TypeVar("T")
@@ -83,6 +84,7 @@ class Program:
     env: Mapping[str, str] = attrs.field(factory=dict, repr=False)
     passed: tuple[int, ...] = ()  # file descriptors that it inherits
     place: Place = attrs.field(factory=here)  # defaults to the current place when the Program is created
+    niceness: int = 0
     pid: int = attrs.field(default=0, init=False)  # of the present or last run
     disturbed: bool = attrs.field(default=False, init=False)  # whether it was ever sent a signal
     _process: Process | None = attrs.field(default=None, init=False)
@@ -118,6 +120,8 @@ class Program:
         with (self.folder / "log").open("ab") as log:
             self._process = self._launch(binary, env, log)
         self.pid = self._group = self._process.pid
+        if self.niceness:
+            set_session_niceness(self.pid, self.niceness)
 
     def _launch(self, binary: str, env: Mapping[str, str], log: IO[bytes]) -> Process:
         with self.place.entered():
