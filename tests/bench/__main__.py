@@ -34,6 +34,7 @@ _BENCHES = {
     "acme-server": "ACME clients, next to requests to the API",
 }
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
+_COMPARING_BENCHES = ("issue", "agent")  # these can measure another commit too
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("issue", "api", "failover", "busy", "fleet", "agent", "agents", "connections", "acme-server", "cli")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
@@ -70,8 +71,13 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--in-flight", type=int, default=8, help="issue: orders at once")
     parser.add_argument("--only", action="append", choices=_CONTENDERS, help="issue: only these; may be repeated")
     parser.add_argument("--seconds", type=int, default=10, help="api: how long each load lasts; ring: the rest; busy")
+    comparing = ", ".join(_COMPARING_BENCHES)
+    parser.add_argument("--beside", metavar="COMMIT", help=f"{comparing}: also measure this commit, in the same run")
+    parser.add_argument("--idle", type=int, default=60, help="agent: seconds of idle time to measure; 0 for none")
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages it lacks")
     args = parser.parse_args(arguments)
+    if args.beside and args.what not in {*_COMPARING_BENCHES, "all"}:
+        parser.error(f"--beside works only with these benchmarks: {comparing}")
     if args.missing:
         sys.stdout.writelines(f"{package}\n" for package in _missing(args.what, args.only or _CONTENDERS))
         return 0

@@ -9,6 +9,9 @@ import re
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,16 +25,14 @@ from tests.integration.site import Site, open_site
 from tests.parts.agent import Agent
 from tests.parts.openbao import CERTIFICATES, ENGINE
 from tests.parts.program import Program, new_folder
+from tests.parts.source_tree import SourceTree
 from tests.parts.tls import ServerFiles, server_files
 
 _LIBRARIES = "trio, httpx, cryptography.x509, attrs, cattrs, yaml, prometheus_client"
 _BARE = "its bare libraries"
-_PLAIN = "the agent"
-_BACKED_UP = "the agent, with a backup in Vault"
 _CERTIFICATES = 5
 _INSTALL_TIMEOUT_SECONDS = 120.0  # seconds
 _SETTLE_SECONDS = 10.0  # time for the agent to verify and report the installation
-_IDLE = 60.0
 _POLL_INTERVAL_SECONDS = 0.05
 
 
@@ -44,12 +45,11 @@ class Used:
     idle: float = 0.0
 
 
-async def bench_agent(rounds: int) -> None:
+async def bench_agent(rounds: int, idle_seconds: int, sources: Sequence[SourceTree]) -> None:
     """Print the figures. Raises BenchFailed."""
     say(f"agent: {_CERTIFICATES} certificates, a look every 10 s; {rounds} rounds")
     say(f"  load average before: {machine.load()}")
-    _importing("acme_manager.cli.agent, acme_manager.storage.vault")  # compiles what has changed
-    used: dict[str, list[Used]] = {_BARE: [], _PLAIN: [], _BACKED_UP: []}
+    used: dict[str, list[Used]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as name:
         folder = Path(name)
         tls = server_files(folder)
@@ -57,17 +57,22 @@ async def bench_agent(rounds: int) -> None:
         async with open_site(folder, flags=flags) as site:
             for number in range(rounds):
                 used[_BARE].append(_importing(_LIBRARIES))
-                used[_PLAIN].append(await _host(site, tls, folder, f"a{number}"))
-                used[_BACKED_UP].append(await _host(site, tls, folder, f"b{number}", storage=_vault(site)))
+                for index, source in enumerate(sources):
+                    measure = partial(_host, site, tls, folder, source, idle_seconds)
+                    host = f"{index}-{number}-"
+                    used[source.name].append(await measure(f"a{host}"))
+                    used[f"{source.name}, with a backup in Vault"].append(
+                        await measure(f"b{host}", storage=_vault(site))
+                    )
     bare = [usage.start for usage in used[_BARE]]
     head = ("", "CPU s until installed", "times the libraries", "MB", "CPU s of an idle minute")
     rows = [
         (
             who,
             spread([usage.start for usage in values], 2),
-            ratio([usage.start for usage in values], bare, 1),
+            ratio([usage.start for usage in values], bare, 2),
             spread([usage.memory for usage in values], 0),
-            "" if who == _BARE else spread([usage.idle for usage in values], 2),
+            "" if who == _BARE or not idle_seconds else spread([usage.idle for usage in values], 2),
         )
         for who, values in used.items()
     ]
@@ -90,8 +95,10 @@ def _importing(modules: str) -> Used:
         return Used(start=machine.cpu_of(process.pid), memory=_memory(process.pid))
 
 
-async def _host(site: Site, tls: ServerFiles, folder: Path, name: str, **sections: Any) -> Used:
-    """Measure a new host, from the start of its agent to the end of an idle minute."""
+async def _host(
+    site: Site, tls: ServerFiles, folder: Path, source: SourceTree, idle_seconds: int, name: str, **sections: Any
+) -> Used:
+    """Measure a new host, from the start of its agent to the end of the idle time."""
     token = await site.node.new_token(name)
     agent = Agent(url=f"{site.node.url}/api/v1", token=token, folder=new_folder(folder, "agent"))
     agent.content.update(sections)
@@ -99,19 +106,24 @@ async def _host(site: Site, tls: ServerFiles, folder: Path, name: str, **section
     agent.configure(*requests, certificate_backup=bool(sections))
     files = [agent.certificates / "pebble" / f"{request['domain']}.crt" for request in requests]
     flags = ("-server.listen-address=127.0.0.1:0", "-client.check-config-interval=10s")
-    with agent.serving(*flags, f"-client.tls-ca-file={tls.ca}") as service:
+    with agent.serving(*flags, f"-client.tls-ca-file={tls.ca}", command=source.agent_command) as service:
         with trio.move_on_after(_INSTALL_TIMEOUT_SECONDS):
             while not all(file.exists() for file in files):  # noqa: ASYNC110 nobody sets an event of ours
                 await trio.sleep(_POLL_INTERVAL_SECONDS)
         if not all(file.exists() for file in files):
             raise BenchFailed(f"the agent has not installed everything:\n{service.log()[-3000:]}")
         start = machine.cpu_of(service.pid)
-        await trio.sleep(_SETTLE_SECONDS)
-        before = machine.cpu_of(service.pid)
-        await trio.sleep(_IDLE)
-        idle = machine.cpu_of(service.pid) - before
+        idle = await _measure_idle_minute(service, idle_seconds) if idle_seconds else 0.0
         _check(service)
         return Used(start=start, memory=_memory(service.pid), idle=idle)
+
+
+async def _measure_idle_minute(service: Program, seconds: int) -> float:
+    """Return the CPU seconds that an idle agent uses per minute."""
+    await trio.sleep(_SETTLE_SECONDS)
+    before = machine.cpu_of(service.pid)
+    await trio.sleep(seconds)
+    return (machine.cpu_of(service.pid) - before) * 60 / seconds
 
 
 def _check(service: Program) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import statistics
+import tempfile
 from argparse import Namespace
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from pathlib import Path
 
 import structlog
 import trio
@@ -20,7 +22,7 @@ from tests.bench.api import bench_api
 from tests.bench.busy import bench_busy
 from tests.bench.catalogue import bench_catalogue
 from tests.bench.connections import bench_connections
-from tests.bench.contenders import CONTENDERS
+from tests.bench.contenders import select_contenders
 from tests.bench.event_loop import bench_event_loop
 from tests.bench.failover import bench_failover
 from tests.bench.figures import say
@@ -37,17 +39,30 @@ from tests.bench.ring import bench_ring
 from tests.bench.ring_start import bench_cold_start
 from tests.bench.sites import bench_sites
 from tests.bench.ui import bench_ui
+from tests.parts.private_network import enter_private_network
+from tests.parts.source_tree import THIS_CHECKOUT, SourceTree, extract_commit
 
 
 def run(given: Namespace) -> None:
     """Run one bench, or all. Raises BenchFailed and PartFailed."""
+    enter_private_network()  # otherwise, agents would discover and probe the services of this machine
+    with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
+        sources = [THIS_CHECKOUT]
+        if given.beside:
+            sources.append(extract_commit(given.beside, Path(folder)))
+        for source in sources:
+            source.compile()
+        _run_benches(given, sources)
+
+
+def _run_benches(given: Namespace, sources: Sequence[SourceTree]) -> None:
     rounds = given.rounds or 3
     plan = Plan(
         rounds=rounds,
         certificates=given.certificates or 100,
         peers=given.peers,
         in_flight=given.in_flight,
-        contenders=tuple(given.only or CONTENDERS),
+        contenders=select_contenders(given.only, sources),
     )
     benches: dict[str, Callable[[], Awaitable[None]]] = {
         "issue": partial(bench_issue, plan),
@@ -63,7 +78,7 @@ def run(given: Namespace) -> None:
         "requests": partial(bench_requests, 10_000),
         "event-loop": partial(bench_event_loop, 100_000),
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
-        "agent": partial(bench_agent, rounds),
+        "agent": partial(bench_agent, rounds, given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers),
         "hosts": partial(bench_hosts, given.rounds or 9),
         "connections": partial(bench_connections, given.connections),

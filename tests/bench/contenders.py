@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -14,6 +15,7 @@ from tests.bench.parts import ZONE, Parts, check_certificates, check_clean, name
 from tests.parts.node import node
 from tests.parts.openbao import openbao
 from tests.parts.program import Program
+from tests.parts.source_tree import THIS_CHECKOUT, SourceTree
 
 OURS = "acme-manager"
 BARE = "bare loop"
@@ -44,7 +46,7 @@ Contender = Callable[[Path, Parts, int, int], Awaitable[Run]]
 """Called with an empty folder, the parts, the number of certificates and the number in flight."""
 
 
-async def ours(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
+async def ours(folder: Path, parts: Parts, count: int, in_flight: int, source: SourceTree = THIS_CHECKOUT) -> Run:
     """Measure the installed server with real storage. All certificates are requested concurrently through the API."""
     domains = names("a", count)
     issuer = {
@@ -59,7 +61,9 @@ async def ours(folder: Path, parts: Parts, count: int, in_flight: int) -> Run:
     }
     async with (
         openbao(folder) as bao,
-        node(folder, bao=bao, issuers={"pebble": issuer}, dns=parts.dns, environ=environ) as server,
+        node(
+            folder, bao=bao, issuers={"pebble": issuer}, dns=parts.dns, environ=environ, command=source.server_command
+        ) as server,
     ):
         pids = {OURS: server.program.pid, "OpenBao": bao.program.pid, **_pids(parts)}
         order = {"url": server.url, "token": server.token, "issuer": "pebble", "names": domains, "pids": pids}
@@ -181,6 +185,12 @@ async def _in_parallel(
 
 
 CONTENDERS: Mapping[str, Contender] = {OURS: ours, BARE: bare, LEGO: lego, CERTBOT: certbot}
+
+
+def select_contenders(selected_names: Sequence[str] | None, sources: Sequence[SourceTree]) -> Mapping[str, Contender]:
+    """Return the selected contenders (all by default), and the server of each other commit."""
+    other_commits = {source.name: partial(ours, source=source) for source in sources if source is not THIS_CHECKOUT}
+    return {**{name: CONTENDERS[name] for name in selected_names or CONTENDERS}, **other_commits}
 
 
 def _pids(parts: Parts) -> dict[str, int]:

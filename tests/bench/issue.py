@@ -11,14 +11,14 @@ import trio
 
 from acme_manager.util.concurrency import unwrap_single_exception
 from tests.bench import machine
-from tests.bench.contenders import BARE, CERTBOT, CONTENDERS, LEGO, OURS, Contender, Run
+from tests.bench.contenders import BARE, CERTBOT, LEGO, OURS, Contender, Run
 from tests.bench.figures import ratio, say, spread, table
 from tests.bench.parts import BenchFailed, Wedged, open_parts, still_issues
 
 ATTEMPTS = 4
 _AIM_PEERS = 20.0
 _AIM_BARE = 0.8
-_AIM_CPU = 12.0
+_AIM_CPU_RATIO = 1.5
 
 
 @attrs.frozen(kw_only=True)
@@ -29,7 +29,7 @@ class Plan:
     certificates: int
     peers: int
     in_flight: int
-    contenders: tuple[str, ...]
+    contenders: Mapping[str, Contender]
 
     def count(self, who: str) -> int:
         """Return the number of certificates for a contender."""
@@ -48,9 +48,10 @@ async def bench_issue(plan: Plan) -> None:
     say(f"  load average before: {machine.load()}")
     runs: dict[str, list[Run]] = {who: [] for who in plan.contenders}
     wedged: list[str] = []
+    order = list(plan.contenders)
     for number in range(plan.rounds):
-        first = number % len(plan.contenders)
-        for who in (*plan.contenders[first:], *plan.contenders[:first]):
+        first = number % len(order)
+        for who in (*order[first:], *order[:first]):
             run = await _patiently(who, plan, wedged)
             runs[who].append(run)
             say(
@@ -66,7 +67,7 @@ async def bench_issue(plan: Plan) -> None:
 async def _patiently(who: str, plan: Plan, wedged: list[str]) -> Run:
     for _ in range(ATTEMPTS):
         try:
-            return await _one_run(CONTENDERS[who], plan.count(who), plan.in_flight, plan.limit(who))
+            return await _one_run(plan.contenders[who], plan.count(who), plan.in_flight, plan.limit(who))
         except Wedged:
             wedged.append(who)
     raise BenchFailed(f"Pebble locked itself up {ATTEMPTS} times in a row under {who}")
@@ -112,7 +113,11 @@ def _report(runs: Mapping[str, Sequence[Run]]) -> None:
             say(f"ours / {who}: {ratio(rate[OURS], rate[who])} x (aim: {_AIM_PEERS:.0f})")
     if BARE in runs:
         say(f"ours / bare loop: {ratio(rate[OURS], rate[BARE], 2)} (aim: {_AIM_BARE})")
-    say(f"CPU of our server per certificate: {spread([run.cpu_ms for run in runs[OURS]])} ms (aim: {_AIM_CPU:.0f})")
+        cpu_ms = {who: [run.cpu_ms for run in its] for who, its in runs.items() if who not in {LEGO, CERTBOT}}
+        bare_cpu_ms = cpu_ms.pop(BARE)
+        for who, values in cpu_ms.items():
+            say(f"CPU of {who} / bare loop: {ratio(values, bare_cpu_ms, 2)} (aim: {_AIM_CPU_RATIO})")
+    say(f"CPU of our server per certificate: {spread([run.cpu_ms for run in runs[OURS]])} ms")
 
 
 _PARTS = ("Pebble", "BIND", "OpenBao")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -79,11 +80,11 @@ class Agent:
                 return {step.identity: str(step.action) for step in view.steps}
 
     @contextmanager
-    def serving(self, *flags: str) -> Iterator[Program]:
-        """Run the agent as a service for the duration of a block."""
-        program = OurProgram(
-            kind="client",
-            argv=(*_ARGV, *self._flags, *flags),
+    def serving(self, *flags: str, command: tuple[str, ...] = ()) -> Iterator[Program]:
+        """Run the agent as a service for the duration of a block. Without a `command`, the agent is forked."""
+        make_program = Program if command else partial(OurProgram, kind="client")
+        program = make_program(
+            argv=(*(command or _ARGV), *self._flags, *flags),
             folder=new_folder(self.folder, "service"),
             env=self._environment,
         )

@@ -18,7 +18,8 @@ from tests.parts.agent import agent_of
 from tests.parts.embedded import open_embedded_cluster
 from tests.parts.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.parts.node import AS_ADMINISTRATOR, COMMAND
-from tests.parts.program import PATIENCE
+from tests.parts.program import PATIENCE, PartFailed
+from tests.parts.source_tree import extract_commit
 
 ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
@@ -35,16 +36,12 @@ AGENT_COMMAND = (sys.executable, "-c", "import sys; from acme_manager.cli.start 
 )
 def earlier_release(request, tmp_path):
     """The source of the earlier release, from the history of this checkout."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", request.param], capture_output=True, check=False)
-    if archive.returncode:
-        reason = f"this checkout lacks commit {request.param}: run `git fetch --unshallow`"
+    try:
+        return extract_commit(request.param, tmp_path / request.param).folder
+    except PartFailed as error:
         if os.environ.get("CI"):
-            pytest.fail(f"{reason}\n{archive.stderr.decode()}")
-        pytest.skip(reason)
-    folder = tmp_path / request.param
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    return folder
+            raise
+        pytest.skip(str(error))
 
 
 async def run_agent(agent, source):
