@@ -14,14 +14,9 @@ from quart import Blueprint, Response
 
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.paging import (
-    PageQuery,
-    SearchParameter,
-    describe_choices,
-    paginate_as_json,
-    parse_choice_parameter,
-)
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import SearchParameter, describe_choices, parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.schemas import (
     SEVERITY_LEVELS,
@@ -115,12 +110,12 @@ async def list_alerts() -> Response:
     The alert that causes the earliest outage comes first. A token sees the alerts that concern its certificates.
     """
     viewer = await require_viewer()
-    severity = parse_choice_parameter("severity", tuple(SeverityLevel))
-    words = parse_search_terms(current_request().args.get("q", ""))
+    query = parse_query(AlertQuery)
+    words = parse_search_terms(query.q)
     alerts = [
         alert
         for alert in _build_alert_responses(viewer, await _collect_alerts(viewer))
-        if severity in {"", alert.severity} and matches_search_terms(words, _build_search_text(alert))
+        if query.severity in {"", alert.severity} and matches_search_terms(words, _build_search_text(alert))
     ]
     return paginate_as_json(alerts)
 

@@ -14,6 +14,7 @@ from acme_manager.api.bodies import read_json_body, read_optional_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import describe_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.approval import (
@@ -35,7 +36,7 @@ from acme_manager.domain.sizes import (
 )
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.domain.token import Scope
-from acme_manager.errors import ApprovalPending, InvalidRequest, NotFound
+from acme_manager.errors import ApprovalPending, NotFound
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
@@ -78,9 +79,7 @@ class ApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
 class ApprovalQuery(PageQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/approvals`."""
 
-    status: Annotated[
-        str, msgspec.Meta(description=f"Only requests with this status: {', '.join(ApprovalStatus)}.")
-    ] = ""
+    status: Annotated[str, describe_choices("Only requests with this status", ApprovalStatus)] = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -116,9 +115,7 @@ async def list_approvals() -> Response:
     requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
     requests = current_services().approvals.list_visible_requests(_authenticate_participant(Scope.READ))
-    status = current_request().args.get("status", "")
-    if status not in {"", *ApprovalStatus}:
-        raise InvalidRequest(f"'status' must be one of: {', '.join(ApprovalStatus)}", "status")
+    status = parse_query(ApprovalQuery).status
     return paginate_as_json(
         [request for request in requests if status in {"", request.status}], build_approval_response
     )

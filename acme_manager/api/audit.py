@@ -13,8 +13,8 @@ from msgspec import Meta
 from quart import Blueprint, Response
 
 from acme_manager.api.auth import describe_admin_route, has_bearer_authorization, require_api_key, require_token
-from acme_manager.api.listing import parse_integer_parameter
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Csv, Lines, describe_route
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
@@ -31,14 +31,12 @@ from acme_manager.domain.csv_text import encode_csv_rows, escape_csv_cell
 from acme_manager.domain.go_json import encode_go_json
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Scope
-from acme_manager.errors import InvalidRequest, StorageUnavailable, Unavailable
+from acme_manager.errors import StorageUnavailable, Unavailable
 from acme_manager.services.audit.log import AuditLog
 from acme_manager.services.audit.segments import AuditPage
 
 routes = Blueprint("audit", __name__, url_prefix="/api/v1/audit")
 
-_DEFAULT_PAGE_ENTRIES = 100
-_MAX_PAGE_ENTRIES = 1000
 _MAX_CONCURRENT_EXPORTS = 4  # per node; each export reads storage at full speed
 _EXPORT_BATCH_ENTRIES = 1000  # held in memory at a time
 _EXPORT_TIMEOUT_SECONDS = 3600.0
@@ -49,7 +47,9 @@ _export_limiter = trio.CapacityLimiter(_MAX_CONCURRENT_EXPORTS)
 _DateTimeString = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 
 
-class _AuditFilter(msgspec.Struct, frozen=True, kw_only=True):
+class AuditFilterQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query parameters that filter the audit log."""
+
     q: Annotated[str, Meta(description="Only entries that contain this text in any field")] = ""
     action: Annotated[
         str, Meta(description="Only this action (`token.create`), or this group of actions (`token`)")
@@ -66,14 +66,14 @@ class _AuditFilter(msgspec.Struct, frozen=True, kw_only=True):
     ) = msgspec.UNSET
 
 
-class AuditQuery(_AuditFilter, frozen=True, kw_only=True):
+class AuditQuery(AuditFilterQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit`: filters and paging."""
 
     limit: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of entries per page")] = 100
     cursor: Annotated[str, Meta(description="The `cursor` of the previous response, to get the next page")] = ""
 
 
-class AuditExportQuery(_AuditFilter, frozen=True, kw_only=True):
+class AuditExportQuery(AuditFilterQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/audit/export`: filters and the file format."""
 
     format: Annotated[Literal["jsonl", "csv"], Meta(description="File format: JSON Lines or CSV")] = "jsonl"
@@ -168,14 +168,10 @@ async def search_audit() -> Response:
     Returns the newest entries first: the admin API key sees all entries, and a token sees only its owner's entries. Any
     node can answer. While storage is unavailable, only the newest 1,000 entries are searched.
     """
-    query = parse_audit_search(_require_read_access())
-    args = current_request().args
-    limit = parse_integer_parameter(args, "limit", _DEFAULT_PAGE_ENTRIES, range(1, _MAX_PAGE_ENTRIES + 1))
-    return json_response(
-        build_audit_page_response(
-            await current_services().audit.search(query, limit=limit, before=args.get("cursor", ""))
-        )
-    )
+    criteria = parse_audit_search(_require_read_access())
+    query = parse_query(AuditQuery)
+    page = await current_services().audit.search(criteria, limit=query.limit, before=query.cursor)
+    return json_response(build_audit_page_response(page))
 
 
 def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
@@ -186,7 +182,7 @@ def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
     """
     request = current_request()
     is_visible = current_services().certificates.is_visible
-    args = request.args
+    query = parse_query(AuditFilterQuery)
     actor = request.actor
 
     def is_entry_visible(entry: AuditRecord) -> bool:
@@ -199,11 +195,14 @@ def parse_audit_search(access: CertificateAccessFilter) -> AuditSearchCriteria:
         return access.covers(Certificate(owner=entry.owner, issuer=issuer, domain=name))
 
     return AuditSearchCriteria(
-        **{name: args.get(name, "") for name in ("q", "action", "actor", "object")},
+        q=query.q,
+        action=query.action,
+        actor=query.actor,
+        object=query.object,
         owner=access.owner,
         seen=is_entry_visible if access.is_restricted else None,
-        since=parse_rfc3339_to_milliseconds(args.get("since", ""), "since"),
-        until=parse_rfc3339_to_milliseconds(args.get("until", ""), "until"),
+        since=parse_rfc3339_to_milliseconds(query.since or "", "since"),
+        until=parse_rfc3339_to_milliseconds(query.until or "", "until"),
     )
 
 
@@ -229,11 +228,8 @@ async def export_audit() -> Response:
     Returns all matching entries, newest first, as JSON Lines or CSV. If storage fails during the export, the server
     aborts the connection, so that a partial file is not mistaken for a complete export.
     """
-    query = parse_audit_search(_require_read_access())
-    requested_format = current_request().args.get("format", AuditExportFormat.JSONL)
-    if requested_format not in set(AuditExportFormat):
-        raise InvalidRequest(f"'format' must be one of {', '.join(AuditExportFormat)}", "format")
-    return await build_audit_export_response(query, AuditExportFormat(requested_format))
+    criteria = parse_audit_search(_require_read_access())
+    return await build_audit_export_response(criteria, AuditExportFormat(parse_query(AuditExportQuery).format))
 
 
 @routes.get("/verify")
@@ -244,9 +240,7 @@ async def verify_audit() -> Response:
     Checks that no segment of the audit log has been changed, removed or moved in storage since it was written. One
     request checks at most 10,000 segments. To continue, send `next` from the response as `begin`.
     """
-    result = await current_services().audit.verify_hash_chain(
-        parse_integer_parameter(current_request().args, "begin", 1, range(1, 10**9 + 1))
-    )
+    result = await current_services().audit.verify_hash_chain(parse_query(AuditVerifyQuery).begin)
     return json_response(build_struct_from_attributes(AuditVerificationResponse, result, ok=not result.breaks))
 
 

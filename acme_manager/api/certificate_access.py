@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from acme_manager.api.listing import OwnerParameter
+from acme_manager.api.listing import CertificateLookupQuery, OwnerParameter
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.certificate import CertificateId
@@ -24,7 +25,7 @@ def parse_optional_owner(viewer: Viewer) -> str:
 
     Raises AccessDenied if a token names another owner, and InvalidRequest for a name that no owner can have.
     """
-    owner = current_request().args.get("owner", "")
+    owner = parse_query(OwnerQuery).owner
     if owner in {"", viewer.owner}:
         return viewer.owner
     if not viewer.can_see_owner(owner):
@@ -60,10 +61,10 @@ def authorize_owner(viewer: Viewer, scope: Scope) -> str:
 
 def parse_certificate_lookup(owner: str) -> CertificateId:
     """Return the owner's certificate that the query string names. Raises InvalidRequest if it names none."""
-    issuer, domain, name = (current_request().args.get(parameter, "") for parameter in ("issuer", "domain", "name"))
-    if not name and not (issuer and domain):
+    query = parse_query(CertificateLookupQuery)
+    if not query.name and not (query.issuer and query.domain):
         raise InvalidRequest(
             "missing 'issuer' and 'domain', or 'name': specify the certificate with these query parameters",
-            "domain" if issuer else "issuer",
+            "domain" if query.issuer else "issuer",
         )
-    return CertificateId(owner, issuer, domain, name)
+    return CertificateId(owner, query.issuer, query.domain, query.name)

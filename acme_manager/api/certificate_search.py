@@ -14,6 +14,7 @@ from quart import Blueprint, Response
 
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.certificate_access import (
+    OwnerQuery,
     authorize_owner,
     parse_certificate_lookup,
     parse_optional_owner,
@@ -21,23 +22,18 @@ from acme_manager.api.certificate_access import (
 )
 from acme_manager.api.certificate_schemas import OrderAttemptResponse
 from acme_manager.api.listing import (
-    MAX_INTEGER_PARAMETER,
     CertificateLookupQuery,
     RenewalPlanResponse,
-    parse_boolean_parameter,
-    parse_integer_parameter,
 )
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.openapi import ANY_CALLER, Csv, File, describe_route
 from acme_manager.api.paging import (
     Page,
     PageQuery,
-    check_choice,
-    describe_choices,
     paged_json_response,
-    parse_choice_parameter,
     parse_page,
 )
+from acme_manager.api.query import MAX_INTEGER_PARAMETER, describe_choices, describe_sort_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.schemas import (
@@ -72,7 +68,6 @@ _FORMATS = ("json", "csv")
 _KEY_SOURCES = ("server", "host")
 _PEM_PARTS = ("leaf", "chain", "fullchain")
 _SORT_KEYS_BY_FIELD = {"status": "condition"} | {key: key for key in SORT_KEYS if key != "condition"}
-_SORT_CHOICES = [f"{sign}{field}" for field in _SORT_KEYS_BY_FIELD for sign in ("", "-")]
 _PROPERTIES_BY_PARAMETER = {
     "owner": "owner",
     "issuer": "issuer",
@@ -120,7 +115,8 @@ class CertificateSearchQuery(PageQuery, frozen=True, kw_only=True):
         msgspec.UNSET
     )
     sort: Annotated[
-        str, describe_choices("The field to sort by, `status` by default; `-` reverses the order", _SORT_CHOICES)
+        str,
+        describe_sort_choices("The field to sort by, `status` by default; `-` reverses the order", _SORT_KEYS_BY_FIELD),
     ] = ""
     format: Annotated[str, describe_choices("The format of the response; JSON by default", _FORMATS)] = ""
 
@@ -246,9 +242,9 @@ async def search_certificates() -> Response:
     """
     viewer = await require_viewer()
     page = parse_page()
-    response_format = parse_choice_parameter("format", _FORMATS)
-    result = await current_services().catalogue.query_page(viewer.read_access, _parse_search_query(page))
-    if response_format == "csv":
+    query = parse_query(CertificateSearchQuery)
+    result = await current_services().catalogue.query_page(viewer.read_access, _build_catalogue_query(query, page))
+    if query.format == "csv":
         return make_certificates_csv(result.rows)
     return paged_json_response(map(_build_certificate_summary, result.rows), result.total, page)
 
@@ -307,11 +303,11 @@ async def download_certificate() -> Response:
     """
     viewer = await require_viewer()
     certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
-    return await download_pem_part(viewer, certificate_id, parse_choice_parameter("part", _PEM_PARTS, "fullchain"))
+    return await download_pem_part(viewer, certificate_id, parse_query(CertificateFileQuery).part or "fullchain")
 
 
 @routes.post("/pkcs12")
-@describe_route({200: File}, body=Pkcs12Params, problems=(400, 401, 403, 404, 408, 413, 503))
+@describe_route({200: File}, body=Pkcs12Params, query=OwnerQuery, problems=(400, 401, 403, 404, 408, 413, 503))
 @with_audit_action("key.download")
 async def download_certificate_as_pkcs12() -> Response:
     """Download a certificate with its private key as PKCS#12 (`.p12`, `.pfx`).
@@ -350,31 +346,29 @@ async def list_request_options() -> Response:
     return json_response(options)
 
 
-def _parse_search_query(page: Page) -> CatalogueQuery:
-    """Read the filters and the sort order. Raises InvalidRequest."""
-    args = current_request().args
-    statuses = [status for status in args.getlist("status") if status]
-    for status in statuses:
-        check_choice("status", status, tuple(ConditionCode))
-    parse_choice_parameter("key_source", _KEY_SOURCES)
-    sort = args.get("sort") or "status"
-    check_choice("sort", sort.removeprefix("-"), _SORT_KEYS_BY_FIELD)
-    properties = {name: args[parameter] for parameter, name in _PROPERTIES_BY_PARAMETER.items() if args.get(parameter)}
+def _build_catalogue_query(query: CertificateSearchQuery, page: Page) -> CatalogueQuery:
+    """Translate the filters and the sort order for the catalogue. Raises InvalidRequest."""
+    sort = query.sort or "status"
+    properties = {
+        name: getattr(query, parameter)
+        for parameter, name in _PROPERTIES_BY_PARAMETER.items()
+        if getattr(query, parameter)
+    }
     if "key_type" in properties:
         properties["key_type"] = properties["key_type"].lower()
     return CatalogueQuery(
-        q=args.get("q", ""),
-        domain=normalize_name(clean_pasted_name(args["domain"])) if args.get("domain") else "",
-        name=args.get("name", ""),
-        serial=parse_pasted_serial(args["serial"]) if args.get("serial") else "",
-        fingerprint=args.get("fingerprint", "").replace(":", "").lower(),
-        conditions=frozenset(map(ConditionCode, statuses)),
-        labels=parse_label_filter(args.getlist("label")),
-        expiring=parse_integer_parameter(args, "expires_within") if args.get("expires_within") else None,
-        expires=_parse_expiry_range(),
+        q=query.q,
+        domain=normalize_name(clean_pasted_name(query.domain)) if query.domain else "",
+        name=query.name,
+        serial=parse_pasted_serial(query.serial) if query.serial else "",
+        fingerprint=query.fingerprint.replace(":", "").lower(),
+        conditions=frozenset(query.status),
+        labels=parse_label_filter(query.label),
+        expiring=None if query.expires_within is msgspec.UNSET else query.expires_within,
+        expires=_parse_expiry_range(query.expires_after, query.expires_before),
         traits=properties,
-        weakness=parse_choice_parameter("weakness", WEAKNESSES),
-        reported=parse_boolean_parameter(args, "reported") if args.get("reported") else None,
+        weakness=query.weakness,
+        reported=None if query.reported is msgspec.UNSET else query.reported,
         sort=_SORT_KEYS_BY_FIELD[sort.removeprefix("-")],
         descending=sort.startswith("-"),
         offset=page.offset,
@@ -382,10 +376,8 @@ def _parse_search_query(page: Page) -> CatalogueQuery:
     )
 
 
-def _parse_expiry_range() -> tuple[float, float] | None:
+def _parse_expiry_range(after: str, before: str) -> tuple[float, float] | None:
     """Return the first and the last expiry time in Unix seconds, or None if the query string limits neither."""
-    after = current_request().args.get("expires_after", "")
-    before = current_request().args.get("expires_before", "")
     if not (after or before):
         return None
     first = parse_rfc3339_to_milliseconds(after, "expires_after") / 1000

@@ -35,9 +35,9 @@ from acme_manager.api.listing import (
     CertificateListResponse,
     CertificateLookupQuery,
     encode_certificate_metadata,
-    parse_boolean_parameter,
 )
 from acme_manager.api.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.api.query import parse_query
 from acme_manager.api.queued_requests import QueuedRequestResponse, QueueQuery, parse_queue_purpose, queue_or_refuse
 from acme_manager.api.request import current_request, current_services, record_certificate_fetch
 from acme_manager.api.responses import build_struct_from_attributes, json_response, stream_encoded_json_list
@@ -93,7 +93,7 @@ async def create_certificate() -> Response:
     `create`.
     """
     viewer, caller, params = await _authorize_and_read_params(CertificateParams, Scope.CREATE)
-    if parse_boolean_parameter(current_request().args, "refuse_revoked_key"):
+    if parse_query(CreateCertificateQuery).refuse_revoked_key:
         current_services().certificates.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
     if viewer.admin:
@@ -264,7 +264,7 @@ async def list_certificates() -> Response:
     viewer = authenticate_api_caller()  # an agent that only reports discovered certificates needs its empty list
     owner = parse_optional_owner(viewer)
     access = CertificateAccessFilter(owner, own=True) if owner and viewer.sees_all else viewer.read_access
-    query = CertificateListRequest(current_request().args)
+    query = CertificateListRequest(parse_query(CertificateListQuery))
     page = await query.select_page(current_services().certificates, access)
     lines = encode_certificate_metadata(page.certificates, access)
     if query.versions:
@@ -277,7 +277,7 @@ async def list_certificates() -> Response:
     response = stream_encoded_json_list(lines)
     response.headers["X-Total-Count"] = str(page.total)
     response.headers["Cluster-Nodes"] = _format_cluster_nodes_header()
-    links = query.format_link_header(current_request().path, current_request().args, page)
+    links = query.format_link_header(current_request().path, page)
     if links:
         response.headers["Link"] = links
     return response
@@ -314,9 +314,8 @@ async def list_attempts() -> Response:
     Specify `issuer` and `domain`, or `name`. Returns up to three of the most recent attempts to order the certificate
     within the last two weeks, newest first. An attempt in progress is included. Requires the scope `read`.
     """
-    query = current_request().args
-    issuer, domain, name = (query.get(parameter, "") for parameter in ("issuer", "domain", "name"))
-    _set_request_certificate_names(issuer, domain, name)
+    query = parse_query(CertificateLookupQuery)
+    _set_request_certificate_names(query.issuer, query.domain, query.name)
     viewer = authenticate_api_caller()
     certificate_id = parse_certificate_lookup(authorize_owner(viewer, Scope.READ))
     return json_response(current_services().certificates.get_attempts(certificate_id, viewer.read_access))
@@ -331,7 +330,7 @@ async def read_certificate(issuer: str, domain: str) -> Response:
 
     If the query parameter `name` is set, the certificate is looked up by that name instead. Requires the scope `read`.
     """
-    return await _read_certificate_response(issuer, domain, current_request().args.get("name", ""))
+    return await _read_certificate_response(issuer, domain, parse_query(CertificateNameQuery).name)
 
 
 @routes.get("/<name>")
@@ -363,7 +362,7 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
     and have not expired. Requires the scope `delete`.
     """
-    return await _handle_certificate_deletion(issuer, domain, current_request().args.get("name", ""))
+    return await _handle_certificate_deletion(issuer, domain, parse_query(CertificateNameQuery).name)
 
 
 @routes.delete("/<name>")
@@ -403,9 +402,9 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     _set_request_certificate_names(issuer, domain, name)
     viewer = authenticate_api_caller()
     caller = viewer.get_acting_token(authorize_owner(viewer, Scope.DELETE))
-    query = current_request().args
-    revoke = parse_boolean_parameter(query, "revoke")
-    reason = parse_revocation_reason(query.get("reason", ""))
+    query = parse_query(DeleteCertificateQuery)
+    revoke = query.revoke
+    reason = parse_revocation_reason(query.reason)
     if revoke:
         current_request().audit_action = "certificate.revoke"
     if reason is not None and not revoke:

@@ -12,8 +12,8 @@ from quart import Blueprint, Response
 from acme_manager.api.certificate_access import parse_optional_owner
 from acme_manager.api.listing import OwnerParameter
 from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.paging import Page, PageQuery, SearchParameter, paged_json_response, parse_page
-from acme_manager.api.request import current_request
+from acme_manager.api.paging import Page, PageQuery, paged_json_response
+from acme_manager.api.query import SearchParameter, parse_query
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference
 from acme_manager.api.viewer import require_viewer
 from acme_manager.api.views.deleted_certificates import list_deleted_certificates
@@ -76,13 +76,11 @@ async def list_deleted() -> Response:
     reading is limited to names or issuers sees only the matching certificates that are still valid.
     """
     viewer = await require_viewer()
-    requested = parse_page()
-    limit = min(requested.limit or _MAX_ENTRIES_PER_PAGE, _MAX_ENTRIES_PER_PAGE)
-    owner = parse_optional_owner(viewer) if "owner" in current_request().args else ""
-    page = await list_deleted_certificates(
-        viewer, owner=owner, search=current_request().args.get("q", ""), offset=requested.offset, limit=limit
-    )
-    return paged_json_response(map(_convert_entry, page.entries), page.total, Page(requested.offset, limit))
+    query = parse_query(DeletedCertificateQuery)
+    limit = min(query.limit or _MAX_ENTRIES_PER_PAGE, _MAX_ENTRIES_PER_PAGE)
+    owner = parse_optional_owner(viewer) if query.owner else ""
+    page = await list_deleted_certificates(viewer, owner=owner, search=query.q, offset=query.offset, limit=limit)
+    return paged_json_response(map(_convert_entry, page.entries), page.total, Page(query.offset, limit))
 
 
 def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:

@@ -17,15 +17,9 @@ from quart import Blueprint, Response
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
-from acme_manager.api.paging import (
-    PageQuery,
-    SearchParameter,
-    describe_choices,
-    paginate_as_json,
-    parse_choice_parameter,
-    parse_page,
-)
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.paging import PageQuery, paginate_as_json, parse_page
+from acme_manager.api.query import SearchParameter, describe_choices, parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.schemas import (
     SEVERITY_LEVELS,
@@ -164,19 +158,14 @@ async def list_discovered_certificates() -> Response:
     owner's agents and scanners have found.
     """
     viewer = await require_viewer()
-    args = current_request().args
-    status = parse_choice_parameter("status", tuple(DiscoveredStatus))
-    key_type = args.get("key_type", "").lower()
-    response_format = parse_choice_parameter("format", _FORMATS)
-    weakness = parse_choice_parameter("weakness", _WEAKNESSES)
+    query = parse_query(DiscoveryQuery)
+    key_type = query.key_type.lower()
     matches = [
         entry
-        async for entry in CooperativeIterator(
-            await search_discovered_certificates(viewer, args.get("q", ""), weakness)
-        )
-        if status in {"", _get_status(entry)} and key_type in {"", encryption_to_key_type(entry.about.encryption)}
+        async for entry in CooperativeIterator(await search_discovered_certificates(viewer, query.q, query.weakness))
+        if query.status in {"", _get_status(entry)} and key_type in {"", encryption_to_key_type(entry.about.encryption)}
     ]
-    if response_format == "csv":
+    if query.format == "csv":
         return await make_discovery_csv(viewer, parse_page().select(matches))
     reclassify = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
     return paginate_as_json(matches, lambda entry: _convert_entry(reclassify(entry)))

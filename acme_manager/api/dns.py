@@ -13,7 +13,7 @@ from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, runs_on_leader, serve_on_leader_or_locally
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, describe_route
-from acme_manager.api.request import current_request
+from acme_manager.api.query import parse_query
 from acme_manager.api.responses import json_response
 from acme_manager.api.schemas import (
     SEVERITY_LEVELS,
@@ -170,7 +170,7 @@ async def check_dns_provider() -> Response:
 
 
 async def _build_setup_response(viewer: Viewer) -> Response:
-    summary = await summarize_dns_setup(viewer, current_request().args.get("q", ""))
+    summary = await summarize_dns_setup(viewer, parse_query(DnsSetupQuery).q)
     data = summary.data
     setup = DnsSetupResponse(
         issuers=[

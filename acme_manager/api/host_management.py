@@ -13,18 +13,11 @@ from acme_manager.api.bodies import read_json_body
 from acme_manager.api.certificate_access import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.api.endpoint import make_command_unattended
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.listing import CertificateLookupQuery, parse_boolean_parameter
+from acme_manager.api.listing import CertificateLookupQuery
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.openapi import ANY_CALLER, API_KEY_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
-from acme_manager.api.paging import (
-    PageQuery,
-    SearchParameter,
-    describe_choices,
-    paged_json_response,
-    paginate_as_json,
-    parse_choice_parameter,
-    parse_page,
-)
+from acme_manager.api.paging import PageQuery, paged_json_response, paginate_as_json, parse_page
+from acme_manager.api.query import SearchParameter, describe_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.schemas import (
@@ -182,18 +175,17 @@ async def search_hosts() -> Response:
     finds status labels, and `outdated agent`.
     """
     viewer = await require_viewer()
-    args = current_request().args
+    query = parse_query(HostListQuery)
     page = parse_page()
-    status = parse_choice_parameter("status", tuple(HostState))
-    query = HostQuery(
-        q=args.get("q", ""),
-        status=HostState(status) if status else None,
-        owner=args.get("owner", ""),
-        certificate=args.get("certificate", ""),
+    host_query = HostQuery(
+        q=query.q,
+        status=HostState(query.status) if query.status else None,
+        owner=query.owner,
+        certificate=query.certificate,
         offset=page.offset,
         limit=page.limit,
     )
-    result = await current_services().hosts.query_hosts(viewer.read_access, query)
+    result = await current_services().hosts.query_hosts(viewer.read_access, host_query)
     return paged_json_response(map(_convert_host, result.hosts), result.total, page)
 
 
@@ -228,7 +220,7 @@ async def remove_host(owner: str, name: str) -> Response:
     """
     viewer = await require_viewer()
     request = current_request()
-    if parse_boolean_parameter(request.args, "revoke_tokens"):
+    if parse_query(HostRemovalQuery).revoke_tokens:
         await revoke_tokens_with_audit(find_enrolled_machines(viewer, owner, name))
         request.audit_action = None  # each revoked token has its own audit entry
     else:
@@ -368,7 +360,7 @@ async def show_enrollment_progress() -> Response:
     viewer = Viewer.from_api_key(require_api_key())
     certificate_id = parse_certificate_lookup(parse_owner(viewer))
     certificate = current_services().certificates.get_metadata(certificate_id, viewer.read_access)
-    statuses = await list_host_setup_statuses(certificate, current_request().args.get("id", ""))
+    statuses = await list_host_setup_statuses(certificate, parse_query(EnrollmentProgressQuery).id)
     return json_response(
         [
             HostSetupResponse(

@@ -5,7 +5,6 @@ The invitation routes are for callers that have a code but no token yet, which i
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -22,6 +21,7 @@ from acme_manager.api.certificate_access import authorize_owner, parse_certifica
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import CertificateLookupQuery
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, File, Nothing, Text, describe_route
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import (
     OVER_CAPACITY_EXTENSION,
     build_audit_sender_fields,
@@ -55,7 +55,7 @@ from acme_manager.domain.request import HostParams
 from acme_manager.domain.service_snippets import build_agent_config_entry
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
-from acme_manager.errors import InvalidRequest, NodeBusy, NotFound, RateLimited, Unavailable
+from acme_manager.errors import NodeBusy, NotFound, RateLimited, Unavailable
 from acme_manager.services.access.enrollment import build_host_token_purpose
 from acme_manager.services.access.invitations import Invitation
 from acme_manager.services.access.tokens import get_token_audit_fields
@@ -68,8 +68,6 @@ discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discover
 # Agents use this older path, because servers of earlier releases have no other.
 finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
-_DEFAULT_WAIT_SECONDS = "25"
-_MAX_WAIT_SECONDS = 300
 package_routes = Blueprint("packages", __name__, url_prefix="/install/packages")
 
 _READ_CHUNK_BYTES = 64 * 1024
@@ -269,19 +267,18 @@ async def wait_for_change() -> Response:
     """
     request = current_request()
     caller = require_any_token()
-    wait_seconds = _parse_wait_seconds(request.args.get("wait") or _DEFAULT_WAIT_SECONDS)
-    previous_digest = request.args.get("digest", "")
-    watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in request.args.getlist("certificate") if name)
+    query = parse_query(EventsQuery)
+    watched_keys = dict.fromkeys(f"{caller.username}/{name}" for name in query.certificate)
     started_at = trio.current_time()
     try:
-        await current_services().changes.wait_for_digest_change(caller, previous_digest, wait_seconds, watched_keys)
+        await current_services().changes.wait_for_digest_change(caller, query.digest, query.wait, watched_keys)
     finally:
         request.long_poll_seconds = trio.current_time() - started_at
     access = require_any_token().read_access
     if not watched_keys:
         await current_services().changes.prepare_digest(access)
     digest = current_services().changes.get_digest(access, watched_keys)
-    changed = digest != previous_digest
+    changed = digest != query.digest
     certificates = current_services().changes.list_visible_certificates(access, watched_keys) if changed else ()
     fields: dict[str, Any] = {"digest": digest, "changed": changed}
     is_visible = partial(current_services().hosts.can_view_installed_certificate, access, caller.username)
@@ -294,14 +291,6 @@ async def wait_for_change() -> Response:
         prefix,
         b"}",
     )
-
-
-def _parse_wait_seconds(text: str) -> float:
-    with suppress(ValueError):
-        seconds = float(text)
-        if 0 <= seconds <= _MAX_WAIT_SECONDS:
-            return seconds
-    raise InvalidRequest(f"'wait' must be a number of seconds from 0 to {_MAX_WAIT_SECONDS}, not '{text[:40]}'", "wait")
 
 
 @package_routes.get("/<path:name>")

@@ -22,6 +22,7 @@ from acme_manager.api.openapi import (
     WRITE_PROBLEMS,
     describe_route,
 )
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
@@ -115,7 +116,7 @@ async def replace_key() -> Response:
     """
     caller = require_token_or_api_key()
     params = await read_json_body(ReplaceKeyParams, strict=True)
-    query_owner = parse_optional_owner(authenticate_api_caller()) if "owner" in current_request().args else ""
+    query_owner = parse_optional_owner(authenticate_api_caller()) if parse_query(OwnerQuery).owner else ""
     if query_owner and params.owner not in {"", query_owner}:
         raise InvalidRequest("the query string and the body name different owners: remove one 'owner'", "owner")
     owner = caller.username if caller else params.owner or query_owner

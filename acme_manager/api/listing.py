@@ -11,10 +11,9 @@ from urllib.parse import urlencode
 
 import msgspec
 from msgspec import Meta
-from werkzeug.datastructures import MultiDict
 
+from acme_manager.api.query import MAX_INTEGER_PARAMETER, describe_sort_choices, list_sent_parameters
 from acme_manager.api.request import current_services
-from acme_manager.config.readers import read_boolean
 from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.certificate import Certificate, CertificateId, FieldUsage, list_fields_with_usage
 from acme_manager.domain.go_json import JsonFragments
@@ -112,12 +111,6 @@ class CertificateWithEffectiveChallenges(ListedCertificate, frozen=True, kw_only
 LegacyCertificateListResponse = list[CertificateWithEffectiveChallenges]
 
 
-_SORT_SCHEMA = {"enum": ["", *(f"{sign}{field}" for field in SORTABLE_FIELDS for sign in ("", "-"))]}
-
-
-MAX_INTEGER_PARAMETER = 999_999_999
-
-
 NameParameter = Annotated[str, Meta(description="The certificate's `name`, if it was requested with a name")]
 OwnerParameter = Annotated[
     str, Meta(description="The certificate's owner, for the admin API key; a token always acts for its own owner")
@@ -143,10 +136,7 @@ class CertificateListQuery(CertificateLookupQuery, frozen=True, kw_only=True):
         list[str], Meta(description="Only certificates with this label (`key` or `key=value`); can be repeated")
     ] = []
     sort: Annotated[
-        str,
-        Meta(
-            description="The field to sort by; prefix it with `-` for descending order", extra_json_schema=_SORT_SCHEMA
-        ),
+        str, describe_sort_choices("The field to sort by; prefix it with `-` for descending order", SORTABLE_FIELDS)
     ] = ""
     limit: Annotated[
         int, Meta(ge=0, le=MAX_INTEGER_PARAMETER, description="Maximum number of certificates per page; 0 means all")
@@ -182,28 +172,22 @@ class CertificateListPage(NamedTuple):
 class CertificateListRequest:
     """The parsed filters, sort order and paging of a request for the certificate list."""
 
-    def __init__(self, args: MultiDict[str, str]) -> None:
-        """Read the query string, ignoring unknown parameters. Raises InvalidRequest."""
-        params = args.to_dict()  # a missing key is much cheaper in a plain dict
-        sort = params.get("sort", "")
-        words = parse_search_terms(params.get("q", ""))
-        if sort and sort.removeprefix("-") not in SORTABLE_FIELDS:
-            message = f"'sort' must be one of {', '.join(SORTABLE_FIELDS)}, with a leading '-' for the reverse order"
-            raise InvalidRequest(message, "sort")
-        self.issuer = params.get("issuer", "")
-        self.domain = params.get("domain", "")
-        self.name = params.get("name", "")
-        self.domain = clean_pasted_name(self.domain)
-        self.q = params.get("q", "").casefold()
+    def __init__(self, query: CertificateListQuery) -> None:
+        """Interpret the query. Raises InvalidRequest."""
+        words = parse_search_terms(query.q)
+        self.issuer = query.issuer
+        self.domain = clean_pasted_name(query.domain)
+        self.name = query.name
+        self.q = query.q.casefold()
         self.serials = words[0] if len(words) == 1 else ()  # serial numbers that `q` may mean, in stored form
-        self.labels = parse_label_filter(args.getlist("label"))
-        self.sort = sort.removeprefix("-")
-        self.descending = sort.startswith("-")
-        self.limit = parse_integer_parameter(params, "limit") or None
-        self.offset = parse_integer_parameter(params, "offset")
+        self.labels = parse_label_filter(query.label)
+        self.sort = query.sort.removeprefix("-")
+        self.descending = query.sort.startswith("-")
+        self.limit = query.limit or None
+        self.offset = query.offset
         # The cursor takes precedence over `offset`, which shifts whenever a certificate is added or deleted.
-        self.after = _parse_cursor(params["after"], self.sort) if params.get("after") else None
-        self.versions = parse_boolean_parameter(params, "versions")
+        self.after = _parse_cursor(query.after, self.sort) if query.after else None
+        self.versions = query.versions
 
     async def select_page(self, service: CertificateService, access: CertificateAccessFilter) -> CertificateListPage:
         """Return the requested page.
@@ -241,7 +225,7 @@ class CertificateListRequest:
                 return bool(sort_value < cursor_value if self.descending else sort_value > cursor_value)
         return certificate.key > self.after.key
 
-    def format_link_header(self, path: str, args: MultiDict[str, str], page: CertificateListPage) -> str:
+    def format_link_header(self, path: str, page: CertificateListPage) -> str:
         """Return `Link` (RFC 8288) with the first, previous, next and last page; empty without a limit.
 
         The next page begins after the last certificate of this one, whatever is added or deleted in between.
@@ -253,7 +237,7 @@ class CertificateListRequest:
             last = page.certificates[-1]
             cursor = PagingCursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
             after = msgspec.json.encode(cursor).decode()
-        return format_page_links(path, args, page.start, self.limit, page.total, after)
+        return format_page_links(path, page.start, self.limit, page.total, after)
 
     async def _find_matching_certificates(
         self, service: CertificateService, access: CertificateAccessFilter
@@ -315,7 +299,7 @@ class CertificateListRequest:
         return _parse_sortable_timestamp(value) if self.sort in _TIME_FIELDS else value
 
 
-def format_page_links(path: str, args: MultiDict[str, str], start: int, limit: int, total: int, after: str = "") -> str:
+def format_page_links(path: str, start: int, limit: int, total: int, after: str = "") -> str:
     """Return `Link` (RFC 8288) with the first, previous, next and last page. `after` is the next page's cursor."""
     paging_by_relation: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
     if start:
@@ -325,7 +309,7 @@ def format_page_links(path: str, args: MultiDict[str, str], start: int, limit: i
         if after:
             paging_by_relation["next"]["after"] = after
     paging_by_relation["last"] = {"offset": max(0, (total - 1) // limit * limit)}
-    other_params = [(name, value) for name, value in args.items(multi=True) if name not in {"offset", "after"}]
+    other_params = [(name, value) for name, value in list_sent_parameters() if name not in {"offset", "after"}]
     return ", ".join(
         f'<{path}?{urlencode([*other_params, *paging.items()])}>; rel="{relation}"'
         for relation, paging in paging_by_relation.items()
@@ -339,25 +323,6 @@ def encode_certificate_metadata(
     return current_services().plans.encode_list_entries(
         certificates, partial(current_services().certificates.get_warning_fields, access=access)
     )
-
-
-def parse_boolean_parameter(args: Mapping[str, str], name: str) -> bool:
-    """Parse a boolean query parameter; `True`, `1` and `yes` are also accepted. Raises InvalidRequest."""
-    try:
-        return read_boolean(args.get(name) or False)
-    except ValueError:
-        raise InvalidRequest(f"'{name}' must be true or false", name) from None
-
-
-def parse_integer_parameter(
-    args: Mapping[str, str], name: str, default: int = 0, allowed: range = range(MAX_INTEGER_PARAMETER + 1)
-) -> int:
-    """Parse an integer query parameter that must be in the range `allowed`. Raises InvalidRequest."""
-    text = args.get(name) or str(default)
-    if not (text.isascii() and text.isdigit()) or len(text) > 10 or int(text) not in allowed:
-        message = f"'{name}' must be a whole number from {allowed[0]} to {allowed[-1]}, not '{text[:40]}'"
-        raise InvalidRequest(message, name)
-    return int(text)
 
 
 def _parse_cursor(text: str, sort: str) -> PagingCursor:

@@ -15,7 +15,8 @@ from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import WRITE_PROBLEMS, Nothing
 from acme_manager.api.paging import PageQuery, paginate_as_json
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.offboarding import offboard_person, parse_person, readmit_user, review_access
@@ -166,10 +167,13 @@ async def show_access_review() -> Response:
 
     Use this before you offboard a person, after a token has leaked, or after you have deleted a team.
     """
-    args = current_request().args
+    query = parse_query(AccessReviewQuery)
     review = await review_access(
         Viewer.from_api_key(require_api_key()),
-        **{name: args.get(name, "") for name in AccessReviewQuery.__struct_fields__},
+        user=query.user,
+        api_key=query.api_key,
+        token=query.token,
+        team=query.team,
     )
     return json_response(_convert_review(review))
 

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta
 from quart import Response
 
-from acme_manager.api.listing import MAX_INTEGER_PARAMETER, format_page_links, parse_integer_parameter
+from acme_manager.api.listing import format_page_links
+from acme_manager.api.query import MAX_INTEGER_PARAMETER, parse_query
 from acme_manager.api.request import current_request
 from acme_manager.api.responses import stream_json_list
-from acme_manager.errors import InvalidRequest
 
 T = TypeVar("T")
-
-SearchParameter = Annotated[str, Meta(description="Only entries that contain all of these words")]
 
 
 class PageQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,28 +39,8 @@ class Page(NamedTuple):
 
 def parse_page() -> Page:
     """Return the page that the current request asks for. Raises InvalidRequest."""
-    args = current_request().args
-    return Page(offset=parse_integer_parameter(args, "offset"), limit=parse_integer_parameter(args, "limit") or None)
-
-
-def parse_choice_parameter(name: str, choices: Collection[str], default: str = "") -> str:
-    """Return a query parameter that must be one of `choices`, or `default` if it is empty. Raises InvalidRequest."""
-    value = current_request().args.get(name, "")
-    if not value:
-        return default
-    check_choice(name, value, choices)
-    return value
-
-
-def check_choice(name: str, value: str, choices: Collection[str]) -> None:
-    """Raise InvalidRequest unless the value of a parameter is one of `choices`."""
-    if value not in choices:
-        raise InvalidRequest(f"'{name}' must be one of {', '.join(choices)}, not '{value[:40]}'", name)
-
-
-def describe_choices(description: str, choices: Iterable[str]) -> Meta:
-    """Return the OpenAPI annotation of an optional query parameter that has fixed values."""
-    return Meta(description=description, extra_json_schema={"enum": ["", *map(str, choices)]})
+    query = parse_query(PageQuery)
+    return Page(offset=query.offset, limit=query.limit or None)
 
 
 def paged_json_response(entries: Iterable[Any], total: int, page: Page) -> Response:
@@ -71,7 +49,7 @@ def paged_json_response(entries: Iterable[Any], total: int, page: Page) -> Respo
     response = stream_json_list(entries)
     response.headers["X-Total-Count"] = str(total)
     if page.limit is not None:
-        response.headers["Link"] = format_page_links(request.path, request.args, page.offset, page.limit, total)
+        response.headers["Link"] = format_page_links(request.path, page.offset, page.limit, total)
     return response
 
 

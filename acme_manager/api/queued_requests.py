@@ -12,9 +12,10 @@ from quart import Blueprint, Response
 from acme_manager.api.auth import decode_utf8_header
 from acme_manager.api.certificate_access import OwnerQuery, parse_certificate_lookup, parse_owner
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.listing import CertificateLookupQuery, parse_boolean_parameter
+from acme_manager.api.listing import CertificateLookupQuery
 from acme_manager.api.openapi import ANY_CALLER, Nothing, describe_route
 from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference
@@ -92,10 +93,10 @@ async def cancel_queued_request() -> Response:
 
 def parse_queue_purpose() -> str | None:
     """Return the `purpose` of a request with `queue=true`, else None. Raises InvalidRequest."""
-    args = current_request().args
-    if not parse_boolean_parameter(args, "queue"):
+    query = parse_query(QueueQuery)
+    if not query.queue:
         return None
-    purpose = parse_request_purpose(args.get("purpose", ""))
+    purpose = parse_request_purpose(query.purpose)
     current_services().tokens.reject_embedded_credentials(purpose, "purpose")
     return purpose
 

@@ -6,8 +6,9 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.openapi import ANY_CALLER, describe_route
-from acme_manager.api.paging import PageQuery, SearchParameter, paginate_as_json
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import SearchParameter, parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference
 from acme_manager.api.viewer import require_viewer
 from acme_manager.api.views.rate_limits import search_rate_limit_windows
@@ -43,7 +44,7 @@ async def list_rate_limit_windows() -> Response:
     The certificate that is closest to its limit comes first. `/api/v1/issuers` shows the rate limits of the CAs.
     """
     viewer = await require_viewer()
-    windows = search_rate_limit_windows(viewer, current_request().args.get("q", ""), current_services().clock.now())
+    windows = search_rate_limit_windows(viewer, parse_query(RateLimitQuery).q, current_services().clock.now())
     return paginate_as_json(windows, _convert_usage)
 
 

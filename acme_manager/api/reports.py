@@ -9,7 +9,7 @@ from quart import Blueprint, Response
 
 from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.openapi import ANY_CALLER, Csv, CycloneDx, describe_route
-from acme_manager.api.paging import describe_choices, parse_choice_parameter
+from acme_manager.api.query import describe_choices, parse_query
 from acme_manager.api.request import current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.schemas import CertificateReference, build_certificate_reference
@@ -131,7 +131,7 @@ async def get_inventory() -> Response:
     certificates behind each count.
     """
     viewer = await require_viewer()
-    if parse_choice_parameter("format", _INVENTORY_FORMATS) == "csv":
+    if parse_query(InventoryQuery).format == "csv":
         return await make_inventory_csv(viewer)
     inventory = await current_services().catalogue.build_crypto_inventory(viewer.read_access)
     managed = {weakness.code: weakness.count for weakness in inventory.weaknesses}
@@ -162,7 +162,7 @@ async def get_compliance_report() -> Response:
     With `format=cyclonedx`, the response is a cryptographic bill of materials (CycloneDX 1.6) that lists every managed
     and discovered certificate. A read-only admin API key is sufficient.
     """
-    response_format = parse_choice_parameter("format", _COMPLIANCE_FORMATS)
+    response_format = parse_query(ComplianceQuery).format
     report = await current_services().compliance.build_report()
     if response_format == "csv":
         return make_compliance_csv(report, _COMPLIANCE_FILE_STEM)

@@ -16,6 +16,7 @@ from acme_manager.api.auth import describe_admin_route, require_token_or_api_key
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import API_KEY_SCHEME, BEARER_SCHEME, Text, build_openapi_document, describe_route
 from acme_manager.api.problem_kinds import ALL_PROBLEM_KINDS
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_chunked_response, build_struct_from_attributes, json_response
 from acme_manager.domain.access import ALL_CERTIFICATES
@@ -251,17 +252,14 @@ async def metrics() -> Response:
     that expire within 14 days get a time series, which keeps the response small if each of many hosts has a token.
     """
     headers = current_request().headers
-    selections = {name: current_request().args.get(name, "all") for name in ("certificates", "tokens")}
-    for name, selection in selections.items():
-        if selection not in {"all", "due"}:
-            raise InvalidRequest(f"the query parameter '{name}' must be 'all' or 'due'", name)
+    query = parse_query(MetricsQuery)
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
     openmetrics = content_type.startswith("application/openmetrics-text")
     eof_marker = b"# EOF\n" if openmetrics else b""
     certificates = await current_services().certificate_metrics.render_metrics(
         openmetrics=openmetrics,
-        due_only=selections["certificates"] == "due",
-        due_tokens_only=selections["tokens"] == "due",
+        due_only=query.certificates == "due",
+        due_tokens_only=query.tokens == "due",
         forecast=current_services().forecasts.forecast_certificates,
     )
     parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)

@@ -15,6 +15,7 @@ from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing
 from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import VALUE_REQUIRED, parse_query
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.domain.audit import describe_field_changes, describe_save
@@ -77,7 +78,9 @@ class TeamParams(Team):
 class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of DELETE `/api/v1/team/{owner}`."""
 
-    revoke_tokens: Annotated[bool, msgspec.Meta(description="Revoke all tokens of the team first.")] = False
+    revoke_tokens: Annotated[bool, msgspec.Meta(description="Revoke all tokens of the team first."), VALUE_REQUIRED] = (
+        False
+    )
 
 
 @routes.get("")
@@ -127,10 +130,7 @@ async def remove_team(owner: str) -> Response:
     The team's members lose access, and its limits, protected names and approvals are removed. Its certificates stay.
     Without `revoke_tokens=true`, its tokens stay valid and are no longer restricted by the team's limits.
     """
-    query = current_request().args
-    if query.get("revoke_tokens", "false") not in {"true", "false"}:
-        raise InvalidRequest("the query parameter 'revoke_tokens' must be true or false", "revoke_tokens")
-    await delete_team_with_audit(owner, revoke_tokens=query.get("revoke_tokens") == "true")
+    await delete_team_with_audit(owner, revoke_tokens=parse_query(TeamDeletionQuery).revoke_tokens)
     return Response(b"", 204)
 
 

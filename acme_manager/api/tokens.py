@@ -19,7 +19,6 @@ from acme_manager.api.auth import (
 )
 from acme_manager.api.bodies import read_json_body, read_sent_field_names
 from acme_manager.api.forward import runs_on_leader
-from acme_manager.api.listing import parse_boolean_parameter
 from acme_manager.api.openapi import (
     API_KEY_SCHEME,
     BEARER_SCHEME,
@@ -28,7 +27,8 @@ from acme_manager.api.openapi import (
     Nothing,
     describe_route,
 )
-from acme_manager.api.paging import PageQuery, SearchParameter, paginate_as_json
+from acme_manager.api.paging import PageQuery, paginate_as_json
+from acme_manager.api.query import SearchParameter, list_sent_parameters, parse_query
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.views.tokens import token_matches_search
@@ -142,7 +142,7 @@ class NewSecretQuery(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _should_end_acme_accounts() -> bool:
-    return parse_boolean_parameter(current_request().args, "end_acme_accounts")
+    return parse_query(NewSecretQuery).end_acme_accounts
 
 
 def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> RouteHandler:
@@ -150,7 +150,7 @@ def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> Route
 
     @functools.wraps(handler)
     async def handle_if_supported(**arguments: Any) -> Response:
-        if "end_acme_accounts" in current_request().args:
+        if "end_acme_accounts" in dict(list_sent_parameters()):
             require_api_key()
             if _should_end_acme_accounts():
                 current_services().tokens.require_support_for_ending_accounts()
@@ -264,13 +264,12 @@ async def rotate_token(token_id: str) -> Response:
 async def list_tokens() -> Response:
     """List all API tokens, without their secrets and hashes."""
     lookalikes = current_services().owners.find_confusable_owners()
-    args = current_request().args
-    words = parse_search_terms(args.get("q", ""))
+    query = parse_query(TokenListQuery)
+    words = parse_search_terms(query.q)
     tokens = [
         token
-        for token in filter_tokens_by_creator(current_services().tokens.list_tokens(), args.get("created_by", ""))
-        if args.get("owner", "") in {"", token.username}
-        and (not words or token_matches_search(token, words, sees_people=True))
+        for token in filter_tokens_by_creator(current_services().tokens.list_tokens(), query.created_by)
+        if query.owner in {"", token.username} and (not words or token_matches_search(token, words, sees_people=True))
     ]
 
     def to_list_entry(token: Token) -> dict[str, Any]:

@@ -10,7 +10,8 @@ import msgspec
 from quart import Blueprint, Response
 
 from acme_manager.api.approvals import approve_with_audit, build_approval_response, deny_with_audit, withdraw_with_audit
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import (
     dismiss_queued_request,
@@ -27,12 +28,24 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 from acme_manager.web.forms import Form, form_handler, form_page
-from acme_manager.web.page import PAGE_SIZE, get_query_number, redirect_to, render_page, render_page_or_json
+from acme_manager.web.page import (
+    PAGE_SIZE,
+    CommonPageQuery,
+    redirect_to,
+    render_page,
+    render_page_or_json,
+)
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
 
 _BLOCKING_STATUSES = (ApprovalStatus.DENIED, ApprovalStatus.WITHDRAWN, ApprovalStatus.NOT_REQUIRED)
+
+
+class ApprovalsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/approvals`."""
+
+    status: str = ""
 
 
 class ApprovalRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,9 +79,9 @@ async def show_approvals_page() -> Response:
     viewer.require_scope(Scope.READ, viewer.owner, "")
     requests = sorted(list_visible_approval_requests(viewer), key=_approval_sort_key)
     counts = Counter(request.status for request in requests)
-    status = current_request().args.get("status", "")
+    status = parse_query(ApprovalsPageQuery).status
     requests = [request for request in requests if status in {"", request.status}]
-    offset = get_query_number("offset")
+    offset = parse_query(CommonPageQuery).offset
     return await render_page_or_json(
         "approvals/inbox.html",
         viewer,

@@ -9,9 +9,11 @@ import re
 from collections.abc import Iterable, Mapping
 from importlib import resources
 
+import msgspec
 from markupsafe import Markup
 from quart import Blueprint, Response, abort
 
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request
 
 routes = Blueprint("ui_assets", __name__, url_prefix="/ui/static")
@@ -36,6 +38,12 @@ _SCRIPTS = (
 _ICON_SYMBOL = re.compile(r'<symbol id="([a-z0-9-]+)"[^>]*>(.*?)</symbol>')
 _CACHE_FOREVER = "public, max-age=31536000, immutable"  # the URL changes with the content
 _CACHE_NEVER = "no-store"  # for a page from a node of another version, which expects other content
+
+
+class AssetQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of a static file. `v` is the digest of the version that the page expects."""
+
+    v: str | None = None
 
 
 class StaticAsset:
@@ -86,7 +94,7 @@ def render_copy_button(text: str, label: str = "Copy") -> Markup:
 async def serve_static_asset(name: str) -> Response:
     """Return a static file. No login is required, as the login page needs these files."""
     asset = load_static_assets().get(name) or abort(404)
-    is_current_version = current_request().args.get("v", asset.digest) == asset.digest
+    is_current_version = parse_query(AssetQuery).v in {None, asset.digest}
     headers = {
         "Cache-Control": _CACHE_FOREVER if is_current_version else _CACHE_NEVER,
         "X-Content-Type-Options": "nosniff",

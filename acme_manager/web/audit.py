@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
+from typing import Annotated
 
 import msgspec
 from msgspec.structs import replace
@@ -13,13 +14,15 @@ from quart import Blueprint, Response
 
 from acme_manager.api.audit import (
     AuditExportFormat,
+    AuditFilterQuery,
     build_audit_export_response,
     build_audit_page_response,
     parse_audit_search,
 )
 from acme_manager.api.auth import require_scope
 from acme_manager.api.downloads import get_csv_byte_order_mark
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import DEFAULT_IF_INVALID, parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.audit import (
     AUDIT_ACTIONS,
@@ -39,7 +42,6 @@ from acme_manager.web.audit_text import format_audit_detail, format_audit_title
 from acme_manager.web.page import (
     format_error_for_template,
     get_browser_time_zone,
-    get_query_number,
     render_page,
     render_page_or_json,
     wants_json,
@@ -79,6 +81,20 @@ _ROUTINE_ACTIONS = frozenset(
 )
 
 
+class AuditVerificationPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of the page that verifies the audit log. `begin` is the first segment to verify."""
+
+    begin: Annotated[int, DEFAULT_IF_INVALID] = 0
+
+
+class AuditPageQuery(AuditFilterQuery, frozen=True, kw_only=True):
+    """The query string of `/ui/audit`."""
+
+    first_day: str = msgspec.field(default="", name="from")
+    last_day: str = msgspec.field(default="", name="to")
+    cursor: str = ""
+
+
 class AuditObject(msgspec.Struct, frozen=True):
     """The object of an entry. `restore_link` is set for a deleted certificate that the viewer may restore."""
 
@@ -100,25 +116,31 @@ async def _require_audit_reader() -> Viewer:
 async def show_audit_log_page() -> Response:
     """Show the latest entries, or those that match the filters."""
     viewer = await _require_audit_reader()
-    args = current_request().args
+    page_query = parse_query(AuditPageQuery)
     error = None
     try:
         query = _apply_ui_audit_filters(parse_audit_search(viewer.read_access))
-        audit_page = await current_services().audit.search(
-            query, limit=_ENTRIES_PER_PAGE, before=args.get("cursor", "")
-        )
+        audit_page = await current_services().audit.search(query, limit=_ENTRIES_PER_PAGE, before=page_query.cursor)
     except InvalidRequest as query_error:
         if wants_json():
             raise
         error = format_error_for_template(query_error)
         audit_page = AuditPage(entries=(), cursor="", complete=True, back_to=0)
-    filters = {name: args.get(name, "") for name in ("q", "action", "actor", "object", "from", "to")}
+    filters = {
+        "q": page_query.q,
+        "action": page_query.action,
+        "actor": page_query.actor,
+        "object": page_query.object,
+        "from": page_query.first_day,
+        "to": page_query.last_day,
+    }
     return await render_page_or_json(
         "audit/log.html",
         viewer,
         build_audit_page_response(audit_page),
         audit_page=audit_page,
         filters=filters,
+        cursor=page_query.cursor,
         event_options=_list_event_options(filters["action"]),
         format_title=format_audit_title,
         format_detail=format_audit_detail,
@@ -152,7 +174,7 @@ async def export_audit_csv() -> Response:
 async def show_audit_verification() -> Response:
     """Verify the hash chain of the stored entries. A changed, missing or swapped entry breaks the chain."""
     viewer = await require_admin_or_auditor()
-    verification = await current_services().audit.verify_hash_chain(get_query_number("begin") or 1)
+    verification = await current_services().audit.verify_hash_chain(parse_query(AuditVerificationPageQuery).begin or 1)
     return await render_page("audit/verification.html", viewer, verification=verification)
 
 
@@ -218,9 +240,10 @@ def _apply_ui_audit_filters(query: AuditSearchCriteria) -> AuditSearchCriteria:
         query = replace(query, action="", seen=lambda entry: entry.action in _DELETION_ACTIONS and is_visible(entry))
     elif query.action == _CHANGES_FILTER:
         query = replace(query, action="", seen=lambda entry: entry.action not in _ROUTINE_ACTIONS and is_visible(entry))
-    args = current_request().args
+    page_query = parse_query(AuditPageQuery)
     zone = get_browser_time_zone()
-    first_day, last_day = (parse_timestamp(args.get(name, ""), zone) for name in ("from", "to"))
+    first_day = parse_timestamp(page_query.first_day, zone)
+    last_day = parse_timestamp(page_query.last_day, zone)
     since = to_unix_milliseconds(first_day) if first_day else query.since
     until = to_unix_milliseconds(last_day.astimezone(zone) + timedelta(days=1)) - 1 if last_day else query.until
     return replace(query, since=since, until=until)

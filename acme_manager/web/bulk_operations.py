@@ -21,6 +21,7 @@ from acme_manager.api.bulk_operations import (
     start_bulk_operation_with_audit,
     transfer_certificates_with_audit,
 )
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.access import ALL_CERTIFICATES
@@ -86,6 +87,12 @@ _SEPARATORS_BY_FIELD = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"
 _MAX_LISTED_SERIALS = 5
 _DEFAULT_SEPARATOR = re.compile(r"[,\n]+")
 _OWNER_LIST_ITEM = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^,\n]+))')
+
+
+class OperationPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/operation`."""
+
+    id: str = ""
 
 
 class BulkOperationDraft(msgspec.Struct, frozen=True, kw_only=True):
@@ -243,7 +250,7 @@ async def show_bulk_operation_details() -> Response:
     """Show one operation, with its failures."""
     viewer = await require_admin_or_auditor()
     service = current_services().operations
-    operation_id = current_request().args.get("id", "")
+    operation_id = parse_query(OperationPageQuery).id
     await wait_for_replication(lambda: service.get_operation(operation_id))
     bulk_operation = service.get_operation(operation_id)
     progress = await service.get_progress(bulk_operation)
@@ -276,6 +283,7 @@ async def show_bulk_operation_form(viewer: Viewer, form: Form, error: BaseExcept
         "operations/form.html",
         viewer,
         draft=draft,
+        select_by=form["select_by"],
         kind_options=[(kind.value, label, description) for kind, (label, description) in OPERATION_KIND_TEXTS.items()],
         issuer_options=_list_facet_options(facets.issuers, draft.params.issuers),
         key_type_options=_list_facet_options(facets.key_types, draft.params.key_types, format_key_type),

@@ -16,6 +16,8 @@ from quart import Blueprint, Response
 
 from acme_manager.api.downloads import make_certificate_download
 from acme_manager.api.endpoint import current_server_endpoint
+from acme_manager.api.listing import CertificateLookupQuery
+from acme_manager.api.query import list_sent_parameters, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer
@@ -47,7 +49,7 @@ from acme_manager.domain.condition_rules import evaluate_failed_request
 from acme_manager.domain.http_challenge import to_display_challenge_name
 from acme_manager.domain.lifetime import describe_shortened_lifetime
 from acme_manager.domain.times import format_approximate_duration, parse_timestamp
-from acme_manager.domain.titles import FLASH_PARAMETER, build_certificate_page_url, format_certificate_title
+from acme_manager.domain.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.token import Scope
 from acme_manager.errors import (
     ApprovalPending,
@@ -76,7 +78,7 @@ from acme_manager.web.lifetime_bar import CertificateLifetimeBar
 from acme_manager.web.order_history import format_attempt_for_template
 from acme_manager.web.page import (
     PAGE_SIZE,
-    get_query_number,
+    CommonPageQuery,
     redirect_to,
     render_page,
     wait_for_replication,
@@ -91,12 +93,20 @@ _ISSUED_MESSAGE = "The new certificate has been issued."
 _TABS = ("overview", "deployments", "history", "installation")
 
 
+class CertificatePageQuery(CertificateLookupQuery, frozen=True, kw_only=True):
+    """The query string of `/ui/certificate` and `/ui/certificate-file`."""
+
+    tab: str = ""
+    usage: str = ""
+    part: str = ""
+
+
 @routes.get("/certificate")
 async def show_certificate_page() -> Response:
     """Show the page, or return its data as JSON."""
     viewer = await get_current_viewer()
     service = current_services().certificates
-    certificate_id = parse_and_audit_certificate_id(viewer, current_request().args)
+    certificate_id = parse_and_audit_certificate_id(viewer, msgspec.structs.asdict(parse_query(CertificateLookupQuery)))
     queued = (
         None
         if wants_json() or find_visible_certificate(viewer, certificate_id)
@@ -126,13 +136,13 @@ async def show_certificate_page() -> Response:
     return await _render_requested_or_deleted_certificate(viewer, certificate_id, attempts)
 
 
-def parse_and_audit_certificate_id(viewer: Viewer, args: Mapping[str, str]) -> CertificateId:
+def parse_and_audit_certificate_id(viewer: Viewer, fields: Mapping[str, str]) -> CertificateId:
     """Return the certificate ID in a request (`name`, or `issuer` and `domain`), and record it for the audit log.
 
     Raises InvalidRequest, and CertificateNotFound if the viewer can't see the owner.
     """
     request = current_request()
-    owner, issuer, domain, name = (args.get(parameter, "") for parameter in ("owner", "issuer", "domain", "name"))
+    owner, issuer, domain, name = (fields.get(parameter, "") for parameter in ("owner", "issuer", "domain", "name"))
     if not owner:
         raise InvalidRequest("the URL lacks the parameter 'owner': add it, or use the Certificates page", "owner")
     if not name and not (issuer and domain):
@@ -186,7 +196,7 @@ async def _render_existing_certificate(
         challenge=_describe_challenge(dns, http),
         attempts=attempt_views,
         deployments=await current_services().hosts.query_deployments(
-            record.id, offset=get_query_number("offset"), limit=PAGE_SIZE
+            record.id, offset=parse_query(CommonPageQuery).offset, limit=PAGE_SIZE
         ),
         **_build_properties_context(viewer, entry, stored_data),
         **_build_actions_context(
@@ -242,7 +252,7 @@ def _build_actions_context(
     usages = stored.chain[0].usages if stored.chain else ()
     is_client_only = is_client_only_chain(stored.chain)
     has_both_purposes = "client auth" in usages and "server auth" in usages
-    prefers_client = has_both_purposes and current_request().args.get("usage") == CertificatePurpose.CLIENT
+    prefers_client = has_both_purposes and parse_query(CertificatePageQuery).usage == CertificatePurpose.CLIENT
     is_for_clients = is_client_only or prefers_client
     permitted = list_permitted_certificate_actions(viewer, entry, is_ordering=is_ordering)
     endpoint = current_server_endpoint()
@@ -268,8 +278,7 @@ def _build_actions_context(
 
 def _get_selected_tab(*, has_guides: bool) -> str:
     """Return the tab that the URL asks for. An `offset` selects a page of hosts, also without a `tab`."""
-    args = current_request().args
-    tab = args.get("tab") or ("deployments" if "offset" in args else "")
+    tab = parse_query(CertificatePageQuery).tab or ("deployments" if "offset" in dict(list_sent_parameters()) else "")
     is_available = tab in _TABS and (has_guides or tab != "installation")
     return tab if is_available else "overview"
 
@@ -329,7 +338,7 @@ async def _render_requested_or_deleted_certificate(
 
 def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
     """Return the template context that reports the result of the user's last action, once its attempt has ended."""
-    flash_key = current_request().args.get(FLASH_PARAMETER, "")
+    flash_key = parse_query(CommonPageQuery).flash
     if flash_key not in _PENDING_ISSUANCE_FLASH_KEYS or not attempts or attempts[0]["running"]:
         return {"renewal_just_failed": False}
     failed = attempts[0]["failed"]
@@ -422,8 +431,10 @@ async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
 async def download_certificate_pem() -> Response:
     """Return the certificate, its chain, or both (`part`), as PEM."""
     viewer = await get_current_viewer()
-    args = current_request().args
-    return await download_pem_part(viewer, parse_and_audit_certificate_id(viewer, args), args.get("part", ""))
+    query = parse_query(CertificatePageQuery)
+    return await download_pem_part(
+        viewer, parse_and_audit_certificate_id(viewer, msgspec.structs.asdict(query)), query.part
+    )
 
 
 @form_handler(routes, "certificate-key", "key.download")

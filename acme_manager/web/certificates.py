@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
-from werkzeug.datastructures import MultiDict
 
 from acme_manager.api.listing import encode_certificate_metadata
+from acme_manager.api.query import DEFAULT_IF_INVALID, describe_choices, describe_sort_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_encoded_json_list
 from acme_manager.api.viewer import Viewer
@@ -23,7 +24,7 @@ from acme_manager.api.views.certificate_table import (
 from acme_manager.api.views.certificates import get_effective_challenge
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.certificate_status import DEPLOYMENT_BADGES
-from acme_manager.domain.condition import CONDITION_CODES
+from acme_manager.domain.condition import ConditionCode
 from acme_manager.domain.go_json import JsonFragments, append_json_members
 from acme_manager.domain.http_challenge import format_challenge
 from acme_manager.domain.key_labels import format_key_type
@@ -74,14 +75,41 @@ _FILTERS = (
     *LINK_ONLY_FILTERS,
 )
 _SELECTOR_FIELDS = {"issuer": "issuers", "owner": "owners", "key_type": "key_types"}  # as bulk operations name them
-_REPORTED_FILTER_VALUES = {"yes": True, "no": False, "": None}
-_MAX_NUMBER_DIGITS = 9
 _EXPIRY_FILTER_DAYS = (7, 14, 30, 60, 90)
 _DEFAULT_COLUMNS = ("domain", "condition", "deployment", "expires", "issuer", "key_type", "owner", "labels")
 _ALL_COLUMNS = {**COLUMNS, DEPLOYMENT_COLUMN.key: DEPLOYMENT_COLUMN}
 _COLUMN_ORDER = tuple(dict.fromkeys((*_DEFAULT_COLUMNS, *_ALL_COLUMNS)))
 
 FilterOptions = Sequence[tuple[str, str]]
+
+
+class CertificateTableQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/certificates` and `/ui/certificates-csv`."""
+
+    q: str = ""
+    condition: Sequence[ConditionCode] = ()
+    issuer: str = ""
+    owner: str = ""
+    key_type: str = ""
+    challenge: str = ""
+    profile: str = ""
+    issued_by: str = ""
+    key: str = ""
+    client: str = ""
+    lifetime: str = ""
+    deployment: str = ""
+    automation: str = ""
+    label: str = ""
+    weakness: Annotated[str, describe_choices("Only certificates with this weakness", WEAKNESSES)] = ""
+    reported: bool | None = None
+    expired: Annotated[bool, DEFAULT_IF_INVALID] = False
+    expiring: int | None = None
+    expires: str = ""
+    sort: Annotated[str, describe_sort_choices("The column to sort by", SORT_KEYS)] = ""
+    offset: int = 0
+    limit: int | None = None
+    columns: Sequence[str] = ()
+    remember: str | None = None
 
 
 @routes.get("/certificates")
@@ -92,14 +120,16 @@ async def show_certificates_page() -> Response:
     if wants_json():
         return await _list_certificates_as_json(viewer)
     try:
-        query = parse_certificate_table_query(request.args)
+        table_query = parse_query(CertificateTableQuery)
+        query = _build_catalogue_query(table_query)
         query_error = None
     except InvalidRequest as error:
-        query = parse_certificate_table_query(type(request.args)())
+        table_query = CertificateTableQuery()
+        query = _build_catalogue_query(table_query)
         query_error = str(error)
     result = await current_services().catalogue.query_page(viewer.read_access, query)
-    filters = extract_active_filters(request.args)
-    requested_columns = ",".join(request.args.getlist("columns"))
+    filters = _extract_active_filters(table_query)
+    requested_columns = ",".join(table_query.columns)
     columns = parse_selected_columns(requested_columns or request.cookies.get(_COLUMNS_COOKIE, ""), viewer.sees_all)
     requested_columns = ",".join(columns) if requested_columns else ""  # for links
     link_parameters = filters | {"columns": requested_columns}
@@ -111,6 +141,7 @@ async def show_certificates_page() -> Response:
         deletions_link=build_page_url("certificates-deleted", q=query.q) if viewer.has_scope(Scope.READ) else "",
         query=query,
         query_error=query_error,
+        requested_sort=table_query.sort,
         filters=filters,
         select_filters=_build_select_filters(viewer, result.facets, filters),
         link_only_filters=LINK_ONLY_FILTERS if viewer.sees_all else {"owner": "Owner", **LINK_ONLY_FILTERS},
@@ -131,7 +162,7 @@ async def show_certificates_page() -> Response:
         ),
         may_create=viewer.has_scope(Scope.CREATE),
     )
-    if requested_columns and "remember" in request.args:  # chosen by this user, not taken from a shared link
+    if requested_columns and table_query.remember is not None:  # chosen by this user, not by a shared link
         set_cookie(response, _COLUMNS_COOKIE, requested_columns, _COOKIE_LIFETIME_SECONDS)
     return response
 
@@ -159,9 +190,9 @@ def _build_select_filters(
 
 
 async def _list_certificates_as_json(viewer: Viewer) -> Response:
-    args = current_request().args
-    query = parse_certificate_table_query(args, max_limit=_UNLIMITED)
-    query = query if args.get("limit") else replace(query, limit=_UNLIMITED)
+    table_query = parse_query(CertificateTableQuery)
+    query = _build_catalogue_query(table_query, max_limit=_UNLIMITED)
+    query = query if table_query.limit is not None else replace(query, limit=_UNLIMITED)
     if query == CatalogueQuery(limit=_UNLIMITED):  # without filters, it is faster not to determine each one's condition
         certificates = current_services().certificates.list(viewer.read_access)
         total = len(certificates)
@@ -178,7 +209,7 @@ async def _list_certificates_as_json(viewer: Viewer) -> Response:
 async def export_certificates_csv() -> Response:
     """Return all matches as CSV, with every column."""
     viewer = await get_current_viewer()
-    query = replace(parse_certificate_table_query(current_request().args), offset=0, limit=_UNLIMITED)
+    query = replace(_build_catalogue_query(parse_query(CertificateTableQuery)), offset=0, limit=_UNLIMITED)
     result = await current_services().catalogue.query_page(viewer.read_access, query)
     return make_certificates_csv(result.rows)
 
@@ -192,48 +223,35 @@ def iter_legacy_certificate_records(certificates: Sequence[Certificate], viewer:
         yield append_json_members(line, {"EffectiveDNSChallenge": dns, "EffectiveHTTPChallenge": http})
 
 
-def parse_certificate_table_query(args: MultiDict[str, str], *, max_limit: int = PAGE_SIZES[-1]) -> CatalogueQuery:
-    """Read the query string, ignoring empty and unknown parameters. Raises InvalidRequest."""
-    sort = args.get("sort", "")
-    if sort and sort.removeprefix("-") not in SORT_KEYS:
-        raise InvalidRequest(
-            f"'sort' must be one of {', '.join(SORT_KEYS)}, optionally prefixed with '-' for descending order", "sort"
-        )
-    codes = {code.value: code for code in CONDITION_CODES}
-    conditions = [text for text in args.getlist("condition") if text]
-    unknown = [text for text in conditions if text not in codes]
-    if unknown:
-        raise InvalidRequest(f"'condition' must be one of {', '.join(codes)}, not '{unknown[0]}'", "condition")
-    weakness = args.get("weakness", "")
-    reported = args.get("reported", "")
-    if weakness and weakness not in WEAKNESSES:
-        raise InvalidRequest(f"'weakness' must be one of {', '.join(WEAKNESSES)}", "weakness")
-    if reported not in _REPORTED_FILTER_VALUES:
-        raise InvalidRequest("'reported' must be yes or no", "reported")
+def _build_catalogue_query(query: CertificateTableQuery, *, max_limit: int = PAGE_SIZES[-1]) -> CatalogueQuery:
+    """Translate the filters, the sort order and the page for the catalogue. Raises InvalidRequest."""
     return CatalogueQuery(
-        q=args.get("q", ""),
-        conditions=frozenset(codes[text] for text in conditions),
-        labels=parse_label_filter(args.get("label", "").split(",")),
-        expired=args.get("expired") == "yes",
-        expiring=_parse_int_parameter(args, "expiring", None),
-        expires=_parse_expiry_range(args.get("expires", "")),
-        traits={name: args[name] for name in FILTER_PROPERTIES if args.get(name)},
-        weakness=weakness,
-        reported=_REPORTED_FILTER_VALUES[reported],
-        sort=sort.removeprefix("-") or "condition",
-        descending=sort.startswith("-"),
-        offset=_parse_int_parameter(args, "offset", 0) or 0,
-        limit=min(max(_parse_int_parameter(args, "limit", DEFAULT_PAGE_SIZE) or 0, 1), max_limit),
+        q=query.q,
+        conditions=frozenset(query.condition),
+        labels=parse_label_filter(query.label.split(",")),
+        expired=query.expired,
+        expiring=query.expiring,
+        expires=_parse_expiry_range(query.expires),
+        traits={name: getattr(query, name) for name in FILTER_PROPERTIES if getattr(query, name)},
+        weakness=query.weakness,
+        reported=query.reported,
+        sort=query.sort.removeprefix("-") or "condition",
+        descending=query.sort.startswith("-"),
+        offset=query.offset,
+        limit=DEFAULT_PAGE_SIZE if query.limit is None else min(max(query.limit, 1), max_limit),
     )
 
 
-def extract_active_filters(args: MultiDict[str, str]) -> dict[str, Any]:
-    """Return the filters that are set, for links that keep them."""
-    filters: dict[str, Any] = {name: args.get(name, "") for name in _FILTERS if args.get(name, "")}
-    conditions = [text for text in args.getlist("condition") if text]
-    if len(conditions) > 1:
-        filters["condition"] = conditions
-    return filters
+def _extract_active_filters(query: CertificateTableQuery) -> dict[str, Any]:
+    """Return the filters that are set, as the toolbar shows them and as links keep them."""
+    filters = {name: getattr(query, name) for name in _FILTERS}
+    filters["condition"] = query.condition[0] if len(query.condition) == 1 else query.condition
+    filters["expired"] = "yes" if query.expired else ""
+    if query.reported is not None:
+        filters["reported"] = "yes" if query.reported else "no"
+    if query.expiring is not None:
+        filters["expiring"] = str(query.expiring)
+    return {name: value for name, value in filters.items() if value}
 
 
 def query_to_bulk_selector(query: CatalogueQuery) -> Mapping[str, Sequence[str]] | None:
@@ -281,15 +299,6 @@ def _parse_expiry_range(text: str) -> tuple[float, float] | None:
             "'expires' must be a time range, such as 2026-12-24T00:00:00Z/2026-12-31T00:00:00Z", "expires"
         ) from None
     return first, last + 1
-
-
-def _parse_int_parameter(args: MultiDict[str, str], name: str, default: int | None) -> int | None:
-    text = args.get(name, "").strip()
-    if not text:
-        return default
-    if not (text.isascii() and text.isdigit()) or len(text) > _MAX_NUMBER_DIGITS:
-        raise InvalidRequest(f"'{name}' must be a whole number with at most {_MAX_NUMBER_DIGITS} digits", name)
-    return int(text)
 
 
 def list_available_columns(sees_all_owners: bool) -> Sequence[CertificateTableColumn]:

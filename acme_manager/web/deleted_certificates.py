@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request
+from acme_manager.api.query import parse_query
 from acme_manager.api.views.deleted_certificates import list_deleted_certificates, may_restore_certificate
-from acme_manager.web.page import PAGE_SIZE, get_query_number, render_page
+from acme_manager.web.page import PAGE_SIZE, CommonPageQuery, render_page
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_deleted_certificates", __name__, url_prefix="/ui")
@@ -16,8 +16,8 @@ routes = Blueprint("ui_deleted_certificates", __name__, url_prefix="/ui")
 async def show_deleted_certificates_page() -> Response:
     """List the deleted certificates that the viewer may see."""
     viewer = await get_current_viewer()
-    search = current_request().args.get("q", "")
-    offset = get_query_number("offset")
+    search = parse_query(CommonPageQuery).q
+    offset = parse_query(CommonPageQuery).offset
     page = await list_deleted_certificates(viewer, owner="", search=search, offset=offset, limit=PAGE_SIZE)
     return await render_page(
         "certificates/deleted.html",

@@ -6,9 +6,11 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
+import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.responses import stream_json_list
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.discovery import (
@@ -39,14 +41,22 @@ _ISSUER_PLACEHOLDER = "ISSUER"
 _WEAKNESS_FILTERS = ("short_rsa", "long_life")  # the other weaknesses can't be read from a certificate
 
 
+class DiscoveryPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/findings` and `/ui/findings-csv`."""
+
+    q: str = ""
+    state: str = ""
+    weakness: str = ""
+
+
 @routes.get("/findings")
 async def show_discovery_page() -> Response:
     """Show one page of discovered certificates, or return all matches as JSON."""
     viewer = await get_current_viewer()
-    args = current_request().args
-    matches = await search_discovered_certificates(viewer, args.get("q", ""), args.get("weakness", ""))
+    query = parse_query(DiscoveryPageQuery)
+    matches = await search_discovered_certificates(viewer, query.q, query.weakness)
     counts = Counter([certificate.verdict for certificate in matches])
-    selected = _filter_by_requested_state(matches)
+    selected = _filter_by_state(matches, query.state)
     with_current_state = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
     if wants_json():
         return stream_json_list(map(with_current_state, selected))
@@ -54,6 +64,8 @@ async def show_discovery_page() -> Response:
         "discovery/list.html",
         viewer,
         **paginate(selected, with_current_state),
+        state=query.state,
+        weakness=query.weakness,
         counts=counts,
         verdict_badges=VERDICT_BADGES,
         get_badge=get_discovery_badge,
@@ -68,13 +80,12 @@ async def show_discovery_page() -> Response:
 async def export_discovery_csv() -> Response:
     """Return the discovered certificates that match the page's filters as CSV."""
     viewer = await get_current_viewer()
-    args = current_request().args
-    matches = await search_discovered_certificates(viewer, args.get("q", ""), args.get("weakness", ""))
-    return await make_discovery_csv(viewer, _filter_by_requested_state(matches))
+    query = parse_query(DiscoveryPageQuery)
+    matches = await search_discovered_certificates(viewer, query.q, query.weakness)
+    return await make_discovery_csv(viewer, _filter_by_state(matches, query.state))
 
 
-def _filter_by_requested_state(certificates: Sequence[DiscoveryEntry]) -> Sequence[DiscoveryEntry]:
-    state = current_request().args.get("state")
+def _filter_by_state(certificates: Sequence[DiscoveryEntry], state: str) -> Sequence[DiscoveryEntry]:
     return [certificate for certificate in certificates if certificate.verdict == state] if state else certificates
 
 

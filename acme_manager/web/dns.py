@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import msgspec
 import yaml
 from quart import Blueprint, Response
 
 from acme_manager.api.forward import LEADER_TIMEOUT_SECONDS, serve_on_leader_or_locally
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.certificates import get_effective_challenge
 from acme_manager.api.views.dns import run_dns_provider_test, summarize_dns_setup
@@ -17,13 +19,19 @@ from acme_manager.dns.providers import SUPPORT_TIER_LABELS, is_credential_variab
 from acme_manager.domain.names import guess_dns_zone
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.page import paginate, render_page, render_page_or_json
+from acme_manager.web.page import CommonPageQuery, paginate, render_page, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
 
 
 _PLACEHOLDER = "…"
+
+
+class DnsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/dns`."""
+
+    tab: str = ""
 
 
 @routes.get("/dns")
@@ -39,7 +47,7 @@ async def show_dns_page() -> Response:
 
 async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: BaseException | None = None) -> Response:
     """Render the page. `form` and `error` belong to a DNS test whose input was rejected."""
-    query = current_request().args.get("q", "")
+    query = parse_query(CommonPageQuery).q
     summary = await summarize_dns_setup(viewer, query)
     setup = summary.data
     dns_plugins = [plugin for plugin in setup["plugins"] if plugin["type"] == DNS]
@@ -68,7 +76,7 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
 
 def _select_tab(viewer: Viewer, query: str) -> str:
     """Return the tab that the URL selects. A search without a tab is a search for supported providers."""
-    tab = current_request().args.get("tab", "")
+    tab = parse_query(DnsPageQuery).tab
     if query or tab == "supported":
         return "supported"
     return tab if tab == "propagation" and viewer.oversees else "configuration"

@@ -9,10 +9,12 @@ import math
 import struct
 import zlib
 from datetime import UTC, datetime
+from typing import Annotated
 
 import msgspec
 from quart import Blueprint, Response
 
+from acme_manager.api.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.api.request import current_services
 from acme_manager.domain.forecast import NEVER
 from acme_manager.domain.severity import Severity
@@ -20,7 +22,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.services.catalogue.row import CatalogueRow
 from acme_manager.util.concurrency import PeriodicYielder
-from acme_manager.web.page import get_query_number, redirect_to
+from acme_manager.web.page import redirect_to
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_heatmap", __name__, url_prefix="/ui")
@@ -37,6 +39,14 @@ _SEVERITY_COLORS = {
     Severity.GOOD: 0x3FA66A,
 }  # legible in the light and the dark theme
 _PALETTE_SEVERITIES = list(_SEVERITY_COLORS)
+
+
+class HeatmapQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/fleet` and `/ui/fleet-part`."""
+
+    ahead: Annotated[int, DEFAULT_IF_INVALID] = 0
+    first: Annotated[int, DEFAULT_IF_INVALID] = 0
+    last: Annotated[int, DEFAULT_IF_INVALID] = 0
 
 
 class HeatmapLayout(msgspec.Struct, frozen=True):
@@ -61,7 +71,7 @@ async def serve_heatmap_image() -> Response:
     viewer = await get_current_viewer()
     now = current_services().clock.now().timestamp()
     rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
-    days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, get_query_number("ahead"))
+    days_ahead = min(MAX_HEATMAP_DAYS_AHEAD, parse_query(HeatmapQuery).ahead)
     checkpoints = PeriodicYielder()
     cells = bytearray()
     for row in rows:
@@ -79,7 +89,8 @@ async def redirect_to_heatmap_selection() -> Response:
     """Redirect to the certificate in one cell, or to the table filtered to the cells from `first` to `last`."""
     viewer = await get_current_viewer()
     rows = await current_services().catalogue.list_rows_by_expiry(viewer.read_access)
-    first, last = sorted((get_query_number("first"), get_query_number("last")))
+    query = parse_query(HeatmapQuery)
+    first, last = sorted((query.first, query.last))
     selected = rows[first : last + 1]
     if len(selected) == 1:
         return redirect_to(build_certificate_page_url(selected[0].certificate))

@@ -15,7 +15,9 @@ from datetime import datetime
 from glob import escape
 from itertools import islice
 from operator import itemgetter
+from typing import Annotated
 
+import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
@@ -25,6 +27,7 @@ from acme_manager.api.endpoint import (
     make_command_unattended,
 )
 from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import stream_json_list
 from acme_manager.api.tokens import revoke_tokens_with_audit
@@ -56,7 +59,7 @@ from acme_manager.web.forms import Form, form_handler, form_page, read_authentic
 from acme_manager.web.host_rows import build_host_row, can_submit_host_forms
 from acme_manager.web.page import (
     PAGE_SIZE,
-    get_query_number,
+    CommonPageQuery,
     paginate,
     redirect_to,
     render_page,
@@ -68,6 +71,29 @@ from acme_manager.web.viewer import get_current_viewer, reauthenticate_viewer
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
 
 _MACHINE_FIELD = "machine"
+
+
+class HostsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/hosts`."""
+
+    q: str = ""
+    status: Annotated[HostState | None, DEFAULT_IF_INVALID] = None
+    owner: str = ""
+    certificate: str = ""
+
+
+class HostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/host`."""
+
+    host: str = ""
+    owner: str = ""
+
+
+class AddHostPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/host-add`."""
+
+    certificate: str = ""
+    enrollment_id: str = msgspec.field(default="", name="line")
 
 
 @routes.get("/hosts")
@@ -103,9 +129,9 @@ async def show_hosts_page() -> Response:
 async def show_host_page() -> Response:
     """Show a host's status, certificates and CRLs. Raises NotFound, also for a host that the viewer may not see."""
     viewer = await get_current_viewer()
-    args = current_request().args
-    name = args.get("host", "")
-    host = current_services().hosts.get_host(viewer.read_access, args.get("owner", viewer.owner), name)
+    query = parse_query(HostPageQuery)
+    name = query.host
+    host = current_services().hosts.get_host(viewer.read_access, query.owner or viewer.owner, name)
     if host is None:
         raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
     newest_agent_version = current_services().agent_packages.get_upgrade_version() or __version__
@@ -120,13 +146,13 @@ async def show_host_page() -> Response:
 
 def _parse_host_query() -> HostQuery:
     """Return the filters and the page in the query string. An unknown status selects all hosts."""
-    args = current_request().args
+    query = parse_query(HostsPageQuery)
     return HostQuery(
-        q=args.get("q", ""),
-        status=next((state for state in HostState if state == args.get("status")), None),
-        owner=args.get("owner", ""),
-        certificate=args.get("certificate", ""),
-        offset=get_query_number("offset"),
+        q=query.q,
+        status=query.status,
+        owner=query.owner,
+        certificate=query.certificate,
+        offset=parse_query(CommonPageQuery).offset,
         limit=PAGE_SIZE,
     )
 
@@ -223,13 +249,13 @@ _MAX_CERTIFICATE_CHOICES = 500
 async def show_add_host_page() -> Response:
     """Offer the certificates that a host can get, or show the hosts of the selected certificate."""
     viewer = await get_current_viewer()
-    key = current_request().args.get("certificate", "")
+    key = parse_query(AddHostPageQuery).certificate
     if not viewer.auditor:
         viewer.require_token_manager(viewer.owner)
     return await _render_add_host_page(
         viewer,
         _find_visible_certificate(viewer, key) if key else None,
-        enrollment_id=current_request().args.get("line", ""),
+        enrollment_id=parse_query(AddHostPageQuery).enrollment_id,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import attrs
+import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
@@ -14,7 +15,8 @@ from acme_manager.api.issuers import (
     build_rate_limit_usage_response,
     make_issuer_filter,
 )
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.rate_limits import search_rate_limit_windows
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
@@ -23,7 +25,7 @@ from acme_manager.errors import NotFound
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.issuers.health import IssuerHealth
-from acme_manager.web.page import paginate, render_page_or_json
+from acme_manager.web.page import CommonPageQuery, paginate, render_page_or_json
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_issuers", __name__, url_prefix="/ui")
@@ -35,6 +37,12 @@ CA_RATE_LIMIT_LABELS = {
     "failed_authorizations": "Failed validations per name",
     "consecutive_failures": "Consecutive failures per name",
 }
+
+
+class IssuerPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/issuer`."""
+
+    name: str = ""
 
 
 @attrs.frozen(kw_only=True)
@@ -81,7 +89,7 @@ async def show_issuers_page() -> Response:
 async def show_issuer_page() -> Response:
     """Show an issuer's health, settings and remaining rate limits."""
     viewer = await get_current_viewer()
-    issuer = await get_issuer_details(viewer, current_request().args.get("name", ""))
+    issuer = await get_issuer_details(viewer, parse_query(IssuerPageQuery).name)
     return await render_page_or_json(
         "issuers/detail.html", viewer, issuer.record, issuer=issuer, limit_labels=CA_RATE_LIMIT_LABELS
     )
@@ -117,7 +125,7 @@ async def show_rate_limits_page() -> Response:
     """Show the current rate limit windows, fullest first."""
     viewer = await get_current_viewer()
     now = current_services().clock.now()
-    matching_windows = search_rate_limit_windows(viewer, current_request().args.get("q", ""), now)
+    matching_windows = search_rate_limit_windows(viewer, parse_query(CommonPageQuery).q, now)
     return await render_page_or_json(
         "issuers/rate_limits.html",
         viewer,

@@ -10,9 +10,11 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator
 
+import msgspec
 import trio
 from quart import Blueprint, Response
 
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.errors import Unavailable
@@ -34,6 +36,12 @@ _open_streams = trio.CapacityLimiter(_MAX_STREAMS_PER_NODE)
 _stream_counts = Counter[str]()  # by owner
 
 
+class ChangeEventsQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/events`. `after` is the ID of the last event that the page reflects."""
+
+    after: str | None = None
+
+
 @routes.get("/events")
 async def stream_change_events() -> Response:
     """Stream events named `changed`, whose data lists the changed topics."""
@@ -44,7 +52,7 @@ async def stream_change_events() -> Response:
         raise Unavailable("this node has reached its limit of live-updating pages: close unused browser tabs", 10.0)
     signals = current_services().signals
     request = current_request()
-    last_event_id = request.headers.get("Last-Event-ID") or request.args.get("after")
+    last_event_id = request.headers.get("Last-Event-ID") or parse_query(ChangeEventsQuery).after
     # A HEAD request must not occupy a stream.
     body = (
         b""

@@ -15,6 +15,7 @@ from typing import Any, cast
 from urllib.parse import urlsplit
 
 import attrs
+import msgspec
 import structlog
 import trio
 from prometheus_client import CollectorRegistry, Counter
@@ -23,6 +24,7 @@ from quart import Blueprint, Response, current_app
 from acme_manager.api.endpoint import TLS_EXTENSION, get_public_server_url, is_browser_using_tls
 from acme_manager.api.forward import serve_on_leader_or_locally
 from acme_manager.api.middleware import with_audit_action
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services, get_throttling_source
 from acme_manager.api.tls import ServerTlsManager
 from acme_manager.api.viewer import Viewer
@@ -64,6 +66,23 @@ _MAX_OIDC_ATTEMPTS = 5  # concurrent logins in one browser, one per tab
 _ATTEMPT_FIELDS = frozenset({"state", "nonce", "verifier", "next", "until"})
 
 
+class LoginPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/login` and `/ui/login-oidc`. `ended` is present after a logout."""
+
+    next: str = ""
+    ended: str | None = None
+
+
+class OidcCallbackQuery(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
+    """The query string of the identity provider's redirect (OpenID Connect Core 3.1.2.5, 3.1.2.6; RFC 9207)."""
+
+    state: str | None = None
+    code: str | None = None
+    iss: str | None = None
+    error: str | None = None
+    error_description: str | None = None
+
+
 class LoginThrottleAndMetrics:
     """A node's throttle and metrics for logins."""
 
@@ -82,13 +101,12 @@ def get_login_throttle_and_metrics() -> LoginThrottleAndMetrics:
 async def show_login_page() -> Response:
     """Ask for the API key or a token."""
     request = current_request()
-    ended = "ended" in request.args
+    query = parse_query(LoginPageQuery)
+    ended = query.ended is not None
     session_expired = (
         not ended and SESSION_COOKIE in request.cookies
     )  # a user with a valid session is never redirected here
-    return await render_login_page(
-        sanitize_next_page(request.args.get("next", "")), ended=ended, session_expired=session_expired
-    )
+    return await render_login_page(sanitize_next_page(query.next), ended=ended, session_expired=session_expired)
 
 
 @routes.post("/login")
@@ -302,7 +320,7 @@ async def get_provider_logout_url() -> str | None:
 async def begin_oidc_login() -> Response:
     """Redirect the browser to the identity provider."""
     attempt = generate_login_attempt()
-    target = sanitize_next_page(current_request().args.get("next", ""))
+    target = sanitize_next_page(parse_query(LoginPageQuery).next)
     try:
         check_login_throttle()
         provider = current_services().oidc.get_client(_require_oidc_config(), current_services().settings.environ)
@@ -338,7 +356,8 @@ async def _complete_oidc_login() -> Response:
         target = str(attempt_record["next"])
         config = _require_oidc_config()
         attempt = OidcLoginAttempt(**{name: str(attempt_record[name]) for name in ("state", "nonce", "verifier")})
-        code = extract_authorization_code(request.args, state=attempt.state, issuer=config.issuer_url)
+        callback = msgspec.to_builtins(parse_query(OidcCallbackQuery))
+        code = extract_authorization_code(callback, state=attempt.state, issuer=config.issuer_url)
         provider = current_services().oidc.get_client(config, current_services().settings.environ)
         identity, id_token = await provider.exchange_code_for_identity(
             code, attempt.verifier, _build_oidc_redirect_uri(), attempt.nonce
@@ -361,7 +380,7 @@ async def _is_redundant_oidc_callback() -> bool:
     """Return whether a logged-in user sent a stale callback, because another tab was faster or the page reloaded."""
     request = current_request()
     return (
-        request.args.get("state") not in {attempt["state"] for attempt in await _read_oidc_attempts_cookie()}
+        parse_query(OidcCallbackQuery).state not in {attempt["state"] for attempt in await _read_oidc_attempts_cookie()}
         and await current_services().sessions.load_session(request.cookies.get(SESSION_COOKIE, "")) is not None
     )
 
@@ -399,7 +418,7 @@ async def _seal_oidc_attempts(attempts: Sequence[Mapping[str, Any]]) -> str:
 async def _find_oidc_attempt() -> Mapping[str, Any]:
     """Return the attempt with the callback's `state`, else the latest. Raises LoginFailed if missing or expired."""
     attempts = await _read_oidc_attempts_cookie()
-    state = current_request().args.get("state")
+    state = parse_query(OidcCallbackQuery).state
     if not attempts:
         raise LoginFailed(_MISSING_COOKIE_MESSAGE.format(get_public_server_url()))
     attempt = next((candidate for candidate in attempts if candidate["state"] == state), attempts[0])

@@ -17,6 +17,7 @@ import msgspec
 import trio
 from quart import Blueprint, Response
 
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request
 from acme_manager.build import find_manual_site_folder
 from acme_manager.web.page import redirect_to
@@ -102,6 +103,12 @@ _NOT_BUILT_MESSAGE = (
 _NOT_FOUND_MESSAGE = "The manual has no such page. Its contents and search are at /ui/manual/ on this server.\n"
 
 
+class ManualQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/manual`."""
+
+    page: str = ""
+
+
 class _CachedManualFile(msgspec.Struct, frozen=True):
     """A file of the website, ready to be sent."""
 
@@ -114,7 +121,7 @@ class _CachedManualFile(msgspec.Struct, frozen=True):
 @routes.get("")
 async def redirect_to_manual_page() -> Response:
     """Redirect to the first page, or to the successor of the page that `?page=` names. Browsers keep the anchor."""
-    page = FORMER_PAGES.get(current_request().args.get("page", ""), "index")
+    page = FORMER_PAGES.get(parse_query(ManualQuery).page, "index")
     return redirect_to(f"manual/{page}.html")
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from quart import Blueprint, Response
 
+from acme_manager.api.offboarding import AccessReviewQuery
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.offboarding import (
@@ -32,10 +34,9 @@ async def show_offboarding_page() -> Response:
 async def show_access_review_page() -> Response:
     """Show what a token or a team has obtained."""
     viewer = await require_admin_or_auditor()
-    token = current_request().args.get("token", "")
-    team = current_request().args.get("team", "")
-    review = await review_access(viewer, user="", api_key="", token=token, team=team)
-    return await render_page("access/review.html", viewer, review=review, token_id=token, team=team)
+    query = parse_query(AccessReviewQuery)
+    review = await review_access(viewer, user="", api_key="", token=query.token, team=query.team)
+    return await render_page("access/review.html", viewer, review=review, token_id=query.token, team=query.team)
 
 
 @form_page(routes, "user-offboard")

@@ -6,14 +6,17 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, tzinfo
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
+from urllib.parse import urlencode
 
+import msgspec
 import structlog
 import trio
 from quart import Response, g
 
 from acme_manager.api.endpoint import get_public_server_url
 from acme_manager.api.problem_kinds import get_problem_kind
+from acme_manager.api.query import DEFAULT_IF_INVALID, list_sent_parameters, parse_query
 from acme_manager.api.request import current_request, current_services, redact_request_credentials
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer
@@ -44,7 +47,6 @@ _THEMES = frozenset({"dark", "light"})
 _INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
 _MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
 _PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
-_QUERY_NUMBER_LENGTH_LIMIT = 10
 PAGE_SIZE = 50  # rows of a list
 _TIME_ZONE_COOKIE = "acme_manager_zone"
 _MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages
@@ -54,6 +56,15 @@ _MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages
     "contains an invalid label": "has an invalid label",
 }
 _REPLICATION_TIMEOUT_SECONDS = 3.0  # nodes usually inform each other in less than a second
+
+
+class CommonPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query parameters that mean the same on every page. Decoding these parameters never fails."""
+
+    q: str = ""
+    owner: str = ""
+    offset: Annotated[int, DEFAULT_IF_INVALID] = 0
+    flash: str = msgspec.field(default="", name=FLASH_PARAMETER)
 
 
 def wants_json() -> bool:
@@ -84,12 +95,12 @@ async def render_page(
     """
     request = current_request()
     theme = current_request().cookies.get("acme_manager_theme", "")
-    flash_key, _, certificate_key = request.args.get(FLASH_PARAMETER, "").partition(" ")
+    query = parse_query(CommonPageQuery)
+    flash_key, _, certificate_key = query.flash.partition(" ")
     common_context = {
         "viewer": viewer,
         "here": request.path.rpartition("/")[2],
-        "args": request.args,
-        "q": request.args.get("q", ""),
+        "q": query.q,
         "now": current_services().clock.now(),
         "node": current_services().instance_id,
         "theme": theme if theme in _THEMES else "",
@@ -117,15 +128,9 @@ async def render_page_or_json(template: str, viewer: Viewer, data: Any, **contex
     return json_response(data) if wants_json() else await render_page(template, viewer, **context)
 
 
-def get_query_number(name: str) -> int:
-    """Return a number in the query string, such as the `offset` of a page in its list; 0 if there is none."""
-    text = current_request().args.get(name, "")
-    return int(text) if text.isdecimal() and len(text) < _QUERY_NUMBER_LENGTH_LIMIT else 0
-
-
 def paginate(items: Sequence[T], to_row: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
     """Return the rows of the page that the query string selects, with the context that `ui.pagination` needs."""
-    offset = get_query_number("offset")
+    offset = parse_query(CommonPageQuery).offset
     rows = [to_row(item) for item in items[offset : offset + PAGE_SIZE]]
     return {"shown": rows, "total": len(items), "offset": offset, "limit": PAGE_SIZE}
 
@@ -160,6 +165,8 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
         viewer,
         failure=error,
         kind=kind,
+        owner=parse_query(CommonPageQuery).owner,
+        query_string=urlencode(list_sent_parameters()),
         starting=error,
         request_id=request.request_id,
         continue_url=g.get("continue_url", ""),
@@ -218,7 +225,7 @@ async def wait_for_replication(is_present: Callable[[], object]) -> None:
     The callback returns a true value once it has, and may raise NotFound until then. After the timeout, the page itself
     reports that the object was not found.
     """
-    if FLASH_PARAMETER not in current_request().args:
+    if not parse_query(CommonPageQuery).flash:
         return
     signals = current_services().signals
     with trio.move_on_after(_REPLICATION_TIMEOUT_SECONDS):

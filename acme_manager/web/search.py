@@ -9,7 +9,8 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.api.issuers import make_issuer_filter
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.names import normalize_for_search
@@ -26,7 +27,7 @@ from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.views import CatalogueEntry, correct_search_typos
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
 from acme_manager.web.menu import list_navigation_sections, list_permitted_actions
-from acme_manager.web.page import render_page_or_json
+from acme_manager.web.page import CommonPageQuery, render_page_or_json
 from acme_manager.web.token_list import can_open_token_page
 from acme_manager.web.viewer import get_current_viewer
 
@@ -63,7 +64,7 @@ class SearchHitGroup(msgspec.Struct, frozen=True, kw_only=True):
 async def show_search_results() -> Response:
     """Show the results that match all words. If there are none, search again with corrected spelling."""
     viewer = await get_current_viewer()
-    query = current_request().args.get("q", "").strip()[:_MAX_QUERY_LENGTH]
+    query = parse_query(CommonPageQuery).q.strip()[:_MAX_QUERY_LENGTH]
     candidates = await _collect_search_candidates(viewer) if query else {}
     groups = await _search_all_kinds(viewer, query, candidates) if query else ()
     corrected_query = ""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import attrs
 from quart import Blueprint, Response
 
+from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.teams import build_team_response
@@ -20,7 +21,7 @@ from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.team import Team
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
-from acme_manager.web.page import paginate, redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.web.page import CommonPageQuery, paginate, redirect_to, render_page, render_page_or_json, wants_json
 from acme_manager.web.team_choices import list_team_form_choices
 from acme_manager.web.viewer import get_current_viewer
 
@@ -36,7 +37,7 @@ async def show_teams_page() -> Response:
     }
     if wants_json():
         return json_response([build_team_response(owner, team) for owner, team in teams.items()])
-    terms = parse_search_terms(current_request().args.get("q", ""))
+    terms = parse_search_terms(parse_query(CommonPageQuery).q)
     matches = [owner for owner, team in teams.items() if matches_search_terms(terms, _build_search_text(owner, team))]
     page = paginate(sorted(matches, key=str.casefold), lambda owner: build_team_response(owner, teams[owner]))
     return await render_page("teams/list.html", viewer, page=page, team_count=len(teams))
@@ -47,7 +48,7 @@ async def show_team_page() -> Response:
     """Show a team's members, limits and approvals. Raises NotFound, also for a team that the viewer may not see."""
     viewer = await _require_team_viewer()
     services = current_services()
-    owner = current_request().args.get("owner", viewer.owner)
+    owner = parse_query(CommonPageQuery).owner or viewer.owner
     if not viewer.can_see_owner(owner) or owner not in services.teams.list_teams():
         raise NotFound(f"there is no team '{owner}' that you may see: check the name on the Teams page")
     team = build_team_response(owner, services.teams.get_team(owner))

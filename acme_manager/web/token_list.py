@@ -10,7 +10,8 @@ from datetime import datetime, timedelta
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.api.request import current_request, current_services
+from acme_manager.api.query import parse_query
+from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
 from acme_manager.api.tokens import filter_tokens_by_creator, list_unknown_issuers, token_to_json_without_hash
 from acme_manager.api.viewer import Viewer
@@ -31,6 +32,22 @@ routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
 YEAR_DAYS = 365
 _EXPIRY_WARNING_PERIOD = timedelta(days=14)
 _RENEWAL_EXTENSION_THRESHOLD = timedelta(days=180)  # the pages offer to extend a shorter renewal period
+
+
+class TokensPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/tokens`."""
+
+    q: str = ""
+    owner: str = ""
+    type: str = ""
+    created_by: str = ""
+    status: str = ""
+
+
+class TokenPageQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of `/ui/token`."""
+
+    id: str = ""
 
 
 class TokenStatus(enum.StrEnum):
@@ -68,16 +85,16 @@ async def show_tokens_page() -> Response:
     viewer = await get_current_viewer()
     if not viewer.sees_all:
         viewer.require_token_manager(viewer.owner)
-    args = current_request().args
+    query = parse_query(TokensPageQuery)
     now = current_services().clock.now()
     sees_people = viewer.oversees or viewer.leads
-    filters = {name: args.get(name, "") for name in ("q", "owner", "type", "created_by")}
+    filters = {"q": query.q, "owner": query.owner, "type": query.type, "created_by": query.created_by}
     if not sees_people:  # the type is derived from the description, which the public must not learn
         filters.update(type="", created_by="")
     visible = [token for token in current_services().tokens.list_tokens() if viewer.can_see_owner(token.username)]
     filtered = await _filter_tokens(visible, filters, sees_people)
     matches = [(token, get_token_status(token, now)) async for token in CooperativeIterator(filtered)]
-    selected_status = args.get("status", "")
+    selected_status = query.status
     selected = [token for token, status in matches if selected_status in {"", status}]
     selected.sort(key=lambda token: (token.username, token.id))
     if wants_json():
@@ -111,7 +128,7 @@ async def show_token_page() -> Response:
     viewer = await get_current_viewer()
     if not viewer.oversees:
         viewer.require_token_manager(viewer.owner)
-    token_id = current_request().args.get("id", "")
+    token_id = parse_query(TokenPageQuery).id
     token = current_services().tokens.get_token(token_id)
     if not can_open_token_page(viewer, token):
         raise TokenNotFound(token_id)

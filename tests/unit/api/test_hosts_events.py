@@ -92,7 +92,7 @@ async def test_invalid_wait_error_names_parameter(wait: str) -> None:
         response = await api.client.get(f"{EVENTS}?wait={wait}", headers=api.token())
         assert response.status_code == 400
         assert (await response.get_json())["complaints"] == [
-            {"field": "wait", "detail": f"'wait' must be a number of seconds from 0 to 300, not '{wait}'"}
+            {"field": "wait", "detail": f"'wait' must be a number from 0 to 300, not '{wait}'"}
         ]
 
 

@@ -70,7 +70,8 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
     [
         ("", 204, ["blog", "shop"]),
         ("?revoke_tokens=true", 204, ["blog"]),
-        ("?revoke_tokens=yes", 400, ["blog", "shop"]),
+        ("?revoke_tokens=perhaps", 400, ["blog", "shop"]),
+        ("?revoke_tokens", 400, ["blog", "shop"]),
         ("?revoke_token=true", 400, ["blog", "shop"]),
     ],
 )
