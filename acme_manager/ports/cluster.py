@@ -104,6 +104,9 @@ class Cluster(Protocol):
     def is_leadership_expiring(self) -> bool:
         """Return True if this node leads, but steps down within seconds unless storage accepts its heartbeat."""
 
+    async def prepare_for_pause(self) -> float:
+        """Return for how many seconds the caller can now block the event loop without causing a leader change."""
+
     def get_leaderless_seconds(self) -> float:
         """Return for how long this node has known no leader, or 0 if it knows one."""
 

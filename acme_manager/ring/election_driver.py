@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 EXPECTED_ELECTION_SECONDS = 10.0  # without a leader for longer, the election is blocked or this node is cut off
 _VACATE_RETRY_DELAY_SECONDS = 0.05
+_EXTENSION_WAIT_SECONDS = 0.25  # a round trip between distant sites
 
 
 class ElectionDriver:
@@ -226,6 +227,15 @@ class ElectionDriver:
     def forget_voter(self, name: str) -> None:
         """Remove a gone voter from the list."""
         self._perform_effects(self._state_machine.forget_voter(name, trio.current_time()))
+
+    async def prepare_for_pause(self) -> float:
+        """Extend the lease if this node leads, and return for how many seconds the process can now stand still."""
+        self._perform_effects(self._state_machine.extend_lease(trio.current_time()))
+        if self.leader_term() is None:
+            await self._read_fence_record()  # for the current list of voters
+        else:
+            await trio.sleep(_EXTENSION_WAIT_SECONDS)
+        return self._state_machine.get_tolerated_pause(trio.current_time())
 
     def resign(self) -> bool:
         """Hand over leadership, and return True if this node was the leader. The node still votes, but never leads."""

@@ -308,6 +308,10 @@ class Ring(Cluster):
         return self.election.is_fence_heartbeat_overdue()
 
     @override
+    async def prepare_for_pause(self) -> float:
+        return await self.election.prepare_for_pause()
+
+    @override
     def get_leaderless_seconds(self) -> float:
         return self.election.get_leaderless_seconds()
 

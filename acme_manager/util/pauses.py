@@ -27,9 +27,13 @@ class PauseDetector:
         try:
             await trio.sleep_until(self._expected_wake_time)
             self._record_pause_if_overdue()
-            return max(trio.current_time() - self._expected_wake_time, 0.0)
+            return self.get_delay(trio.current_time())
         finally:
             self._expected_wake_time = math.inf
+
+    def get_delay(self, now: float) -> float:
+        """Return by how many seconds the periodic task is overdue at a Trio time. Any thread may call this method."""
+        return max(now - self._expected_wake_time, 0.0)
 
     def may_have_waited_through_pause(self, received_at: float) -> bool:
         """Return True if what this process has read at a Trio time may have been sent before the last pause ended."""
@@ -38,5 +42,5 @@ class PauseDetector:
 
     def _record_pause_if_overdue(self) -> None:
         now = trio.current_time()
-        if now - self._expected_wake_time >= _MIN_PAUSE_SECONDS:
+        if self.get_delay(now) >= _MIN_PAUSE_SECONDS:
             self._last_pause_ended_at = now

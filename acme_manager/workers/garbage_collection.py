@@ -6,7 +6,10 @@ A collection blocks the event loop for about a microsecond per object, and each 
 from __future__ import annotations
 
 import gc
+import random
 import sys
+import time
+from collections.abc import Awaitable, Callable, Mapping
 
 import structlog
 import trio
@@ -22,6 +25,11 @@ _YOUNG_COLLECTION_INTERVAL_SECONDS = 0.5
 _UNREACHABLE_THRESHOLD = 2**31 - 1
 _HEAP_CHECK_INTERVAL_SECONDS = 60.0
 _HEAP_BLOCKS_PER_TASK = 100  # a quarter of a waiting agent's allocations
+_OLDEST_GENERATION = 2
+_SLOW_COLLECTION_SECONDS = 0.1
+_INITIAL_SECONDS_PER_BLOCK = 0.5e-6  # until a collection of the whole heap has been measured
+_ESTIMATE_SAFETY_FACTOR = 2.0
+_MAX_HEAP_GROWTH_FACTOR = 4
 
 
 async def freeze_gc_periodically(loaded: trio.Event) -> None:
@@ -39,42 +47,85 @@ async def freeze_gc_periodically(loaded: trio.Event) -> None:
 
 
 async def limit_gc_pauses() -> None:
-    """While the node has many connections, collect young objects on a timer, and suspend full collections.
+    """Keep Python's automatic collections short. Never returns.
 
+    While the node has many connections, young objects are collected on a timer, and full collections are suspended.
     Python starts a collection when allocations outnumber deallocations. Each long poll replaces another, so the young
-    generations would grow until they contain all waiting requests. Never returns.
+    generations would grow until they contain all waiting requests.
     """
     thresholds = gc.get_threshold()
+    freezer = _SurvivorFreezer()
+    gc.callbacks.append(freezer)
+    is_suspended = False
     try:
         while True:
             await trio.sleep(_YOUNG_COLLECTION_INTERVAL_SECONDS)
             if _count_tasks() > _MAX_TASKS_FOR_FULL_COLLECTIONS:
+                is_suspended = True
                 gc.set_threshold(thresholds[0], thresholds[1], _UNREACHABLE_THRESHOLD)
                 gc.collect(1)
-            else:
+            elif is_suspended:
+                is_suspended = False
+                gc.freeze()  # otherwise the next collection would scan everything that has accumulated
                 gc.set_threshold(*thresholds)
     finally:
+        gc.callbacks.remove(freezer)
         gc.set_threshold(*thresholds)
 
 
-async def collect_when_heap_has_doubled(loaded: trio.Event) -> None:
-    """Limit the garbage that can accumulate while `limit_gc_pauses` suspends full collections. Never returns.
+class _SurvivorFreezer:
+    """A callback of the garbage collector that excludes the survivors of a slow full collection from later ones."""
 
-    The collection can take seconds, so it is a last resort. Growth that new connections explain does not count.
+    def __init__(self) -> None:
+        self._started_at = 0.0
+
+    def __call__(self, phase: str, info: Mapping[str, int]) -> None:
+        now = time.monotonic()
+        if phase == "start":
+            self._started_at = now
+        elif info["generation"] == _OLDEST_GENERATION and now - self._started_at > _SLOW_COLLECTION_SECONDS:
+            gc.freeze()
+
+
+async def collect_when_heap_has_doubled(loaded: trio.Event, prepare_for_pause: Callable[[], Awaitable[float]]) -> None:
+    """Free the garbage that automatic collections don't reach, when the cluster tolerates the pause. Never returns.
+
+    `prepare_for_pause` returns the tolerated seconds. A collection that would take longer is postponed, until running
+    out of memory is the greater risk. Growth that new connections explain does not count.
     """
     await loaded.wait()
     await trio.sleep(_SETTLE_SECONDS)
-    base_blocks = sys.getallocatedblocks() - _estimate_task_blocks()
+    base_blocks = _count_blocks_without_tasks()
+    seconds_per_block = _INITIAL_SECONDS_PER_BLOCK
+    jitter = random.SystemRandom()  # nodes with equal heaps must not pause together
     while True:
-        await trio.sleep(_HEAP_CHECK_INTERVAL_SECONDS)
-        if _count_tasks() > _MAX_TASKS_FOR_FULL_COLLECTIONS:
-            if sys.getallocatedblocks() <= 2 * (base_blocks + _estimate_task_blocks()):
-                continue
-            gc.unfreeze()  # the daily freeze has included garbage
-            collected = gc.collect()
-            gc.freeze()
-            _log.info("ran a full garbage collection because memory use has doubled", collected=collected)
-        base_blocks = sys.getallocatedblocks() - _estimate_task_blocks()
+        await trio.sleep(_HEAP_CHECK_INTERVAL_SECONDS * jitter.uniform(0.5, 1.5))
+        blocks = sys.getallocatedblocks()
+        expected_blocks = base_blocks + _estimate_task_blocks()
+        if blocks <= 2 * expected_blocks:
+            continue
+        tolerated_seconds = await prepare_for_pause()
+        if blocks * seconds_per_block > tolerated_seconds and blocks <= _MAX_HEAP_GROWTH_FACTOR * expected_blocks:
+            continue
+        seconds_per_block = _ESTIMATE_SAFETY_FACTOR * _collect_whole_heap() / blocks
+        base_blocks = _count_blocks_without_tasks()
+
+
+def _collect_whole_heap() -> float:
+    """Run a collection that includes frozen objects, and return its duration in seconds."""
+    started_at = time.monotonic()
+    gc.unfreeze()
+    collected = gc.collect()
+    gc.freeze()
+    seconds = time.monotonic() - started_at
+    _log.info(
+        "ran a full garbage collection because memory use has doubled", collected=collected, seconds=round(seconds, 3)
+    )
+    return seconds
+
+
+def _count_blocks_without_tasks() -> int:
+    return sys.getallocatedblocks() - _estimate_task_blocks()
 
 
 def _count_tasks() -> int:

@@ -1,7 +1,4 @@
-"""Process-level tasks of a node: signal handling, systemd notifications, event loop delay and garbage collection.
-
-While the event loop is blocked, the node answers no requests.
-"""
+"""Process-level tasks of a node: signal handling, systemd notifications, and the start of the runtime's monitors."""
 
 from __future__ import annotations
 
@@ -11,16 +8,14 @@ from functools import partial
 
 import structlog
 import trio
-from prometheus_client import Histogram
 
 from acme_manager.domain.names import load_public_suffixes
-from acme_manager.observability.metrics import METRIC_PREFIX
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.readiness import HealthResults, NodeHealthChecker
 from acme_manager.services.settings import Settings
 from acme_manager.util.concurrency import WakeupEvent
-from acme_manager.util.pauses import PauseDetector
 from acme_manager.util.systemd import SystemdNotifier
+from acme_manager.workers.event_loop import EventLoopMonitor
 from acme_manager.workers.garbage_collection import (
     collect_when_heap_has_doubled,
     freeze_gc_periodically,
@@ -103,38 +98,15 @@ def _format_failed_checks(results: HealthResults) -> str:
     return "; ".join(f"{component}: {error}" for component, error in results.items() if error)
 
 
-_SAMPLE_INTERVAL_SECONDS = 0.1
-_DELAY_BUCKETS_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
-_DELAY_WARNING_SECONDS = 1.0  # half of a renewed lease, which lasts 2 s (ring/election/leases.py)
-
-
-async def measure_event_loop_delay(histogram: Histogram, pauses: PauseDetector) -> None:
-    """Sleep repeatedly, and record how late each wake-up is. Never returns."""
-    while True:
-        delay = await pauses.sleep_and_measure_delay(_SAMPLE_INTERVAL_SECONDS)
-        histogram.observe(delay)
-        if delay >= _DELAY_WARNING_SECONDS:
-            _log.warning(
-                "the event loop was blocked, which delayed requests; if this repeats, check the CPU load of this host",
-                seconds=round(delay, 3),
-            )
-
-
 def register_process_tasks(deps: NodeDeps) -> None:
     """Register the tasks that keep the event loop responsive and preload data that is slow to load."""
     context = deps.context
     node_tasks = deps.tasks.on_every_node
-    delays = Histogram(
-        f"{METRIC_PREFIX}_event_loop_delay_seconds",
-        "Delay of the event loop in seconds, sampled ten times a second; high values mean that the node is overloaded",
-        buckets=_DELAY_BUCKETS_SECONDS,
-        registry=context.registry,
-    )
     node_tasks.add_loops(
-        partial(measure_event_loop_delay, delays, context.pauses),
+        EventLoopMonitor(context.registry, context.pauses).run,
         partial(freeze_gc_periodically, deps.state.loaded),
         limit_gc_pauses,
-        partial(collect_when_heap_has_doubled, deps.state.loaded),
+        partial(collect_when_heap_has_doubled, deps.state.loaded, deps.ring.prepare_for_pause),
         context.descriptions.refresh_descriptions_forever,
     )
     node_tasks.add_loops(partial(trio.to_thread.run_sync, load_public_suffixes))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.ring.election.candidacy import Candidacy, CandidacyPhase
 from acme_manager.ring.election.fence import ElectionPeer, FenceRecord, rank_leader_candidates
-from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter
+from acme_manager.ring.election.leases import LeaderClaim, LeaseConfig, LeaseVoter, majority_size
 from acme_manager.ring.election.messages import (
     BecameLeader,
     Effect,
@@ -112,6 +112,19 @@ class ElectionStateMachine:
         ):  # its own last writes show no other leader
             return None
         return fence.holder if has_no_leader and self._takeover.has_rival_writer(now) else None
+
+    def get_tolerated_pause(self, now: float) -> float:
+        """Return for how many seconds this process can stand still, so that the leader can still renew its lease."""
+        config = self._config
+        if self._leader_term is not None:
+            return self._leader_term.get_leadership_expiry() - now - config.resend_interval
+        voters = self._fence.voters if self._fence is not None else ()
+        present_members = {name for name, peer in self._peers.items() if peer.is_present}
+        other_voters = present_members.intersection(voters) - {self._local_name}
+        if len(other_voters) >= majority_size(len(voters)):
+            return math.inf
+        trusted_seconds = config.compute_trusted_seconds(config.renewal_promise_seconds)
+        return trusted_seconds - config.renew_interval - config.resend_interval
 
     def next_deadline(self) -> float:
         """Return when `tick` is due. Infinite while only a message or a storage result can change the state."""
@@ -229,6 +242,13 @@ class ElectionStateMachine:
         if self._leader_term is not None:
             self._leader_term.forgotten_voters.add(name)
             self._write_fence_if_due(self._leader_term, now)
+        return self._drain_effects()
+
+    def extend_lease(self, now: float) -> list[Effect]:
+        """Ask the voters for their longest promise, before a planned pause. Has no effect on a follower."""
+        self._handle_expired_deadlines(now)
+        if self._leader_term is not None:
+            self._effects += self._leader_term.build_extensions(self._voter, self._peers, now)
         return self._drain_effects()
 
     def resign(self, now: float) -> list[Effect]:
@@ -456,7 +476,7 @@ class ElectionStateMachine:
         if leader_term is None or (reply.boot_id, reply.term) != (self._boot_id, leader_term.claim.term):
             return
         if reply.granted:
-            leader_term.lease.record_promise(sender, reply.request_number)
+            leader_term.record_promise(sender, reply.request_number)
             self._write_fence_if_due(leader_term, now)
         elif reply.established_term > leader_term.claim.term and (
             (peer := self._peers.get(sender)) is None or peer.has_cluster_storage
@@ -495,11 +515,12 @@ class ElectionStateMachine:
 
     def _handle_expired_deadlines(self, now: float) -> None:
         """Handle an expired lease, candidacy or promise. Runs before every other event."""
-        if self._leader_term is not None and now >= self._leader_term.get_leadership_expiry():
-            term = self._leader_term
-            self._lose_leadership(
-                "storage is unavailable" if now >= term.storage_deadline else "the lease expired", now
-            )
+        if self._leader_term is not None:
+            self._leader_term.record_activity(self._peers, now)
+            if now >= self._leader_term.storage_deadline:
+                self._lose_leadership("storage is unavailable", now)
+            elif now >= self._leader_term.get_leadership_expiry():
+                self._lose_leadership("the lease expired", now)
         if self._candidacy is not None and self._candidacy.has_expired(now):
             if self._candidacy.phase is CandidacyPhase.PRE_VOTE:
                 self._attempt_takeover(self._candidacy, now)

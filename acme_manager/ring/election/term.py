@@ -27,7 +27,7 @@ class LeaderTerm:
     config: LeaseConfig
     fence: FenceRecord
     version: int  # of the record that holds `fence`
-    votes: LeaderLease  # the promises from the election; `lease` has the promises from renewals
+    votes: LeaderLease  # the promises from the election and from extensions; `lease` has those from renewals
     started_at: float
     written_at: float  # when the last write that succeeded was sent
     pending_write: WriteFence | None = None
@@ -45,10 +45,15 @@ class LeaderTerm:
     _write_was_stale: bool = False  # True if storage had a different version than expected
     _renewal_round_at: float = -math.inf
     _resend_at: float = -math.inf
+    _extension_numbers: dict[int, int] = attrs.field(factory=dict)  # the number in `votes`, by the number in `lease`
+    _is_single_node: bool = False
+    _resumed_at: float = -math.inf  # when the last pause of this process ended
 
     def get_leadership_expiry(self) -> float:
         """Return when this node's leadership expires, unless it renews the lease and writes the fence record."""
-        expires_at = min(self._get_majority_expiry(self.fence.voters), self.storage_deadline)
+        # A single node may be in a pause that `record_activity` has not seen yet.
+        storage_expiry = self._earliest_takeover if self._is_single_node else self.storage_deadline
+        expires_at = min(self._get_majority_expiry(self.fence.voters), storage_expiry)
         return (
             expires_at
             if self.pending_write is None
@@ -56,17 +61,37 @@ class LeaderTerm:
         )
 
     def _get_majority_expiry(self, voters: Collection[str]) -> float:
+        if tuple(voters) == (self.claim.name,):
+            return math.inf  # no other node can be elected
         return max(self.votes.get_majority_expiry(voters), self.lease.get_majority_expiry(voters))
 
     def next_deadline(self) -> float:
         """Return when to act without further input."""
         renew_at = min(self._renewal_round_at + self.config.renew_interval, self._resend_at)
-        return min(self.get_leadership_expiry(), renew_at, self._next_write_at)
+        return min(self.get_leadership_expiry(), self.storage_deadline, renew_at, self._next_write_at)
 
     @property
     def storage_deadline(self) -> float:
-        """When a leader that can't write to storage steps down, so that another node can take over."""
-        return self.written_at + self.config.storage_outage_timeout
+        """When a leader that can't write to storage steps down, so that another node can take over.
+
+        After a pause, a single node has time for another write.
+        """
+        deadline = self.written_at + self.config.storage_outage_timeout
+        if self._is_single_node:
+            deadline = max(deadline, self._resumed_at + self.config.fence_write_timeout)
+        return min(deadline, self._earliest_takeover)
+
+    @property
+    def _earliest_takeover(self) -> float:
+        """Before this time, not even an unknown node can have finished claiming the record (takeover.py)."""
+        return self.written_at + 2 * self.config.storage_outage_timeout
+
+    def record_activity(self, peers: Mapping[str, ElectionPeer], now: float) -> None:
+        """Record that the process runs. A renewal round that is a whole lease late shows that it was paused."""
+        members = {name for name, peer in peers.items() if peer.status is not MemberStatus.LEFT}
+        self._is_single_node = members.union(self.fence.voters) == {self.claim.name}
+        if now >= self._renewal_round_at + self.config.lease:
+            self._resumed_at = now
 
     # --- the lease
 
@@ -82,15 +107,35 @@ class LeaderTerm:
         else:
             return []
         self._resend_at = now + self.config.resend_interval if recipients else math.inf
+        renewal = self._start_renewal(voter, peers, self.config.renewal_promise_seconds, now)
+        return [SendElectionMessage(name, renewal) for name in recipients]
+
+    def build_extensions(
+        self, voter: LeaseVoter, peers: Mapping[str, ElectionPeer], now: float
+    ) -> list[SendElectionMessage]:
+        """Return renewal requests for the longest promise that voters grant, which is that of a vote."""
+        renewal = self._start_renewal(voter, peers, self.config.lease, now)
+        return [SendElectionMessage(name, renewal) for name in self.list_renewal_recipients(peers)]
+
+    def record_promise(self, voter_name: str, request_number: int) -> None:
+        """Record that a voter has granted a renewal or an extension."""
+        self.lease.record_promise(voter_name, request_number)
+        if request_number in self._extension_numbers:
+            self.votes.record_promise(voter_name, self._extension_numbers[request_number])
+
+    def _start_renewal(
+        self, voter: LeaseVoter, peers: Mapping[str, ElectionPeer], promise: float, now: float
+    ) -> LeaseRenewalRequest:
+        """Ask the local voter for a promise of so many seconds, and return the request for the other voters."""
         request_number = self.lease.register_request(now)
-        promise = self.config.renewal_promise_seconds
+        if promise > self.config.renewal_promise_seconds:
+            self._extension_numbers = {request_number: self.votes.register_request(now)}
         if voter.renew_lease(self.claim, now, promise):
-            self.lease.record_promise(self.claim.name, request_number)
+            self.record_promise(self.claim.name, request_number)
         successor = self.choose_successor(peers, now)
-        renewal = LeaseRenewalRequest(
+        return LeaseRenewalRequest(
             self.claim.term, self.claim.boot_id, request_number, self.version, math.ceil(promise * 1000), successor
         )
-        return [SendElectionMessage(name, renewal) for name in recipients]
 
     def list_renewal_recipients(self, peers: Mapping[str, ElectionPeer]) -> list[str]:
         """Return the names of all other voters and present members."""

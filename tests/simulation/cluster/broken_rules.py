@@ -70,6 +70,11 @@ def _count_from_the_answer(core: ElectionStateMachine, name: str, reply: LeaseRe
         core._leader_term.lease.record_promise(name, core._leader_term.lease.register_request(now))
 
 
+def _count_as_extension(term: LeaderTerm, voter_name: str, request_number: int) -> None:
+    term.lease.record_promise(voter_name, request_number)
+    term.votes.record_promise(voter_name, term.votes.register_request(term.lease.get_promise_start(voter_name)))
+
+
 def _everyone_in_sight(term: LeaderTerm, peers: Mapping[str, ElectionPeer], now: float) -> tuple[str, ...] | None:
     """Behave like a ring without a fixed list of voters."""
     sight = tuple(sorted(peer.name for peer in peers.values() if peer.is_present))
@@ -113,6 +118,7 @@ RULES: Mapping[str, Mapping[str, Any]] = {
         _ELECTION + "leases.LeaseVoter.would_grant_vote": lambda voter, claim, now: True,
     },
     "a leader ignores its lease": {_ELECTION + "term.LeaderTerm.get_leadership_expiry": lambda leader_term: math.inf},
+    "every renewal counts as an extension": {_ELECTION + "term.LeaderTerm.record_promise": _count_as_extension},
     "a winner does not check its lease after writing the fence": {
         _ELECTION + "leadership.ElectionStateMachine.on_fence_written": _trust_the_fence,
         _ELECTION + "candidacy.Candidacy.begin_fence_write": _write_without_end,

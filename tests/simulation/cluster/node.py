@@ -112,6 +112,7 @@ class Node:
     others: list[str]
     check_leases: Callable[[], None]
     earlier: float  # the number of its runs that use an earlier release
+    extends_leases: bool
     core: ElectionStateMachine | None = None
     life: int = 0
     paused: bool = False
@@ -465,6 +466,9 @@ class Node:
         return order_records is not None and order_records.op == operation.number
 
     def _reconcile_again(self) -> None:
+        assert self.core is not None
+        if self.extends_leases and not self.is_earlier:
+            self._perform(self.core.extend_lease(self.local()))  # as before a garbage collection
         term = self.term()
         if term is not None and FENCE not in self._works:
             self._begin(FENCE, self._reconcile(term))

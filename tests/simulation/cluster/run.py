@@ -123,6 +123,7 @@ class Cluster:
                 others=[other for other in names if other != name],
                 check_leases=self.check_leases,
                 earlier=earlier,
+                extends_leases=seed % 4 == 1,
             )
             for name in names
         ]

@@ -49,9 +49,7 @@ def test_voter_change_keeps_term_start_time() -> None:
     (write,) = core.on_fence_read(None, 0, 0)
     assert isinstance(write, WriteFence)
     stamped = WriteFence(FenceRecord(term=1, holder="node1", voters=("node1",), since="noon"), 0)
-    assert BecameLeader(1, CONFIG.compute_trusted_seconds(CONFIG.lease)) in core.on_fence_written(
-        stamped, FenceWriteOutcome.OK, 0
-    )
+    assert BecameLeader(1, CONFIG.storage_outage_timeout) in core.on_fence_written(stamped, FenceWriteOutcome.OK, 0)
     (renew,) = [
         effect
         for effect in core.update_members([ElectionPeer(name="node2")], 0) + core.tick(1)

@@ -54,9 +54,8 @@ def founder() -> tuple[ElectionStateMachine, int]:
     core = ElectionStateMachine(CONFIG, "node1", Chance(1), 0)
     assert core.tick(0) == [ReadFence()]
     assert core.on_fence_read(None, 0, 0) == [WriteFence(FENCE, 0)]
-    held = CONFIG.compute_trusted_seconds(CONFIG.lease)
     assert core.on_fence_written(WriteFence(FENCE, 0), FenceWriteOutcome.OK, 0) == [
-        BecameLeader(1, held),
+        BecameLeader(1, CONFIG.storage_outage_timeout),
         LeaderChanged("node1", 1),
     ]
     core.update_members([ElectionPeer(name="node1"), ElectionPeer(name="node2")], 0)
@@ -84,7 +83,10 @@ def founder() -> tuple[ElectionStateMachine, int]:
 def test_any_event_after_a_pause_first_ends_expired_leadership(
     event: Callable[[ElectionStateMachine, float], list[Effect]], slept: float, reason: str
 ) -> None:
-    core, _ = founder()
+    core, boot_id = founder()
+    promise = LeaseRenewalReply(1, boot_id, 2, granted=True, established_term=1)
+    (add_voter,) = core.handle_message("node2", promise, CONFIG.renew_interval)
+    assert add_voter.fence.voters == ("node1", "node2")
     assert event(core, slept)[:2] == [LostLeadership(1, reason), LeaderChanged(None, 1)]
 
 

@@ -77,7 +77,7 @@ def test_a_leader_that_slept_knows_that_others_may_have_taken_over_even_if_it_is
     script.run(30)
     core = script.cores["node1"]
     assert core.get_leader_term(script.now) == 1
-    assert core.get_leader_term(script.now + CONFIG.storage_outage_timeout) is None
+    assert core.get_leader_term(script.now + 2 * CONFIG.storage_outage_timeout) is None
 
 
 @pytest.mark.parametrize(
