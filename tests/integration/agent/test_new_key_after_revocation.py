@@ -30,6 +30,17 @@ async def wait_for(api, path, status):
     await eventually(has_status)
 
 
+async def wait_for_bulk_operations(node):
+    """Wait until no operation runs, because a certificate refuses other changes during its revocation."""
+
+    async def are_finished():
+        async with node.anonymous(**AS_ADMINISTRATOR) as admin:
+            operations = (await admin.get("/api/v1/operations")).raise_for_status().json()
+        return all(operation["state"] != "running" for operation in operations)
+
+    await eventually(are_finished)
+
+
 async def needs_new_key(api):
     [listed] = (await api.get("/api/v1/certificate/metadata")).json()
     return listed["renewal"].get("new_key_wanted")
@@ -151,6 +162,7 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
 
         async def bulk(reason):
             await post(site.node, "operations/revoke", names=[entry["domain"]], reason=reason)
+            await wait_for_bulk_operations(site.node)
             await wait_for(api, path, 404)
 
         async def replace_key(reason):
@@ -161,6 +173,7 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
             (await api.post("/api/v1/certificate/renew", json=entry)).raise_for_status()
             await run(agent)
             await post(site.node, "operations/revoke", serials=[serial], reason=reason)
+            await wait_for_bulk_operations(site.node)
             await eventually(partial(needs_new_key, api))
 
         keys = [(await installed()).public_key()]
@@ -171,3 +184,4 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
                 key = (await installed()).public_key()
                 assert key not in keys
                 keys.append(key)
+                await wait_for_bulk_operations(site.node)
