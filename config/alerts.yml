@@ -332,7 +332,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} stalls repeatedly"
-          description: "The node's event loop was blocked for more than a second {{ $value | humanize }} times in 10 minutes. During a stall, the node answers no requests and may lose leadership. Check the CPU load and swap usage of the machine, and any CPU limit of its container. Give the node more CPU time."
+          description: "The node's event loop was blocked for more than a second {{ $value | humanize }} times in 10 minutes. During a stall, the node answers no requests and may lose leadership. Check the CPU load and swap usage of the machine, and any CPU limit of its container. Give the node more CPU time. If the machine is not busy, search the log for `code is blocking the event loop`, and report that line as a bug."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-overloaded'
 
       - alert: AuditLogNotStored
