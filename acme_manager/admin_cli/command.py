@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from copy import copy
 from typing import Any
@@ -30,6 +31,29 @@ class GlobalOption(click.Option):
     def _store(ctx: click.Context, parameter: click.Parameter, value: object) -> None:
         if value:
             setattr(ctx.ensure_object(Session), str(parameter.name), value)
+
+
+class Base64IdArgument(click.Argument):
+    """A command's only argument: an ID of `length` base64url characters, which can begin with a dash."""
+
+    def __init__(self, *arguments: Any, length: int, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self._dashed_id = re.compile(f"-[A-Za-z0-9_-]{{{length - 1}}}")
+
+    def escape_dashed_id(self, args: list[str], parameters: list[click.Parameter]) -> list[str]:
+        """Return the arguments with an ID that looks like an option moved behind `--`."""
+        options = {name: option for option in parameters if isinstance(option, click.Option) for name in option.opts}
+        lacks_last_value = bool(args) and args[-1] in options and not options[args[-1]].is_flag
+        if "--" in args or lacks_last_value:  # that option would take `--` as its value
+            return args
+        remaining = enumerate(args)
+        for index, word in remaining:
+            if word in options:
+                if not options[word].is_flag:
+                    next(remaining, None)  # the option's value
+            elif self._dashed_id.fullmatch(word):
+                return [*args[:index], *args[index + 1 :], "--", word]
+        return args
 
 
 def complete_context_name(_ctx: click.Context, _parameter: click.Parameter, prefix: str) -> list[str]:
@@ -73,6 +97,9 @@ class Command(click.Command):
 
         Also refuse an empty selection, and replace Click's suggestions for an unknown option, which can be destructive.
         """
+        for parameter in self.params:
+            if isinstance(parameter, Base64IdArgument):
+                args = parameter.escape_dashed_id(args, self.get_params(ctx))
         try:
             if not ctx.resilient_parsing:
                 self._reject_repeated_options(ctx, args)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from acme_manager.admin_cli.client import ApiClient, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.command import Base64IdArgument, Group
 from acme_manager.admin_cli.commands.token import find_token
 from acme_manager.admin_cli.confirmation import (
     confirm_action,
@@ -29,7 +29,7 @@ group = Group(
     """,
 )
 _token_argument = click.argument("token", required=False)
-_account_argument = click.argument("account")
+_account_argument = click.argument("account", cls=Base64IdArgument, length=43)
 
 
 def _select_token(session: Session, reference: str | None) -> tuple[ApiClient, str]:

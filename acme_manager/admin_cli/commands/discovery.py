@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.command import Base64IdArgument, Group
 from acme_manager.admin_cli.errors import InvalidInput
 from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
 from acme_manager.admin_cli.options import csv_option, limit_option, normalize_key_type, search_argument
@@ -50,7 +50,7 @@ group = Group(
     acme-manager discovery import scan.xml
     """,
 )
-_id_argument = click.argument("entry_id", metavar="ID")
+_id_argument = click.argument("entry_id", cls=Base64IdArgument, length=12, metavar="ID")
 
 
 @group.command(
