@@ -57,7 +57,7 @@ _WEB = ("tests/unit/web",)
 _OTHERS = ("tests", *_without("tests/integration", "tests/browser", *_NODE, *_VIRTUAL, *_AGENT, *_WEB))
 _SERVICES = tuple(f"tests/unit/{folder}" for folder in ("domain", "issuance", "ring", "services"))
 _SLOW = (  # whole applications, agents and programs, and clusters or fleets in virtual time
-    *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "sandbox", "plugins", "web"))),
+    *_without(*(f"tests/unit/{path}" for path in ("acme_server", "api", "cli", "growth", "sandbox", "plugins", "web"))),
     *_without(*(f"tests/unit/agent/{path}" for path in ("destinations", "files", "test_accidents.py", "test_run.py"))),
     *_without(*(f"tests/unit/services/{path}" for path in ("leader", "bulk_operations", "renewal"))),
     *_without("tests/unit/domain/test_fields.py", "tests/unit/workers/test_event_loop.py"),

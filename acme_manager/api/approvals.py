@@ -37,6 +37,7 @@ from acme_manager.domain.sizes import (
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.domain.token import Scope
 from acme_manager.errors import ApprovalPending, NotFound
+from acme_manager.util.concurrency import CooperativeIterator
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
 question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
@@ -114,7 +115,7 @@ async def list_approvals() -> Response:
     A token needs the scope `read`. The list contains the requests that the token's owner has sent or may decide. Only
     requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
-    requests = current_services().approvals.list_visible_requests(_authenticate_participant(Scope.READ))
+    requests = await current_services().approvals.list_visible_requests(_authenticate_participant(Scope.READ))
     status = parse_query(ApprovalQuery).status
     return paginate_as_json(
         [request for request in requests if status in {"", request.status}], build_approval_response
@@ -255,7 +256,7 @@ async def list_questions() -> Response:
     """
     participant = _authenticate_participant(Scope.READ)
     questions = []
-    for request in current_services().approvals.list_visible_requests(participant):
+    async for request in CooperativeIterator(await current_services().approvals.list_visible_requests(participant)):
         teams = list(request.outstanding_teams)
         if request.status is ApprovalStatus.PENDING and (
             participant.token is None or participant.token.username in teams
@@ -304,7 +305,7 @@ def _find_decidable_requests(
 ) -> Sequence[ApprovalRequest]:
     """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
     requests = []
-    for request in current_services().approvals.list_requests(params.owner):
+    for request in current_services().approvals.list_requests(params.owner) if params.owner else ():
         if (request.owner, request.name) != (params.owner, params.name):
             continue
         if params.issuer and request.issuer not in {params.issuer, ALL_ISSUERS}:

@@ -25,6 +25,7 @@ from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
 from acme_manager.services.access.access_review import AccessReview
 from acme_manager.services.access.offboarded_users import OffboardingRecord
+from acme_manager.util.concurrency import CooperativeIterator
 
 routes = Blueprint("offboarding", __name__, url_prefix="/api/v1")
 
@@ -175,7 +176,7 @@ async def show_access_review() -> Response:
         token=query.token,
         team=query.team,
     )
-    return json_response(_convert_review(review))
+    return json_response(await _convert_review(review))
 
 
 @routes.post("/users/offboard")
@@ -206,7 +207,7 @@ async def offboard_user() -> Response:
         for secret in result.new_secrets
     ]
     response = OffboardingResponse(
-        review=_convert_review(result.review),
+        review=await _convert_review(result.review),
         ended=result.ended,
         handed_over=result.handed_over,
         new_secrets=new_secrets,
@@ -243,7 +244,7 @@ async def readmit_offboarded_user() -> Response:
     return Response(b"", 204)
 
 
-def _convert_review(review: AccessReview) -> AccessReviewResponse:
+async def _convert_review(review: AccessReview) -> AccessReviewResponse:
     credentials = review.credentials
     tokens = [
         ObtainedToken(
@@ -255,7 +256,7 @@ def _convert_review(review: AccessReview) -> AccessReviewResponse:
             in_use=reviewed.is_in_use,
             keeps_secret=reviewed.keeps_secret_without(review.history.person),
         )
-        for reviewed in credentials.tokens
+        async for reviewed in CooperativeIterator(credentials.tokens)
     ]
     accounts = [
         ObtainedAcmeAccount(

@@ -420,15 +420,18 @@ async def revoke_tokens_with_audit(
     token that the caller has seen, by ID. Raises the token service's revocation errors.
     """
     sender = build_audit_sender_fields(current_request(), current_services().cluster)
+    listing = current_services().tokens.create_path_listing()
     for token in tokens:
         await current_services().tokens.revoke_token(
-            token.id, expected_version=(expected_versions or {}).get(token.id, "")
+            token.id, expected_version=(expected_versions or {}).get(token.id, ""), listing=listing
         )
         current_services().audit.record_action(
             action="token.revoke", object=token.id, detail=_describe_token_owner(token), status=200, **sender
         )
         if dismiss_hosts:
-            reports = current_services().reports.all_reports().values()
+            registry = current_services().reports
+            reports = registry.list_reports_sent_with_token(token.id)
+            reports += (report for report in registry.reports_of_host(token.username, token.host) if not report.senders)
             await current_services().host_records.remove_hosts(
                 [report for report in reports if is_report_from_host_token(report, token)]
             )

@@ -24,6 +24,7 @@ from acme_manager.domain.sanitize import contains_private_key, normalize_pasted_
 from acme_manager.domain.sizes import (
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
+    MAX_LABELS_PER_CERTIFICATE,
     MAX_NAMES_BYTES,
     MAX_NAMES_PER_CERTIFICATE,
     limited_text_field,
@@ -233,7 +234,7 @@ class CertificateParams:
     http_challenge: str = attrs.field(default="", converter=to_stored_challenge_name)
     revoke: bool = False  # PUT: revoke the old certificate once the new one is stored
     reason: str = ""  # for the revocation: a code of RFC 5280, by number or name; empty: superseded
-    labels: str = limited_text_field(MAX_LABELS_BYTES)  # k=v,k2=v2
+    labels: str = limited_text_field(MAX_LABELS_BYTES, MAX_LABELS_PER_CERTIFICATE)  # k=v,k2=v2
     key_type: str = ""
     profile: str = ""
     reuse_key: bool | None = None  # None: as stored, so that clients that don't know the field don't reset it

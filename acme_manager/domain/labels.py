@@ -26,9 +26,10 @@ def _iter_label_pairs(text: str) -> Iterator[tuple[str, str]]:
 
 
 def parse_label_filter(texts: Iterable[str]) -> LabelFilter:
-    """Parse filter terms: `name=value`, or `name` for any value."""
+    """Parse filter terms: `name=value`, or `name` for any value. Repeated terms count once."""
     parts = (text.partition("=") for text in texts if text.strip())
-    return tuple((name.strip(), value.strip() if equals else None) for name, equals, value in parts)
+    terms = ((name.strip(), value.strip() if equals else None) for name, equals, value in parts)
+    return tuple(dict.fromkeys(terms))
 
 
 def matches_label_filter(labels: Mapping[str, str], label_filter: LabelFilter) -> bool:
@@ -59,18 +60,19 @@ def apply_label_changes(text: str, add: Collection[str], remove: Collection[str]
     """Return the labels after a change. `add` has `name=value` pairs, which overwrite labels; `remove` has names."""
     added = split_labels(",".join(add))
     current = split_labels(text)
-    if added.items() <= current.items() and current.keys().isdisjoint(remove):
+    if added.items() <= current.items() and not any(name in remove for name in current):
         return text
-    dropped_names = {*added, *remove}
-    unchanged = [
-        part for part in text.split(",") if part.strip() and part.partition("=")[0].strip() not in dropped_names
-    ]
+    unchanged = []
+    for part in text.split(","):
+        name = part.partition("=")[0].strip()
+        if part.strip() and name not in added and name not in remove:
+            unchanged.append(part)
     return ",".join([*unchanged, *(f"{name}={value}" for name, value in added.items())])
 
 
 def validate_labels(text: str) -> None:
     """Check the labels of a new request. Raises InvalidRequest, also for parts that would have no effect."""
-    parse_labels(text)
+    labels = parse_labels(text)
     if not text.isprintable():
         raise InvalidRequest("'labels' must not contain control characters or line breaks", "labels")
     for part in text.split(","):
@@ -78,7 +80,6 @@ def validate_labels(text: str) -> None:
             raise InvalidRequest(
                 f"'labels' must be like team=web,env=prod: '{part.strip()}' is not a key=value pair", "labels"
             )
-    pairs = set(_iter_label_pairs(text))
-    duplicate = next((name for name, value in pairs if split_labels(text)[name] != value), None)
+    duplicate = next((name for name, value in _iter_label_pairs(text) if labels[name] != value), None)
     if duplicate:
         raise InvalidRequest(f"'labels' must not repeat a label name: '{duplicate}' has several values", "labels")

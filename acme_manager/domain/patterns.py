@@ -149,6 +149,11 @@ def escape_glob_pattern(text: str) -> str:
     return re.sub(r"[*?\[]", r"[\g<0>]", text)
 
 
+def get_pattern_literal_prefix(pattern: str) -> str:
+    """Return the lower-case prefix of all texts that a pattern covers; empty if unknown."""
+    return _GLOB_CHARACTER.split(pattern.lower())[0] if pattern.isascii() else ""
+
+
 def get_pattern_literal_suffix(pattern: str) -> str:
     """Return the lower-case suffix of all texts that a pattern covers; empty if unknown."""
     return _GLOB_CHARACTER.split(pattern.lower())[-1] if pattern.isascii() else ""

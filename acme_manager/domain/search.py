@@ -11,9 +11,11 @@ from unicodedata import normalize
 from acme_manager.domain.bulk_operation import normalize_serial
 from acme_manager.domain.key_labels import KEY_TYPE_PATTERN, normalize_key_type
 from acme_manager.domain.names import clean_pasted_name
+from acme_manager.domain.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
+from acme_manager.errors import InvalidRequest
 
 _NUMBER_LABEL = re.compile(
-    r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256))\s*[:=]?\s*"
+    r"(?<!\w)(?:serial(?:[ _]?number)?|(?:sha-?(?:1|256) )?(?:finger|thumb)print|sha-?(?:1|256))\s*(?:[:=]\s*)?"
     r"(?=(?:0x)?[0-9a-f]{2}[: ]?[0-9a-f]{2}|\d+\s*(?:\(0x|$))"
 )
 """The label that OpenSSL, browsers and Windows show before a serial number or fingerprint."""
@@ -31,19 +33,34 @@ SearchTerms = Sequence[Sequence[str]]
 
 
 def parse_search_terms(text: str) -> SearchTerms:
-    """Return the terms to look for in texts that went through `normalize_for_search`."""
+    """Return the terms to look for in texts that went through `normalize_for_search`.
+
+    Raises InvalidRequest if the search is too long, or has too many different words.
+    """
+    size = count_utf8_bytes(text)
+    if size > MAX_TEXT_BYTES:
+        raise InvalidRequest(f"the search has {size} bytes; at most {MAX_TEXT_BYTES} are allowed", "q")
+    words = dict.fromkeys(_split_words(text))
+    if len(words) > MAX_SEARCH_WORDS:
+        raise InvalidRequest(f"the search has {len(words)} words; at most {MAX_SEARCH_WORDS} are allowed", "q")
+    return [_list_search_spellings(word) for word in words]
+
+
+def _split_words(text: str) -> list[str]:
     query = _NUMBER_LABEL.sub("", normalize("NFC", text).casefold())
     if subject := _SUBJECT_COMMON_NAME.search(query):
         query = subject[1]
     query = _CERTIFICATE_KEY.sub(lambda match: match[0].replace("/", " "), query)
     query = _SPACED_HEX_PAIRS.sub(lambda match: re.sub(r"[\s-]", "", match[0]), query)
-    return [_list_search_spellings(word) for word in _WORD.findall(query)]
+    return _WORD.findall(query)
 
 
 def parse_pasted_serial(text: str) -> str:
     """Convert a pasted serial number in any notation to the stored form."""
-    terms = parse_search_terms(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
-    return normalize_serial(terms[0][-1] if len(terms) == 1 else text)
+    if len(text) > MAX_TEXT_BYTES:  # no notation is this long
+        return normalize_serial(text)
+    words = _split_words(text.rpartition("(")[2].strip(" \t[])*-"))  # OpenSSL writes short ones twice: 10 (0xa)
+    return normalize_serial(_list_search_spellings(words[0])[-1] if len(words) == 1 else text)
 
 
 def matches_search_terms(terms: SearchTerms, text: str) -> bool:

@@ -40,12 +40,19 @@ MAX_NAMES_PER_CERTIFICATE = 1500
 MAX_NAMES_BYTES = 64 * KIB
 MAX_CSR_BYTES = 2 * MAX_NAMES_BYTES + 16 * KIB  # base64 of PEM, which is base64 too, with a key of any size
 MAX_LABELS_BYTES = 16 * KIB
+MAX_LABELS_PER_CERTIFICATE = 100
+
+MAX_SEARCH_WORDS = 50  # each word is compared with every row
 
 # The lists of a token or an operation. An operation may name more certificates by their serials.
 MAX_LIST_ELEMENTS = 5000
 MAX_LIST_BYTES = 128 * KIB
 MAX_SELECTED_SERIALS = 10_000
 MAX_SELECTION_BYTES = 400 * KIB
+
+# All tokens of an owner, which every node holds in memory. An owner can enroll 10,000 hosts, and then replace them all.
+MAX_TOKENS_PER_OWNER = 25_000
+MAX_TOKEN_PATTERNS_PER_OWNER = 250_000
 
 
 class FieldSizeLimit(msgspec.Struct, frozen=True):
@@ -56,6 +63,7 @@ class FieldSizeLimit(msgspec.Struct, frozen=True):
 
 
 _SIZE_LIMIT_KEY = "most"
+_FieldValue = str | tuple[str, ...]
 
 
 def limited_text_field(max_bytes: int, max_elements: int = 0, converter: Callable[[str], str] | None = None) -> Any:
@@ -81,26 +89,36 @@ def get_field_size_limits(request_class: type[attrs.AttrsInstance]) -> Mapping[s
 
 
 def validate_field_sizes(request: attrs.AttrsInstance, stored: object = None) -> None:
-    """Raise InvalidRequest if a field is too large. A value that equals the `stored` one is accepted."""
+    """Raise InvalidRequest if a field is too large. A value may be as large as the `stored` value."""
     errors = []
     for name, limit in get_field_size_limits(type(request)).items():
         value = getattr(request, name)
-        if not value or value == getattr(stored, name, None):
+        if not value:
             continue
-        violation = _describe_size_violation(value, limit)
+        violation = _describe_size_violation(value, getattr(stored, name, None) or "", limit)
         if violation:
             errors.append(ValidationError(name, f"'{name}' {violation}"))
     raise_validation_errors(errors)
 
 
-def _describe_size_violation(value: str | tuple[str, ...], limit: FieldSizeLimit) -> str:
-    size = count_utf8_bytes(value) if isinstance(value, str) else sum(map(count_utf8_bytes, value))
-    if size > limit.size:
+def _describe_size_violation(value: _FieldValue, stored_value: _FieldValue, limit: FieldSizeLimit) -> str:
+    size = _count_bytes(value)
+    if size > limit.size and size > _count_bytes(stored_value):
         return f"has {size} bytes; at most {limit.size} are allowed"
-    elements = [part for part in value.split(",") if part.strip()] if isinstance(value, str) else value
-    if limit.elements and len(elements) > limit.elements:
-        return f"has {len(elements)} elements; at most {limit.elements} are allowed"
+    element_count = _count_elements(value) if limit.elements else 0
+    if element_count > limit.elements and element_count > _count_elements(stored_value):
+        return f"has {element_count} elements; at most {limit.elements} are allowed"
     return ""
+
+
+def _count_bytes(value: _FieldValue) -> int:
+    return count_utf8_bytes(value if isinstance(value, str) else "".join(value))
+
+
+def _count_elements(value: _FieldValue) -> int:
+    if isinstance(value, str):
+        return sum(1 for part in value.split(",") if part.strip())
+    return len(value)
 
 
 def count_utf8_bytes(text: str) -> int:

@@ -38,6 +38,8 @@ NEVER_EXPIRES = "Never"
 _CREATOR_PREFIX = "made by "
 HOST_PURPOSE_PREFIX = "host "
 """The start of a host token's purpose. The host name follows."""
+_FREE_NAMES_PER_HOST = 100
+_CHARACTERS_PER_PATTERN = 64
 EXPIRY_NOTICE = timedelta(days=14)
 _MIN_LIFETIME_FOR_NOTICE = timedelta(days=3)
 
@@ -323,6 +325,15 @@ def has_token_expired(token: Token, now: datetime) -> bool:
 
 def _is_expiry_reached(expires: str, now: datetime) -> bool:
     return expires != NEVER_EXPIRES and (not expires or parse_go_time(expires) <= now)
+
+
+def count_quota_patterns(token: Token) -> int:
+    """Return how many patterns a token adds to its owner's total. A long pattern counts several times.
+
+    The token of an enrolled host repeats the names of its certificates, so its first names are free.
+    """
+    domains = token.domains[_FREE_NAMES_PER_HOST:] if token.certificates else token.domains
+    return sum(1 + len(pattern) // _CHARACTERS_PER_PATTERN for pattern in (*domains, *token.issuers))
 
 
 def parse_token_expiry(expires: str) -> datetime:

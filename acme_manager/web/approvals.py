@@ -27,6 +27,7 @@ from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.certificates.queued_requests import QueuedRequest
+from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.forms import Form, form_handler, form_page
 from acme_manager.web.page import (
     PAGE_SIZE,
@@ -77,7 +78,7 @@ async def show_approvals_page() -> Response:
     """Show the requests that the viewer is involved in."""
     viewer = await get_current_viewer()
     viewer.require_scope(Scope.READ, viewer.owner, "")
-    requests = sorted(list_visible_approval_requests(viewer), key=_approval_sort_key)
+    requests = sorted(await list_visible_approval_requests(viewer), key=_approval_sort_key)
     counts = Counter(request.status for request in requests)
     status = parse_query(ApprovalsPageQuery).status
     requests = [request for request in requests if status in {"", request.status}]
@@ -87,7 +88,7 @@ async def show_approvals_page() -> Response:
         viewer,
         [build_approval_response(request) for request in requests],
         rows=[_build_approval_row(viewer, request) for request in requests[offset : offset + PAGE_SIZE]],
-        queued_rows=list_queued_request_rows(viewer),
+        queued_rows=await list_queued_request_rows(viewer),
         counts=counts,
         selected_status=status,
         offset=offset,
@@ -174,24 +175,21 @@ async def queue_for_approval(
 
 def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest) -> Sequence[ApprovalRow]:
     """Return the approval requests that a queued certificate request waits for."""
+    if viewer.public:
+        return []
+    participant = to_approval_participant(viewer)
     return [
         _build_approval_row(viewer, request)
-        for request in list_visible_approval_requests(viewer)
-        if request.id in queued.approval_ids
+        for request in current_services().approvals.list_requests(queued.owner)
+        if request.id in queued.approval_ids and participant.may_view(request)
     ]
 
 
-def list_queued_request_rows(viewer: Viewer) -> Sequence[QueuedRequestRow]:
+async def list_queued_request_rows(viewer: Viewer) -> Sequence[QueuedRequestRow]:
     """Return the queued certificate requests that the viewer may see, each with the status that blocks it."""
-    queued_requests = list_visible_queued_requests(viewer)
-    status_by_id = {
-        request.id: request.status
-        for owner in {queued.owner for queued in queued_requests}
-        for request in current_services().approvals.list_requests(owner)
-    }
     rows = []
-    for queued in queued_requests:
-        statuses = {status_by_id.get(approval_id) for approval_id in queued.approval_ids}
+    async for queued in CooperativeIterator(list_visible_queued_requests(viewer)):
+        statuses = current_services().approvals.collect_statuses(queued.owner, queued.approval_ids)
         rows.append(
             QueuedRequestRow(queued, next((status for status in _BLOCKING_STATUSES if status in statuses), None))
         )

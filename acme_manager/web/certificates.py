@@ -137,7 +137,7 @@ async def show_certificates_page() -> Response:
         "certificates/list.html",
         viewer,
         results=result,
-        pending_count=sum(row.is_waiting for row in list_queued_request_rows(viewer)),
+        pending_count=sum(row.is_waiting for row in await list_queued_request_rows(viewer)),
         deletions_link=build_page_url("certificates-deleted", q=query.q) if viewer.has_scope(Scope.READ) else "",
         query=query,
         query_error=query_error,

@@ -188,7 +188,7 @@ async def _count_page_items(viewer: Viewer) -> Mapping[str, int]:
     services = current_services()
     counts = dict[str, int]()
     with suppress(StillStarting):
-        counts["approvals"] = count_pending_approvals(viewer)
+        counts["approvals"] = await count_pending_approvals(viewer)
         counts["acme-clients"] = count_pending_acme_clients(viewer)
         if viewer.read_access.is_restricted:  # counting would check every certificate against the patterns
             return counts
@@ -200,9 +200,11 @@ async def _count_page_items(viewer: Viewer) -> Mapping[str, int]:
     return counts
 
 
-def count_pending_approvals(viewer: Viewer) -> int:
+async def count_pending_approvals(viewer: Viewer) -> int:
     """Count the pending approval requests that the viewer may see."""
-    return 0 if viewer.public else current_services().approvals.count_pending_requests(to_approval_participant(viewer))
+    if viewer.public:
+        return 0
+    return await current_services().approvals.count_pending_requests(to_approval_participant(viewer))
 
 
 def count_pending_acme_clients(viewer: Viewer) -> int:

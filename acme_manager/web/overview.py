@@ -48,7 +48,7 @@ from acme_manager.web.forms import Form, form_handler
 from acme_manager.web.heatmap import MAX_HEATMAP_DAYS_AHEAD, HeatmapLayout
 from acme_manager.web.menu import count_pending_acme_clients, count_pending_approvals
 from acme_manager.web.order_history import build_issuance_progress_steps
-from acme_manager.web.overview_alerts import build_alert_rows
+from acme_manager.web.overview_alerts import MAX_LISTED_GROUPS, build_alert_rows
 from acme_manager.web.page import get_browser_time_zone, redirect_to, render_page, wants_json
 from acme_manager.web.viewer import get_current_viewer
 
@@ -97,7 +97,8 @@ async def show_overview_page() -> Response:
         outage=outage,
         key_figures=await _build_key_figures(viewer, overview, expiry),
         alert_count=len(visible.groups) + len(visible.alerts),
-        alert_rows=build_alert_rows(viewer, visible),
+        alert_rows=await build_alert_rows(viewer, visible),
+        unlisted_alert_count=len(visible.groups[MAX_LISTED_GROUPS:]),
         expiry=expiry,
         chart=ExpiryChart(expiry),
         next_renewal=next((entry.plan.due for entry in overview.following if entry.plan is not None), None),
@@ -165,7 +166,7 @@ async def _build_key_figures(viewer: Viewer, overview: DashboardOverview, expiry
 async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     services = current_services()
     if count_pending_acme_clients(viewer) or (viewer.has_scope(Scope.READ) and services.approvals.is_in_use()):
-        return _build_approval_figure(viewer)
+        return await _build_approval_figure(viewer)
     totals = await services.hosts.count_hosts(viewer.read_access)
     return KeyFigure(
         totals.by_state[HostState.ATTENTION],
@@ -176,8 +177,8 @@ async def _build_approval_or_host_figure(viewer: Viewer) -> KeyFigure:
     )
 
 
-def _build_approval_figure(viewer: Viewer) -> KeyFigure:
-    request_count = count_pending_approvals(viewer)
+async def _build_approval_figure(viewer: Viewer) -> KeyFigure:
+    request_count = await count_pending_approvals(viewer)
     client_count = count_pending_acme_clients(viewer)
     link = build_page_url("approvals", status=ApprovalStatus.PENDING)
     detail = "for protected names"

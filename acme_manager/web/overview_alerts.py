@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import takewhile
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -26,10 +28,13 @@ from acme_manager.domain.times import parse_timestamp
 from acme_manager.domain.titles import build_certificate_page_url, build_certificate_query_params
 from acme_manager.domain.token import Scope
 from acme_manager.services.activity.attempts import FAILED, REMOVED
-from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.services.alerts.grouping import CertificateProblemGroup, worst_severity
+from acme_manager.util.concurrency import CooperativeIterator
 from acme_manager.web.certificate_form import build_retry_request_url
 
 MAX_LISTED_GROUPS = 8
+_MAX_ROWS_PER_ALERT_KIND = 10
+_ALERT_KIND_NAMES = {"question": "pending approval requests", "answer": "decided approval requests"}
 _PAGE_LINK_TEXTS = {
     "dns": "View DNS providers",
     "findings": "View certificates",
@@ -66,13 +71,44 @@ class AlertRow(msgspec.Struct, frozen=True, kw_only=True):
     history: FailureHistory | None = None
 
 
-def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
-    """Return all alerts and the most urgent certificate groups, ordered by when they would cause an outage."""
-    rows = [_build_alert_row(viewer, alert) for alert in visible.alerts]
+async def build_alert_rows(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertRow]:
+    """Return the most urgent alerts and certificate groups, ordered by when they would cause an outage."""
+    rows = [_build_alert_row(viewer, alert) for alert in await _summarize_frequent_alerts(visible.alerts)]
     groups = [(find_group_outage_time(group, visible.forecast), group) for group in visible.groups]
     groups.sort(key=lambda entry: rank_alert_urgency(entry[0], entry[1].condition.severity))
     rows += [_build_group_row(viewer, group, outage_at) for outage_at, group in groups[:MAX_LISTED_GROUPS]]
     return sorted(rows, key=lambda row: rank_alert_urgency(row.outage_at, row.severity))
+
+
+async def _summarize_frequent_alerts(alerts: Sequence[Alert]) -> list[Alert]:
+    """Return the most urgent alerts of each kind, and a summary of the others, so that no kind hides another kind."""
+    ranked_by_kind = defaultdict[str, list[tuple[tuple[float, int], Alert]]](list)
+    async for alert in CooperativeIterator(alerts):
+        kind = alert.key.partition(" ")[0]
+        ranked_by_kind[kind].append((rank_alert_urgency(alert.by, alert.severity), alert))
+    listed = []
+    for kind, ranked in ranked_by_kind.items():
+        similar = [alert for _, alert in sorted(ranked, key=itemgetter(0))]
+        if len(similar) > _MAX_ROWS_PER_ALERT_KIND:
+            last_row = _MAX_ROWS_PER_ALERT_KIND - 1
+            similar[last_row:] = [_build_summary_alert(kind, similar[last_row:])]
+        listed += similar
+    return listed
+
+
+def _build_summary_alert(kind: str, alerts: Sequence[Alert]) -> Alert:
+    most_urgent = alerts[0]
+    has_common_page = len({alert.page for alert in alerts}) == 1
+    description = _ALERT_KIND_NAMES.get(kind, f"alerts such as: {most_urgent.title}")
+    return Alert(
+        key=f"{kind} summary",
+        severity=worst_severity({alert.severity for alert in alerts}),
+        title=f"{len(alerts):,} more {description}",
+        detail="" if has_common_page else "To see all alerts, run `acme-manager alert list`.",
+        by=most_urgent.by,
+        page=most_urgent.page if has_common_page else "",
+        action=most_urgent.action,
+    )
 
 
 def _build_alert_row(viewer: Viewer, alert: Alert) -> AlertRow:

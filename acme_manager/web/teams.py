@@ -54,7 +54,7 @@ async def show_team_page() -> Response:
     team = build_team_response(owner, services.teams.get_team(owner))
     given_approvals = [
         f"{request.name} for {request.owner}"
-        for request in list_visible_approval_requests(viewer)
+        for request in await list_visible_approval_requests(viewer)
         if request.status is ApprovalStatus.APPROVED and owner in request.teams
     ]
     host_totals = await services.hosts.count_hosts(viewer.read_access)

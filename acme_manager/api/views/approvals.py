@@ -22,9 +22,11 @@ def to_approval_participant(viewer: Viewer) -> ApprovalParticipant:
     return ApprovalParticipant(name=caller.id, token=caller, is_auditor=viewer.auditor, speaks_for_team=speaks_for_team)
 
 
-def list_visible_approval_requests(viewer: Viewer) -> Sequence[ApprovalRequest]:
+async def list_visible_approval_requests(viewer: Viewer) -> Sequence[ApprovalRequest]:
     """Return the approval requests that the viewer may see. The public sees none."""
-    return [] if viewer.public else current_services().approvals.list_visible_requests(to_approval_participant(viewer))
+    if viewer.public:
+        return []
+    return await current_services().approvals.list_visible_requests(to_approval_participant(viewer))
 
 
 def list_visible_queued_requests(viewer: Viewer) -> Sequence[QueuedRequest]:

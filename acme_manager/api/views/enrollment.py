@@ -20,10 +20,11 @@ from acme_manager.domain.invitation_code import InvitationCode
 from acme_manager.domain.session import build_api_key_login
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import format_approximate_duration, from_unix_milliseconds
+from acme_manager.domain.token import Token
 from acme_manager.errors import NotFound
-from acme_manager.services.access.enrollment import is_report_from_host_token
 from acme_manager.services.access.install_commands import InstallCommandCreator, OpenInstallCommand
 from acme_manager.services.activity.host_reports import UNVERIFIED_AFTER
+from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_SETUP_STATUSES = 10
 _RERUN_ADVICE = "Fix the problem, then run the same install command again."
@@ -100,7 +101,8 @@ async def cancel_install_command(viewer: Viewer, command_id: str) -> None:
 
 async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str) -> list[HostSetupStatus]:
     """Return the progress of a certificate's latest hosts, led by the error that the enrolling host has reported."""
-    statuses = list(islice(_iter_host_setup_statuses(certificate), _MAX_SETUP_STATUSES))
+    waiting_tokens = await _list_tokens_awaiting_certificate(certificate)
+    statuses = list(islice(_iter_host_setup_statuses(certificate, waiting_tokens), _MAX_SETUP_STATUSES))
     if enrollment_id:
         host, setup_error = await current_services().host_codes.get_enrollment_error(enrollment_id)
         if setup_error:
@@ -110,17 +112,29 @@ async def list_host_setup_statuses(certificate: Certificate, enrollment_id: str)
     return statuses
 
 
-def _iter_host_setup_statuses(certificate: Certificate) -> Iterator[HostSetupStatus]:
+async def _list_tokens_awaiting_certificate(certificate: Certificate) -> list[Token]:
+    """Return the tokens of the hosts that are enrolled for a certificate, but have not reported the certificate."""
+    services = current_services()
+    reporting_ids = set[str]()
+    async for report, _ in CooperativeIterator(tuple(services.reports.hosts_with_certificate(certificate.id))):
+        reporting_ids.update(token.id for token in services.host_codes.find_host_tokens(report))
+    return [
+        token
+        async for token in CooperativeIterator(services.tokens.list_tokens())
+        if token.username == certificate.owner
+        and token.id not in reporting_ids
+        and token.host
+        and token.write_access.covers(certificate)
+    ]
+
+
+def _iter_host_setup_statuses(certificate: Certificate, waiting_tokens: list[Token]) -> Iterator[HostSetupStatus]:
     """Yield the status of each host that has the certificate or is about to get it, latest first."""
     reports = current_services().reports.hosts_with_certificate(certificate.id)
-    for token in current_services().tokens.list_tokens():
-        is_enrolled_for_certificate = (
-            token.host and token.username == certificate.owner and token.write_access.covers(certificate)
-        )
-        if is_enrolled_for_certificate and not any(is_report_from_host_token(report, token) for report, _ in reports):
-            advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
-            state = "agent installed, fetching the certificate"
-            yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
+    for token in waiting_tokens:
+        advice = f"{_UNKNOWN_HOST_ADVICE} {_CHECK_LOG_ADVICE}"
+        state = "agent installed, fetching the certificate"
+        yield HostSetupStatus(host=token.host, severity=Severity.BUSY, state=state, advice=advice)
     online_reports = (entry for entry in reports if not current_services().reports.is_offline(entry[0], entry[1:]))
     for report, installed in sorted(online_reports, key=lambda entry: -entry[0].at):
         status = _describe_host_setup(report.report.host, installed, certificate)

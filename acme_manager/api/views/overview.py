@@ -77,11 +77,11 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
     owner_filter = None if viewer.sees_all else viewer.owner.__eq__
     discovered = await _restrict_notifications(app_services.discovery.get_notifications(owner_filter), viewer)
     alerts += [replace(alert, until=None) for alert in discovered_certificate_alerts(discovered, overview.at)]
-    alerts += build_approval_alerts(
-        app_services.approvals, list_visible_approval_requests(viewer), owner_filter, overview.at
+    alerts += await build_approval_alerts(
+        app_services.approvals, await list_visible_approval_requests(viewer), owner_filter, overview.at
     )
     if viewer.oversees:
-        alerts += unrestricted_ca_alerts(app_services.alerts.deps)
+        alerts += await unrestricted_ca_alerts(app_services.alerts.deps)
         alerts += _build_pending_acme_client_alerts()
     alerts += await app_services.alerts.summarize_host_alerts(viewer.read_access, forecast)
     return VisibleAlerts(alerts=alerts, groups=groups, forecast=forecast, budgets=budgets)

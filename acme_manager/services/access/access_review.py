@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain
 
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.domain.access import CertificateAccessFilter
+from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.origin import Person
+from acme_manager.domain.pattern_index import PatternIndex
 from acme_manager.domain.token import Scope, Token, has_token_expired
 from acme_manager.errors import NotFound
 from acme_manager.ports.acme_clients import AcmeAccountSummary, AcmeClientQueries
@@ -91,10 +93,10 @@ class AccessReviewer:
     async def find_credentials_of_person(self, person: Person) -> ObtainedCredentials:
         """Return a person's credentials. An account of unknown origin counts as that of its token's creator."""
         all_tokens = self._list_tokens()
-        token_ids = {token.id for token in all_tokens if person.has_obtained(token.origin)}
+        token_ids = {token.id async for token in CooperativeIterator(all_tokens) if person.has_obtained(token.origin)}
         tokens = [
             token
-            for token in all_tokens
+            async for token in CooperativeIterator(all_tokens)
             if token.id in token_ids or any(map(person.has_actor_name, token.provenance.enrolled_by))
         ]
 
@@ -111,7 +113,8 @@ class AccessReviewer:
         credentials = await self.find_credentials_of_person(person)
         history = await read_access_history(self.audit, person)
         token_ids = {reviewed.token.id for reviewed in credentials.tokens}
-        origins = list(filter(person.has_obtained, (reviewed.token.origin for reviewed in credentials.tokens)))
+        token_origins = CooperativeIterator(reviewed.token.origin for reviewed in credentials.tokens)
+        origins = [origin async for origin in token_origins if person.has_obtained(origin)]
         origins += [command.origin for command in credentials.install_commands]
         origins += filter(None, (account.origin for account in credentials.accounts))
         owners = {*history.login_owners, *(origin.team for origin in origins)} - {""}
@@ -121,7 +124,7 @@ class AccessReviewer:
         may_be_administrator = person.has_api_key or "" in history.login_owners
         unattributed = [
             token
-            for token in self._list_tokens()
+            async for token in CooperativeIterator(self._list_tokens())
             if token.id not in token_ids
             and (
                 token.username.casefold() == person.name.casefold()
@@ -181,7 +184,7 @@ class AccessReviewer:
                 hosts_by_token[token_id].append(report.report.host)
         now = self.deps.clock.now()
         reviewed_tokens = []
-        for token in tokens:
+        async for token in CooperativeIterator(tokens):
             hosts = sorted(hosts_by_token.get(token.id, ()))
             has_users = bool(hosts or token.host) or token.id in ids_with_clients
             reviewed_tokens.append(
@@ -212,7 +215,7 @@ class AccessReviewer:
         return await self._find_keys(
             credentials,
             history,
-            server_keys=[*filters, *token_filters, *_select_by_keys(requested_by_tokens)],
+            server_keys=chain(filters, token_filters, _select_by_keys(requested_by_tokens)),
             own_keys=_select_by_keys(requested_keys),
         )
 
@@ -235,8 +238,10 @@ class AccessReviewer:
         own_keys: Iterable[CertificateAccessFilter],
     ) -> AccessReview:
         """Complete a review with the certificates that the filters select now, or selected before a transfer."""
-        with_server_key = _CertificateSelection(server_keys, history.former_keys)
-        with_csr = _CertificateSelection(own_keys, history.former_keys)
+        with_server_key = _CertificateSelection(history.former_keys)
+        await with_server_key.add_filters(server_keys)
+        with_csr = _CertificateSelection(history.former_keys)
+        await with_csr.add_filters(own_keys)
 
         def is_selected(certificate: Certificate) -> bool:
             return (with_csr if certificate.csr else with_server_key).includes(certificate)
@@ -262,15 +267,22 @@ class AccessReviewer:
 class _CertificateSelection:
     """The union of access filters. It also includes the certificates that a filter covered before their transfer."""
 
-    def __init__(self, filters: Iterable[CertificateAccessFilter], former_keys: Mapping[str, Collection[str]]) -> None:
+    def __init__(self, former_keys: Mapping[str, Collection[str]]) -> None:
         self._former_keys = former_keys
         self._keys = set[str]()
-        self._filters_by_owner = defaultdict[str, set[CertificateAccessFilter]](set)
-        for access in filters:
+        self._filters: list[CertificateAccessFilter] = []
+        self._filters_by_owner = defaultdict[str, PatternIndex[int]](PatternIndex)  # with positions in `_filters`
+
+    async def add_filters(self, filters: Iterable[CertificateAccessFilter]) -> None:
+        """Include the certificates that these filters cover."""
+        added = set[CertificateAccessFilter]()
+        async for access in CooperativeIterator(filters):
             if access.keys:
                 self._keys.update(access.keys)
-            else:
-                self._filters_by_owner[access.owner or ""].add(access)
+            elif access not in added:
+                added.add(access)
+                self._filters_by_owner[access.owner or ""].add(len(self._filters), access.domains or ("*",))
+                self._filters.append(access)
 
     def list_owners(self) -> set[str]:
         """Return the owners of the certificates that may be included."""
@@ -286,8 +298,10 @@ class _CertificateSelection:
             if key in self._keys:
                 return True
             owner = _get_owner(key)
-            filters = self._filters_by_owner.get(owner, ())
-            if any(access.covers(replace(certificate, owner=owner)) for access in filters):
+            if owner not in self._filters_by_owner:
+                continue
+            positions = self._filters_by_owner[owner].find_match_candidates(normalize_primary_name(certificate))
+            if any(self._filters[position].covers(replace(certificate, owner=owner)) for position in positions):
                 return True
         return False
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import functools
+from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
 from acme_manager.domain.alerts import Alert
@@ -11,37 +12,45 @@ from acme_manager.domain.request import format_truncated_name_list
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.services.access.approvals import Approvals
+from acme_manager.util.concurrency import CooperativeIterator
 
 _OUTCOME_ALERT_DURATION = timedelta(days=7)
 _PAGE = "approvals"
 
 
-def build_approval_alerts(
+async def build_approval_alerts(
     approvals: Approvals,
     requests: Iterable[ApprovalRequest],
     is_selected_owner: Callable[[str], bool] | None,
     now: datetime,
-) -> Iterator[Alert]:
-    """Yield the alerts for the owners that `is_selected_owner` accepts, or for administrators if it is None."""
-    for request in requests:
+) -> list[Alert]:
+    """Return the alerts for the owners that `is_selected_owner` accepts, or for administrators if it is None."""
+    get_held_names = functools.cache(approvals.get_held_names)
+    alerts = []
+    async for request in CooperativeIterator(requests):
         if request.status is ApprovalStatus.PENDING:
             if is_selected_owner is None or any(map(is_selected_owner, request.outstanding_teams)):
-                yield _build_pending_alert(approvals, request)
+                alerts.append(_build_pending_alert(approvals, request))
             continue
         until = from_unix_milliseconds(request.changed_at) + _OUTCOME_ALERT_DURATION
         if is_selected_owner is None or not is_selected_owner(request.owner) or now >= until:
             continue
         may_proceed = request.status in {ApprovalStatus.APPROVED, ApprovalStatus.NOT_REQUIRED}
-        if may_proceed and request.name in approvals.get_held_names(request.owner, request.issuer):
+        if may_proceed and request.name in get_held_names(request.owner, request.issuer):
             continue
-        yield Alert(
-            key=f"answer {_build_alert_key(request)}",
-            severity=Severity.WARN,
-            title=_format_outcome_title(request),
-            detail=f"Reason: {request.reason}" if request.reason else "",
-            until=until,
-            page=_PAGE,
-        )
+        alerts.append(_build_outcome_alert(request, until))
+    return alerts
+
+
+def _build_outcome_alert(request: ApprovalRequest, until: datetime) -> Alert:
+    return Alert(
+        key=f"answer {_build_alert_key(request)}",
+        severity=Severity.WARN,
+        title=_format_outcome_title(request),
+        detail=f"Reason: {request.reason}" if request.reason else "",
+        until=until,
+        page=_PAGE,
+    )
 
 
 def _build_pending_alert(approvals: Approvals, request: ApprovalRequest) -> Alert:

@@ -7,7 +7,6 @@ in the old format, so approvals keep working while a cluster has nodes of an ear
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 
@@ -26,7 +25,6 @@ from acme_manager.storage import keys
 
 APPROVAL_PREFIX = "approval/"
 LEGACY_APPROVAL_PREFIX = "asked/"
-_MAX_CACHED_NAMES = 4096
 
 
 class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -53,14 +51,13 @@ class ApprovalStore:
         self._teams = teams
         self._current = ReplicatedRecordStore(deps, keys.APPROVAL, APPROVAL_PREFIX, ApprovalRequest, _build_request_key)
         self._legacy = SharedMapRecords(deps.ring, LEGACY_APPROVAL_PREFIX, LegacyApprovalEntry)
-        self._match_teams_cached = functools.lru_cache(_MAX_CACHED_NAMES)(self._match_teams)
-        deps.state.teams.add_listener(lambda _owner: self._match_teams_cached.cache_clear())
+        self._keys_by_id: dict[str, str] = {}
 
     def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
         """Return the other teams that protect a name. The server's own certificates need no approval."""
         if owner == SERVER_OWNER:
             return []
-        return [team for team in self._match_teams_cached(name) if team != owner]
+        return [team for team in self._state.team_index.find_protecting_teams(name) if team != owner]
 
     def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
         """Return the request for exactly this issuer, as it was last written."""
@@ -69,12 +66,26 @@ class ApprovalStore:
         return self._current.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
 
     def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
-        """Yield the requests of an owner, or of all owners, in no particular order."""
+        """Yield the requests of an owner, or of all owners, in no particular order. The caller may wait in between."""
         yield from self._current.iter_records(owner)
+        yield from self._iter_requests_without_issuer(owner)
+
+    def find_request_by_id(self, request_id: str, owner: str = "") -> ApprovalRequest | None:
+        """Return the request with an ID, as it was last written. Works only while `watch_requests` is active.
+
+        `owner` shortens the search among the requests in the old format.
+        """
+        if request_id in self._keys_by_id:
+            return self._current.get(self._keys_by_id[request_id])
+        return next(
+            (request for request in self._iter_requests_without_issuer(owner) if request.id == request_id), None
+        )
+
+    def _iter_requests_without_issuer(self, owner: str) -> Iterator[ApprovalRequest]:
         legacy_keys = {key for key, _ in self._legacy.items(f"{owner}/" if owner else "")}
-        for team_name, team in self._state.teams.items():
-            if owner in {"", team_name}:
-                legacy_keys.update(f"{team_name}/{name}" for name in team.agreed)
+        approved_names = self._state.team_index.approved_names
+        for team in [owner] if owner else approved_names:
+            legacy_keys.update(f"{team}/{name}" for name in approved_names.get(team, ()))
         for key in legacy_keys:
             request = self._read_legacy_request(*key.split("/", 1))
             if request is not None:
@@ -82,7 +93,16 @@ class ApprovalStore:
 
     def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key and value of each existing or changed request in the current format."""
-        return self._current.watch_changes(listener)
+
+        def index_and_notify(key: str, request: ApprovalRequest | None) -> None:
+            request_id = key.rpartition("/")[2]
+            if request is None:
+                self._keys_by_id.pop(request_id, None)
+            else:
+                self._keys_by_id[request_id] = key
+            listener(key, request)
+
+        return self._current.watch_changes(index_and_notify)
 
     def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
         """Yield the requests in the old format, without the approved names that are only in a team's record."""
@@ -140,12 +160,9 @@ class ApprovalStore:
         """As a new leader, read the requests from storage."""
         await self._current.load_from_storage(_is_unsaved_request)
 
-    def _match_teams(self, name: str) -> Sequence[str]:
-        return sorted(owner for owner, team in self._state.teams.items() if team.guards and team.protects_name(name))
-
     def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
         entry = self._legacy.get(f"{owner}/{name}")
-        approved = name in self._state.get_team(owner).agreed
+        approved = self._state.team_index.is_name_approved(owner, name)
         if entry is not None and entry.request is not None:
             was_approved = entry.request.status is ApprovalStatus.APPROVED
             if was_approved == approved:
@@ -186,7 +203,7 @@ class ApprovalStore:
                 names.append(request.name)
             return attrs.evolve(team, agreed=tuple(names))
 
-        if approved != (request.name in self._state.get_team(request.owner).agreed):
+        if approved != self._state.team_index.is_name_approved(request.owner, request.name):
             await self._teams.update_team(request.owner, update_approved_names)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
+from operator import attrgetter
 
 import trio
 from msgspec.structs import replace
@@ -39,11 +40,12 @@ from acme_manager.services.access.approval_store import ApprovalStore
 from acme_manager.services.access.pending_approvals import PendingApprovalIndex
 from acme_manager.services.access.teams import TeamStore
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.util.concurrency import WakeupEvent
+from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
 _MAX_APPLICANTS = 100  # of one request
+_OLDEST_FIRST = attrgetter("requested_at", "owner", "name", "issuer")
 
 
 class Approvals:
@@ -61,7 +63,7 @@ class Approvals:
         deps.state.teams.add_listener(self._pending_index.on_team_changed)
 
     def subscribed(self) -> AbstractContextManager[None]:
-        """Keep the index for `count_pending_requests` up to date while the block runs."""
+        """Keep the indexes for `get_request` and `count_pending_requests` up to date while the block runs."""
         return self._store.watch_requests(self._pending_index.on_request_changed)
 
     def find_unapproved_names(self, owner: str, issuer: str, names: Iterable[str]) -> Mapping[str, Sequence[str]]:
@@ -121,37 +123,49 @@ class Approvals:
 
     def is_in_use(self) -> bool:
         """Return True if any team protects names, or any request is left from when one did."""
-        return any(team.guards for _, team in self._deps.state.teams.items()) or any(self._store.iter_requests())
+        return self._deps.state.team_index.has_protected_names or any(self._store.iter_requests())
 
     def list_requests(self, owner: str = "") -> Sequence[ApprovalRequest]:
         """Return the requests of an owner, or of all owners, oldest first."""
         requests = [self._with_current_teams(request) for request in self._store.iter_requests(owner)]
-        return sorted(requests, key=lambda request: (request.requested_at, request.owner, request.name, request.issuer))
+        return sorted(requests, key=_OLDEST_FIRST)
 
-    def list_visible_requests(self, participant: ApprovalParticipant) -> Sequence[ApprovalRequest]:
+    async def list_all_requests(self) -> Sequence[ApprovalRequest]:
+        """Return the requests of all owners, oldest first, and let other tasks run meanwhile."""
+        stored = CooperativeIterator(self._store.iter_requests())
+        return sorted([self._with_current_teams(request) async for request in stored], key=_OLDEST_FIRST)
+
+    async def list_visible_requests(self, participant: ApprovalParticipant) -> Sequence[ApprovalRequest]:
         """Return the requests that the participant may view, oldest first. Raises StillStarting."""
         self._deps.state.require_loaded()
-        return [request for request in self.list_requests() if participant.may_view(request)]
+        requests = CooperativeIterator(await self.list_all_requests())
+        return [request async for request in requests if participant.may_view(request)]
 
-    def count_pending_requests(self, participant: ApprovalParticipant) -> int:
+    async def count_pending_requests(self, participant: ApprovalParticipant) -> int:
         """Count the pending requests that the participant may view. Raises StillStarting."""
         self._deps.state.require_loaded()
         legacy_requests = map(self._with_current_teams, self._store.iter_legacy_requests())
         legacy_pending = [request for request in legacy_requests if request.status is ApprovalStatus.PENDING]
-        return sum(map(participant.may_view, [*self._pending_index.list_pending(), *legacy_pending]))
+        pending = CooperativeIterator([*await self._pending_index.list_pending(), *legacy_pending])
+        return sum([participant.may_view(request) async for request in pending])
 
     def get_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:
         """Return a request. Raises NotFound, also if the participant has nothing to do with the request."""
         self._deps.state.require_loaded()
-        for stored in self._store.iter_requests():
-            if stored.id == request_id:
-                request = self._with_current_teams(stored)
-                if participant.is_auditor or participant.is_involved(request):
-                    return request
+        stored = self._store.find_request_by_id(request_id)
+        if stored is not None:
+            request = self._with_current_teams(stored)
+            if participant.is_auditor or participant.is_involved(request):
+                return request
         raise NotFound(
             "the approval request does not exist, or you may not see it. For the requests that you can access, see "
             "the Approvals page or GET /api/v1/approvals"
         )
+
+    def collect_statuses(self, owner: str, request_ids: Iterable[str]) -> set[ApprovalStatus | None]:
+        """Return the statuses of some of an owner's requests, with None for a request that no longer exists."""
+        requests = (self._store.find_request_by_id(request_id, owner) for request_id in request_ids)
+        return {None if request is None else self._with_current_teams(request).status for request in requests}
 
     def describe_requester(self, request: ApprovalRequest) -> str:
         """Return the requester's display name: a person's name, or a token's description, name or ID."""
@@ -265,14 +279,14 @@ class Approvals:
         now = self._deps.clock.certainly_passed_time()
         async with self._lock:
             await self._store.purge_removed_requests()
-            for request in list(self._store.iter_requests()):
+            async for request in CooperativeIterator(self._store.iter_requests()):
                 is_approval = request.status is ApprovalStatus.APPROVED and request.issuer != ALL_ISSUERS
                 if not is_approval and now - from_unix_milliseconds(request.changed_at) >= RETENTION:
                     await self._store.remove(request)
 
     def _find_outstanding_teams(self, owner: str, issuer: str, name: str) -> Sequence[str]:
         teams = self._store.find_protecting_teams(owner, name)
-        if not teams or name in self._deps.state.get_team(owner).agreed:
+        if not teams or self._deps.state.team_index.is_name_approved(owner, name):
             return []
         request = self._store.get_request(owner, issuer, name)
         return [team for team in teams if request is None or not request.is_approved_by(team)]

@@ -51,7 +51,7 @@ class CertificateAuthorizer:
     approvals: Approvals
     open_order_keys: Callable[[], Iterable[str]]
     declared_teams: Mapping[str, Team] = attrs.field(factory=dict)
-    _reservations: Counter[str] = attrs.field(factory=Counter, init=False)  # by certificate key
+    _reservations: dict[str, Counter[str]] = attrs.field(factory=dict, init=False)  # by owner and certificate key
 
     def authorize_certificate(
         self, caller: Token, requested: Certificate, *, move_to: str = "", request_approval: bool = False
@@ -113,13 +113,16 @@ class CertificateAuthorizer:
         """
         self._check_certificate_quota(requested)
         key = requested.id.key
-        self._reservations[key] += 1
+        reserved = self._reservations.setdefault(requested.owner, Counter())
+        reserved[key] += 1
         try:
             yield
         finally:
-            self._reservations[key] -= 1
-            if not self._reservations[key]:
-                del self._reservations[key]
+            reserved[key] -= 1
+            if not reserved[key]:
+                del reserved[key]
+            if not reserved:
+                del self._reservations[requested.owner]
 
     def _get_team(self, owner: str) -> Team:
         return self.declared_teams.get(owner) or self.deps.state.get_team(owner)
@@ -180,7 +183,11 @@ class CertificateAuthorizer:
         if not quota or certificates.get(requested.id.key) is not None:
             return
         _, stored = certificates.page_of_owner(owner, slice(0))
-        unfinished = {*self._reservations, *self.open_order_keys()} - {requested.id.key}
+        reserved = self._reservations.get(owner, ())
+        ordered = tuple(self.open_order_keys())
+        if stored + len(reserved) + len(ordered) < quota:  # saves counting, for each of thousands of declarations
+            return
+        unfinished = {*reserved, *ordered} - {requested.id.key}
         in_progress = sum(key.startswith(f"{owner}/") and certificates.get(key) is None for key in unfinished)
         if stored + in_progress < quota:
             return

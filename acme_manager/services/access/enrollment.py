@@ -201,7 +201,8 @@ class HostEnrollment:
 
     def find_host_tokens(self, report: HostReport) -> list[Token]:
         """Return the host tokens of all machines that report under one host name."""
-        candidates = map(self.state.tokens.get, report.senders) if report.senders else self.tokens.list_tokens()
+        named_tokens = self.state.token_index.list_tokens_of_host(report.report.host)
+        candidates = map(self.state.tokens.get, report.senders) if report.senders else named_tokens
         return [token for token in candidates if token and is_report_from_host_token(report, token)]
 
     def find_tokens_without_reports(self, reports: HostReportRegistry) -> list[Token]:
@@ -261,14 +262,15 @@ class HostTokenBinder:
         Raises StorageUnavailable, StorageDenied.
         """
         unbound_tokens = defaultdict[str, list[Token]](list)  # by owner
-        for token in filter(_is_unbound_host_token, self.tokens.list_tokens()):
-            unbound_tokens[token.username].append(token)
+        async for token in CooperativeIterator(self.tokens.list_tokens()):
+            if _is_unbound_host_token(token):
+                unbound_tokens[token.username].append(token)
         bound_count = 0
         for owner, tokens in unbound_tokens.items():
             certificates_by_pattern = defaultdict[str, list[Certificate]](list)  # by the domain pattern in their tokens
             async for certificate in CooperativeIterator(self.deps.state.certificates.records_of_owner(owner)):
                 certificates_by_pattern[normalize_primary_name(certificate).replace("*", "[*]")].append(certificate)
-            for token in tokens:
+            async for token in CooperativeIterator(tokens):
                 candidates = [
                     certificate for domain in token.domains for certificate in certificates_by_pattern[domain]
                 ]
@@ -295,10 +297,9 @@ class HostTokenBinder:
         Call this before storing a certificate under an unused key. An earlier certificate with other names may have had
         that key, and its hosts may have been retired with it. Raises StorageUnavailable, StorageDenied.
         """
-        for _, token in tuple(self.deps.state.tokens.items()):
-            if new_certificate.key in token.certificates and not attrs.evolve(
-                token, certificates=()
-            ).write_access.covers(new_certificate):
+        bound_tokens = self.deps.state.token_index.list_tokens_of_certificate(new_certificate.key)
+        async for token in CooperativeIterator(bound_tokens):
+            if not attrs.evolve(token, certificates=()).write_access.covers(new_certificate):
                 with suppress(TokenNotFound, StaleVersion):
                     await self.tokens.bind_to_certificates(
                         token.id, [key for key in token.certificates if key != new_certificate.key]

@@ -92,9 +92,7 @@ class HostAccessInspector:
 
     def list_hosts_using_token(self, token: Token) -> list[str]:
         """Return the names of the hosts that have reported with a token."""
-        return sorted(
-            report.report.host for report in self.reports.all_reports().values() if token.id in report.senders
-        )
+        return sorted(report.report.host for report in self.reports.list_reports_sent_with_token(token.id))
 
     async def plan_lock_out(self, owner: str, host: str) -> LockOutPlan:
         """Return what locking a host out would revoke. Raises NotFound without a report, and storage errors."""

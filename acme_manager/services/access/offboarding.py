@@ -161,11 +161,12 @@ class Offboarding:
                 await self.acme_clients.deactivate_account(account.id)
                 record("acme_account.deactivate", account.id, account.owner)
                 result.ended.append(account.id)
+        listing = self.tokens.create_path_listing()
         for reviewed in credentials.tokens:
             token = reviewed.token
             if token.id not in kept_ids:
                 with suppress(TokenNotFound):  # revoked by another request
-                    await self.tokens.revoke_token(token.id)
+                    await self.tokens.revoke_token(token.id, listing=listing)
                     record("token.revoke", token.id, token.username)
                 result.ended.append(token.id)
 

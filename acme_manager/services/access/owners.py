@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 
 import attrs
@@ -13,15 +14,27 @@ from acme_manager.services.settings import Settings
 from acme_manager.services.state.state import ClusterState
 
 
-@attrs.frozen(eq=False, repr=False)
+@attrs.define(eq=False, repr=False)
 class OwnerDirectory:
     """The owner names that this node knows. Works on every node."""
 
     state: ClusterState
     settings: Settings
+    _cached_owners: frozenset[str] = attrs.field(default=frozenset(), init=False)
+    _cached_version: object = attrs.field(default=None, init=False)
 
-    def list_owners(self, *, excluded_token_id: str = "") -> frozenset[str]:
-        """Return the owners of all certificates, teams, `ui.oidc` entries, and tokens other than the excluded token."""
+    def list_owners(self) -> frozenset[str]:
+        """Return the owners of all certificates, teams, `ui.oidc` entries and tokens."""
+        tables = (self.state.certificates, self.state.tokens, self.state.teams)
+        version = ([table.change_count for table in tables], self.settings.config.ui.oidc)
+        if version != self._cached_version:
+            owners = self._collect_owners(excluded_token_id="")
+            if owners != self._cached_owners:  # `_group_by_appearance` recognizes the same object without comparing
+                self._cached_owners = owners
+            self._cached_version = version
+        return self._cached_owners
+
+    def _collect_owners(self, excluded_token_id: str) -> frozenset[str]:
         oidc = self.settings.config.ui.oidc
         configured = (entry.owner for entry in oidc.owners) if oidc else ()
         tokens = self.state.token_index.list_owners(excluded_token_id)
@@ -37,17 +50,16 @@ class OwnerDirectory:
 
     def find_similar_owners(self, owner: str) -> Sequence[str]:
         """Return the other owners whose names could be mistaken for `owner`."""
-        return [
-            other
-            for other in self.list_owners()
-            if other != owner and normalize_confusable_name(other) == normalize_confusable_name(owner)
-        ]
+        lookalikes = _group_by_appearance(self.list_owners()).get(normalize_confusable_name(owner), ())
+        return [other for other in lookalikes if other != owner]
 
     def check_new_owner_name(self, owner: str, field: str, *, excluded_token_id: str = "") -> None:
         """Raise InvalidRequest if a new owner's name resembles that of an existing owner, or of this server."""
-        existing = find_confusable_name(
-            owner, sorted({*self.list_owners(excluded_token_id=excluded_token_id), SERVER_OWNER})
-        )
+        candidates = self.list_owners() & {owner, *self.find_similar_owners(owner)}
+        resembles_other_name = find_confusable_name(owner, {*candidates, SERVER_OWNER} - {owner}) is not None
+        if excluded_token_id and resembles_other_name:
+            candidates &= self._collect_owners(excluded_token_id)
+        existing = find_confusable_name(owner, sorted({*candidates, SERVER_OWNER}))
         if existing is not None:
             reason = f"'{owner}' is too similar to the existing owner '{existing}'"
             remedy = (
@@ -56,3 +68,11 @@ class OwnerDirectory:
                 else "use exactly the existing name, or choose a clearly different name"
             )
             raise InvalidRequest(f"invalid '{field}' parameter: {reason}: {remedy}", field)
+
+
+@functools.lru_cache(maxsize=1)
+def _group_by_appearance(owners: frozenset[str]) -> Mapping[str, Sequence[str]]:
+    groups: dict[str, list[str]] = {}
+    for owner in owners:
+        groups.setdefault(normalize_confusable_name(owner), []).append(owner)
+    return groups

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from acme_manager.domain.approval import ApprovalRequest, ApprovalStatus
+from acme_manager.util.concurrency import PeriodicYielder
 
 
 class PendingApprovalIndex:
@@ -32,14 +33,19 @@ class PendingApprovalIndex:
 
     def on_team_changed(self, _owner: str) -> None:
         """Have all open requests evaluated again, because protected or approved names may have changed."""
-        self._pending.clear()
         self._stale_keys.update(self._open)
 
-    def list_pending(self) -> Collection[ApprovalRequest]:
+    async def list_pending(self) -> Collection[ApprovalRequest]:
         """Return the pending requests, in no particular order."""
-        while self._stale_keys:
-            key = self._stale_keys.pop()
+        yielder = PeriodicYielder()
+        for key in tuple(self._stale_keys):  # a copy, so that continual changes can't keep the caller waiting
+            if key not in self._stale_keys:
+                continue
+            self._stale_keys.remove(key)
             request = self._with_current_teams(self._open[key])
             if request.status is ApprovalStatus.PENDING:
                 self._pending[key] = request
+            else:
+                self._pending.pop(key, None)
+            await yielder.yield_if_due()
         return self._pending.values()

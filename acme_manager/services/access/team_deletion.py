@@ -42,9 +42,10 @@ class TeamDeletion:
             await self._revoke_tokens(owner, on_revoked)  # a member may have created one meanwhile
 
     async def _revoke_tokens(self, owner: str, on_revoked: Callable[[Token], None]) -> None:
+        listing = self.tokens.create_path_listing()
         for token in self.list_team_tokens(owner):
             try:
-                await self.tokens.revoke_token(token.id)
+                await self.tokens.revoke_token(token.id, listing=listing)
             except TokenNotFound:  # already revoked by another request
                 continue
             on_revoked(token)

@@ -69,7 +69,8 @@ class TeamStore:
 
     def get_team(self, owner: str) -> Team:
         """Return a team. Raises NotFound, StillStarting."""
-        team = self.list_teams().get(owner)
+        self.deps.state.require_loaded()
+        team = self.deps.state.teams.get(owner)
         if team is None:
             raise NotFound(f"there is no team '{owner}': check the name on the Teams page")
         return team

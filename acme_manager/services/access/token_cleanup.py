@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import structlog
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
@@ -11,9 +13,10 @@ from acme_manager.domain.token import (
 )
 from acme_manager.errors import AcmeManagerError
 from acme_manager.ports.cluster import Cluster
+from acme_manager.services.access.token_writer import TokenPathListing
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.audit.log import AuditLog
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
@@ -59,7 +62,7 @@ class ExpiredTokenCleaner:
         """
         self._report_reserved_owner_tokens()
         expired = self._tokens.list_expired_tokens()
-        for token in expired:
+        async for token in CooperativeIterator(expired):
             if token.id not in self._logged_expired_ids:
                 _log.info(
                     "API token has expired and is refused from now on. If a client still uses it, give that client a "
@@ -71,9 +74,10 @@ class ExpiredTokenCleaner:
         self._logged_expired_ids = frozenset(token.id for token in expired)
         if self._cluster.is_leader():
             removable = self._tokens.list_expired_tokens(allow_for_clock_error=True)
+            remove_token = partial(self._try_remove_token, self._tokens.create_path_listing())
             results = [
                 await self._try_roll_back_writes(),
-                *await map_concurrently(self._try_remove_token, removable, max_concurrency=_MAX_CONCURRENT_REMOVALS),
+                *await map_concurrently(remove_token, removable, max_concurrency=_MAX_CONCURRENT_REMOVALS),
             ]
             errors = [error for error in results if error is not None]
             self._expired_gauge.set(len(self._tokens.list_expired_tokens()))
@@ -109,9 +113,9 @@ class ExpiredTokenCleaner:
             return error
         return None
 
-    async def _try_remove_token(self, token: Token) -> AcmeManagerError | None:
+    async def _try_remove_token(self, listing: TokenPathListing, token: Token) -> AcmeManagerError | None:
         try:
-            if await self._tokens.remove_expired_token(token.id):
+            if await self._tokens.remove_expired_token(token.id, listing):
                 self._removed_counter.inc()
                 _log.info(
                     "expired API token removed from storage. No action is needed", id=token.id, username=token.username

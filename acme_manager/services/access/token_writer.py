@@ -9,6 +9,7 @@ clients rely on that state.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 
@@ -24,6 +25,7 @@ from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import TOKEN_PREFIX
 from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 
 _log = structlog.get_logger(__name__)
 
@@ -204,12 +206,30 @@ async def purge_removed_token(storage: Storage, paths: Sequence[str]) -> None:
         )
 
 
-async def find_token_paths(storage: Storage, prefix: str, token_id: str) -> Sequence[str]:
-    """Return every storage path that holds a token, newest first. Raises StorageUnavailable, StorageDenied."""
-    paths = await storage.list(prefix)
-    return await sort_paths_newest_first(
-        storage, [key for key in paths if (keys.parse_token_path(prefix, key) or ("", ""))[1] == token_id]
-    )
+class TokenPathListing:
+    """Finds the storage paths of tokens. Share one listing among the removals of a batch, to list storage only once."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._deps = deps
+        self._lock = trio.Lock()
+        self._paths_by_id: dict[str, list[str]] = {}
+        self._tokens_before_listing: dict[str, Token] = {}
+
+    async def find_paths(self, token: Token) -> Sequence[str]:
+        """Return every path that holds a published token, newest first. Raises StorageUnavailable, StorageDenied."""
+        async with self._lock:
+            if self._tokens_before_listing.get(token.id) is not token:  # a change may have moved the token
+                await self._list_storage()
+        return await sort_paths_newest_first(self._deps.storage, self._paths_by_id.get(token.id, ()))
+
+    async def _list_storage(self) -> None:
+        tokens = dict(self._deps.state.tokens.items())
+        paths_by_id = defaultdict[str, list[str]](list)
+        async for path in CooperativeIterator(await self._deps.storage.list(self._deps.token_prefix)):
+            _, token_id = keys.parse_token_path(self._deps.token_prefix, path) or ("", "")
+            paths_by_id[token_id].append(path)
+        self._paths_by_id = paths_by_id
+        self._tokens_before_listing = tokens
 
 
 async def sort_paths_newest_first(storage: Storage, paths: Sequence[str]) -> Sequence[str]:

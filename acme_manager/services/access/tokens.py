@@ -7,7 +7,7 @@ import re
 import uuid
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 import attrs
@@ -47,6 +47,7 @@ from acme_manager.services.access.offboarded_users import OffboardedUsers
 from acme_manager.services.access.owners import OwnerDirectory
 from acme_manager.services.access.token_lifetime import cap_token_days, check_token_lifetime
 from acme_manager.services.access.token_names import TokenNameGuard
+from acme_manager.services.access.token_quota import TokenQuota
 from acme_manager.services.access.token_updates import (
     ALL_TOKEN_FIELDS,
     derive_provenance,
@@ -59,7 +60,7 @@ from acme_manager.services.access.token_validation import (
     normalize_token_params,
     parse_renewal_period,
 )
-from acme_manager.services.access.token_writer import TokenWriter, find_token_paths, is_same_token
+from acme_manager.services.access.token_writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import KeyedLocks, run_in_thread_if
@@ -93,9 +94,9 @@ class Tokens:
         self._owners = owners
         self._users = users
         self._settings = deps.context.settings
-        self._prefix = deps.token_prefix
         self._writer = TokenWriter(deps)
         self._names = TokenNameGuard(self._writer)
+        self._quota = TokenQuota(deps.state.token_index)
         # Storage has no conditional deletion, so operations on the same token are serialized.
         self._token_locks = KeyedLocks()
 
@@ -123,8 +124,8 @@ class Tokens:
         If `certificates` has keys, the token can access exactly these certificates. `origin` says who obtains the
         secret. `host` is the host that is being enrolled.
 
-        Raises InvalidRequest, Conflict if the name is in use or older nodes can't store a field, and the errors of
-        `TokenWriter.write_with_new_secret`.
+        Raises InvalidRequest, Conflict if the name is in use, the owner has too many tokens or older nodes can't store
+        a field, and the errors of `TokenWriter.write_with_new_secret`.
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())
@@ -421,13 +422,19 @@ class Tokens:
         self._state.require_loaded()
         return [token for _, token in self._state.tokens.items()]
 
-    async def revoke_token(self, token_id: str, *, expected_version: str = "") -> None:
+    def create_path_listing(self) -> TokenPathListing:
+        """Return the `listing` for a batch of revocations or removals. Without it, each of them lists all tokens."""
+        return TokenPathListing(self._writer.deps)
+
+    async def revoke_token(
+        self, token_id: str, *, expected_version: str = "", listing: TokenPathListing | None = None
+    ) -> None:
         """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does."""
         async with self.lock_token(token_id):
             self._require_unchanged(token_id, expected_version)
-            published_path = self._writer.build_storage_path(self.get_token(token_id))
-            paths = await find_token_paths(self._storage, self._prefix, token_id)
-            await self._writer.remove(token_id, paths or [published_path])
+            token = self.get_token(token_id)
+            paths = await (listing or self.create_path_listing()).find_paths(token)
+            await self._writer.remove(token_id, paths or [self._writer.build_storage_path(token)])
 
     def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.
@@ -435,21 +442,23 @@ class Tokens:
         With `allow_for_clock_error`, return only tokens that have expired even if the clock is wrong.
         """
         cutoff = self._clock.certainly_passed_time() if allow_for_clock_error else self._clock.now()
-        return [token for _, token in self._state.tokens.items() if has_token_expired(token, cutoff)]
+        candidates = self._state.token_index.list_expiring_before(cutoff + timedelta.resolution)
+        return [token for token in candidates if has_token_expired(token, cutoff)]
 
     def list_tokens_with_reserved_owner(self) -> Sequence[Token]:
         """Return the tokens whose owner name is reserved for the server, which new tokens can't have."""
-        return [token for _, token in self._state.tokens.items() if token.username == SERVER_OWNER]
+        return self._state.token_index.list_tokens_of_owner(SERVER_OWNER)
 
-    async def remove_expired_token(self, token_id: str) -> bool:
+    async def remove_expired_token(self, token_id: str, listing: TokenPathListing | None = None) -> bool:
         """As the leader, destroy an expired token and its history. Raises StorageUnavailable, StorageDenied.
 
         Storage is authoritative: returns False if it holds a newer token by now, or an unreadable record.
         """
         async with self.lock_token(token_id):
-            if self._state.tokens.get(token_id) is None:
+            token = self._state.tokens.get(token_id)
+            if token is None:
                 return False
-            paths = await find_token_paths(self._storage, self._prefix, token_id)
+            paths = await (listing or self.create_path_listing()).find_paths(token)
             value = (await self._storage.get(paths[0])).value if paths else None
             if value is None:  # soft-deleted in storage, and may be undeleted
                 self._state.tokens.unpublish(token_id)
@@ -513,8 +522,7 @@ class Tokens:
         secret = text.rpartition(":")[2]
         if len(secret) < _MIN_SECRET_CHARACTERS:
             return False
-        digest = hash_secret(secret)
-        return any(digest in token.secret_hashes for _, token in self._state.tokens.items())
+        return self._state.token_index.has_secret_hash(hash_secret(secret))
 
     def reject_embedded_credentials(self, value: object, field: str) -> None:
         """Raise InvalidRequest if the value of a request field (a text or a tuple of texts) contains a credential."""
@@ -569,7 +577,7 @@ class Tokens:
             id=params.id,
             token_hash=hash_secret(secret),
             username=params.username,
-            scope=tuple(Scope(scope) for scope in params.scope),
+            scope=tuple(Scope(scope) for scope in dict.fromkeys(params.scope)),
             expires=format_token_expiry(None if validity.lifetime is None else now + validity.lifetime),
             duration=params.duration,
             updated_at=to_unix_milliseconds(now),
@@ -589,13 +597,15 @@ class Tokens:
             token = attrs.evolve(token, purpose=keep_creating_member(token.purpose, old))
             token = self._record_origin(token, old, old.origin, end_acme_accounts=end_acme_accounts)
             async with self._names.reserve_name(token, old):
-                await self._writer.update_keeping_secret(token, old_version)
+                with self._quota.reserve(token, old):
+                    await self._writer.update_keeping_secret(token, old_version)
             return token, ""
         renewable_until = None if validity.renewable is None else now + validity.renewable
         token = self._apply_validity(token, old, sent_fields, renewable_until, params.renewable_for)
         token = self._record_origin(token, old, origin, host=host, end_acme_accounts=end_acme_accounts)
         async with self._names.reserve_name(token, old):
-            await self._writer.write_with_new_secret(token, old, old_version)
+            with self._quota.reserve(token, old):
+                await self._writer.write_with_new_secret(token, old, old_version)
         return token, encode_bearer_token(token.id, secret)
 
     def _apply_validity(

@@ -139,7 +139,7 @@ class HostReportRegistry:
         self._offline = set[str]()
         self._fully_offline: dict[str, set[str]] = {}  # by owner: hosts none of whose agents reports
         self._aging = TransitionSchedule()
-        self._sender_counts: Counter[str] = Counter()
+        self._keys_by_sender: dict[str, set[str]] = {}
         self.sender_ids = set[str]()  # of all tokens with which hosts have reported
         self._tlsa_ports: dict[str, Counter[int]] = {}  # by certificate key
         self._cached_totals: dict[str, _CachedTotals] = {}  # by certificate key
@@ -290,7 +290,11 @@ class HostReportRegistry:
 
     def count_hosts_using_token(self, token_id: str) -> int:
         """Return how many hosts have reported with a token."""
-        return self._sender_counts[token_id]
+        return len(self._keys_by_sender.get(token_id, ()))
+
+    def list_reports_sent_with_token(self, token_id: str) -> list[HostReport]:
+        """Return the reports of the hosts that have reported with a token, sorted by key."""
+        return [self._reports[key] for key in sorted(self._keys_by_sender.get(token_id, ()))]
 
     def count_outdated_hosts(self, certificate: Certificate) -> HostDeploymentCounts | None:
         """Return how many of a certificate's online hosts are not up to date, or None if no online host reports it."""
@@ -533,8 +537,11 @@ class HostReportRegistry:
         self._clear_offline_state(host)
         self._redelivery_requested.discard(key)
         _decrement_counts(self._host_counts, (host.owner,))
-        _decrement_counts(self._sender_counts, host.senders)
-        self.sender_ids.difference_update(sender for sender in host.senders if sender not in self._sender_counts)
+        for sender in set(host.senders):
+            self._keys_by_sender[sender].remove(key)
+            if not self._keys_by_sender[sender]:
+                del self._keys_by_sender[sender]
+                self.sender_ids.remove(sender)
         self._total_bytes -= host.size
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
@@ -552,7 +559,8 @@ class HostReportRegistry:
         if host.redeliver:
             self._redelivery_requested.add(key)
         self._host_counts[host.owner] += 1
-        self._sender_counts.update(host.senders)
+        for sender in host.senders:
+            self._keys_by_sender.setdefault(sender, set()).add(key)
         self.sender_ids.update(host.senders)
         self._total_bytes += host.size
         for installed in host.report.certificates:

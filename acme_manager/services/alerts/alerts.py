@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 import attrs
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.access import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.alerts import Alert
+from acme_manager.domain.approval import ApprovalRequest
 from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationState
 from acme_manager.domain.causes import FailureRecovery
 from acme_manager.domain.condition import ConditionCode
@@ -21,13 +22,6 @@ from acme_manager.domain.names import guess_dns_zone
 from acme_manager.domain.severity import Severity
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.titles import build_certificate_page_url, build_page_url
-from acme_manager.domain.token import (
-    EXPIRY_NOTICE,
-    Token,
-    estimate_secret_creation_time,
-    is_credential_expiring_soon,
-    parse_token_expiry,
-)
 from acme_manager.ports.acme_clients import AcmeClientQueries
 from acme_manager.services.access.approval_alerts import build_approval_alerts
 from acme_manager.services.access.approvals import Approvals
@@ -49,6 +43,7 @@ from acme_manager.services.alerts.system import (
     compute_system_alerts,
     node_local_alerts,
 )
+from acme_manager.services.alerts.token_expiry import build_token_expiry_alerts
 from acme_manager.services.alerts.unrestricted_cas import unrestricted_ca_alerts
 from acme_manager.services.catalogue.catalogue import CertificateCatalogue
 from acme_manager.services.catalogue.host_status import HostStatus
@@ -59,6 +54,7 @@ from acme_manager.services.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.services.discovery.inventory import DiscoveryInventory
 from acme_manager.services.limits.budgets import CaRateLimitBudgets, report_issuer_budgets
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
 
 _MAX_PROBLEM_CERTIFICATES = 10_000
 _MAX_NAMES_PER_CAUSE = 10
@@ -76,16 +72,26 @@ OwnerFilter = Callable[[str], bool]
 
 
 class AlertSnapshot(msgspec.Struct, frozen=True):
-    """The certificates and hosts with problems, collected once for all receivers."""
+    """The problems of all owners, collected once for all receivers.
+
+    `administrator_alerts` and `alerts_by_owner` have the alerts about single hosts, tokens and approval requests.
+    """
 
     overview: DashboardOverview
-    hosts: Sequence[HostStatus]
     forecast: OutageForecast
+    administrator_alerts: Sequence[Alert]
+    alerts_by_owner: Mapping[str, Sequence[Alert]]
 
     @property
     def is_complete(self) -> bool:
         """Whether the snapshot contains every certificate that has a problem."""
         return self.overview.problem_count <= len(self.overview.problems)
+
+    def select_alerts(self, owner_filter: OwnerFilter | None) -> Sequence[Alert]:
+        """Return the collected alerts for the owners that match `owner_filter`, or for an administrator (None)."""
+        if owner_filter is None:
+            return self.administrator_alerts
+        return [alert for owner in filter(owner_filter, self.alerts_by_owner) for alert in self.alerts_by_owner[owner]]
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -106,18 +112,32 @@ class AlertCollector:
     fetches: CertificateFetchLog
 
     async def take_snapshot(self) -> AlertSnapshot:
-        """Collect all certificates and hosts with problems, and the forecast. Raises StorageUnavailable."""
-        return AlertSnapshot(
-            await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=_MAX_PROBLEM_CERTIFICATES),
-            await self.hosts.list_hosts_needing_attention(ALL_CERTIFICATES),
-            await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES),
+        """Collect the problems of all owners, and the forecast. Raises StorageUnavailable."""
+        overview = await self.catalogue.build_overview(ALL_CERTIFICATES, max_problems=_MAX_PROBLEM_CERTIFICATES)
+        hosts = CooperativeIterator(await self.hosts.list_hosts_needing_attention(ALL_CERTIFICATES))
+        forecast = await self.forecasts.forecast_visible_certificates(ALL_CERTIFICATES)
+        owned_alerts = [(host.owner, alert) async for host in hosts for alert in _per_host_alerts(host, forecast)]
+        owned_alerts += await build_token_expiry_alerts(
+            self.deps.state.token_index, self.fetches, self.acme_clients, overview.at
         )
+        administrator_alerts = []
+        alerts_by_owner = defaultdict[str, list[Alert]](list)
+        async for owner, alert in CooperativeIterator(owned_alerts):
+            dated_alert = _add_outage_time(alert, forecast)
+            administrator_alerts.append(dated_alert)
+            alerts_by_owner[owner].append(dated_alert)
+        requests = await self.approvals.list_all_requests()
+        administrator_alerts += await build_approval_alerts(self.approvals, requests, None, overview.at)
+        requests_by_owner = await _group_requests_by_involved_owner(requests)
+        async for owner, involved in CooperativeIterator(requests_by_owner.items()):
+            alerts_by_owner[owner] += await build_approval_alerts(self.approvals, involved, owner.__eq__, overview.at)
+        return AlertSnapshot(overview, forecast, administrator_alerts, alerts_by_owner)
 
     async def summarize_host_alerts(self, access: CertificateAccessFilter, forecast: OutageForecast) -> list[Alert]:
         """Return the most urgent alerts of the visible hosts, for the overview. Raises StorageUnavailable."""
         return summarize_host_alerts(await self.hosts.get_index(access), forecast)
 
-    def compute_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> dict[str, Alert]:
+    async def compute_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> dict[str, Alert]:
         """Return the alerts for the owners that match `owner_filter`, or for an administrator (None), by key.
 
         Alerts that nodes detect about themselves are not included: see `merge_node_alerts`.
@@ -127,18 +147,12 @@ class AlertCollector:
             for entry in snapshot.overview.problems
             if owner_filter is None or owner_filter(entry.certificate.owner)
         ]
-        alerts = [
-            *_per_host_alerts(snapshot.hosts, owner_filter, snapshot.forecast),
-            *self._expiring_token_alerts(snapshot, owner_filter),
-        ]
+        alerts: list[Alert] = []
         alerts += self.tlsa.build_mismatch_alerts(
             lambda certificate: owner_filter is None or owner_filter(certificate.owner)
         )
         alerts += self.shared_names.list_alerts(lambda key: owner_filter is None or owner_filter(key.partition("/")[0]))
         alerts += discovered_certificate_alerts(self.discovery.get_notifications(owner_filter), snapshot.overview.at)
-        alerts += build_approval_alerts(
-            self.approvals, self.approvals.list_requests(), owner_filter, snapshot.overview.at
-        )
         if owner_filter is None:
             system_alerts = compute_system_alerts(
                 self.context, report_issuer_budgets(self.budgets), sees_all=True, is_admin=True
@@ -149,7 +163,7 @@ class AlertCollector:
                 | {alert.key for alert in node_local_alerts(self.context)}
             )
             alerts += [alert for alert in system_alerts if alert.until is None and alert.key not in excluded_keys]
-            alerts += unrestricted_ca_alerts(self.deps)
+            alerts += await unrestricted_ca_alerts(self.deps)
             alerts += _long_paused_bulk_operation_alerts(self.forecasts.state.open_operations, snapshot.overview.at)
             unhealthy_issuers = {
                 name
@@ -162,41 +176,17 @@ class AlertCollector:
                 if entry.certificate.next_issuer not in unhealthy_issuers
                 or entry.condition.cause not in _ISSUER_ALERT_CAUSES
             ]
-        alerts = [
-            alert if alert.by else replace(alert, by=snapshot.forecast.find_first_outage_time([alert.key]))
-            for alert in alerts
-        ]
-        alerts += _grouped_certificate_alerts(problem_entries, snapshot.forecast)
-        return {alert.key: alert for alert in alerts}
+        alerts = [_add_outage_time(alert, snapshot.forecast) for alert in alerts]
+        alerts += await _grouped_certificate_alerts(problem_entries, snapshot.forecast)
+        return {alert.key: alert for alert in (*snapshot.select_alerts(owner_filter), *alerts)}
 
-    def _expiring_token_alerts(self, snapshot: AlertSnapshot, owner_filter: OwnerFilter | None) -> Iterator[Alert]:
-        """Yield an alert for each token that expires soon, unless a token with the same rights has replaced it."""
-        tokens = self.deps.state.token_index
-        for token in tokens.list_expiring_before(snapshot.overview.at + EXPIRY_NOTICE):
-            if owner_filter is not None and not owner_filter(token.username):
-                continue
-            key = f"token {token.id}"
-            expires_at = parse_token_expiry(token.expires)
-            if not is_credential_expiring_soon(
-                estimate_secret_creation_time(token, expires_at), expires_at, snapshot.overview.at
-            ):
-                continue
-            last_used = self.fetches.last_token_use(token.id)
-            clients = self.acme_clients.get_account_ids_for_token(token.id)
-            successors = (
-                other
-                for other in tokens.list_tokens_of_owner(token.username)
-                if parse_token_expiry(other.expires) > expires_at
-            )
-            if clients or not any(_is_replacement_token(other, token, last_used) for other in successors):
-                title = f"A token of {token.username} expires on {expires_at:%-d %b %Y}"
-                name = f" ({token.purpose})" if token.purpose else ""
-                detail = (
-                    f"After that date, requests with {key}{name} are rejected. {_token_expiry_advice(token, clients)}"
-                )
-                yield Alert(
-                    key=key, severity=Severity.WARN, title=title, detail=detail, until=expires_at, page="tokens"
-                )
+
+async def _group_requests_by_involved_owner(requests: Sequence[ApprovalRequest]) -> Mapping[str, list[ApprovalRequest]]:
+    requests_by_owner = defaultdict[str, list[ApprovalRequest]](list)
+    async for request in CooperativeIterator(requests):
+        for owner in {request.owner, *request.outstanding_teams}:
+            requests_by_owner[owner].append(request)
+    return requests_by_owner
 
 
 def _long_paused_bulk_operation_alerts(operations: Iterable[BulkOperation], now: datetime) -> Iterator[Alert]:
@@ -219,14 +209,16 @@ def _long_paused_bulk_operation_alerts(operations: Iterable[BulkOperation], now:
             )
 
 
-def _grouped_certificate_alerts(problem_entries: Iterable[CatalogueEntry], forecast: OutageForecast) -> Iterator[Alert]:
-    """Yield one alert for each CA, or zone at a CA, that lists the causes like the home page.
+async def _grouped_certificate_alerts(
+    problem_entries: Iterable[CatalogueEntry], forecast: OutageForecast
+) -> list[Alert]:
+    """Return one alert for each CA, or zone at a CA, that lists the causes like the home page.
 
     Alerts are not keyed by cause, because a certificate can fail for a different reason in each attempt, and expire
     meanwhile. Alerts that share a single cause are sent together.
     """
     groups: dict[tuple[str, ...], list[CertificateProblem]] = defaultdict(list)
-    for entry in problem_entries:
+    async for entry in CooperativeIterator(problem_entries):
         condition = entry.condition
         if condition.code in HOST_CONDITION_CODES or condition.code in _USER_CAUSED_CODES:
             continue
@@ -239,11 +231,13 @@ def _grouped_certificate_alerts(problem_entries: Iterable[CatalogueEntry], forec
         kind = "renewal" if condition.code in _RENEWAL_CODES else condition.code
         group_key = issuer_wide_cause(condition, issuer) or (kind, issuer, guess_dns_zone(entry.certificate.domain))
         groups[group_key].append(problem_from_catalogue_entry(entry))
-    for (kind, issuer, *zones), cases in groups.items():
+    alerts = []
+    async for (kind, issuer, *zones), cases in CooperativeIterator(groups.items()):
         alert = _make_certificate_group_alert(
             " ".join(("certificates", kind, issuer, *zones)), issuer, "".join(zones), cases
         )
-        yield replace(alert, by=forecast.find_first_outage_time((), (case.id.key for case in cases)))
+        alerts.append(replace(alert, by=forecast.find_first_outage_time((), (case.id.key for case in cases))))
+    return alerts
 
 
 def _make_certificate_group_alert(key: str, issuer: str, zone: str, cases: Sequence[CertificateProblem]) -> Alert:
@@ -298,36 +292,14 @@ _TITLES = {
 }
 
 
-def _per_host_alerts(
-    hosts: Iterable[HostStatus], owner_filter: OwnerFilter | None, forecast: OutageForecast
-) -> Iterator[Alert]:
-    """Yield separate alerts for each host, so that they stay the same while other hosts are fixed."""
-    for host in hosts:
-        if owner_filter is None or owner_filter(host.owner):
-            for alert in compute_host_alerts([host], forecast):
-                yield alert if alert.key.startswith(host.alert_key) else replace(alert, key=host.alert_key)
+def _per_host_alerts(host: HostStatus, forecast: OutageForecast) -> Iterator[Alert]:
+    """Yield the alerts of a single host, which stay the same while other hosts are fixed."""
+    for alert in compute_host_alerts([host], forecast):
+        yield alert if alert.key.startswith(host.alert_key) else replace(alert, key=host.alert_key)
 
 
-def _is_replacement_token(candidate: Token, token: Token, last_used: datetime | None) -> bool:
-    """Return whether `candidate` probably replaced `token`, which was not used a day after the candidate's creation.
-
-    A token that its holder renews is never replaced: similar tokens belong to other hosts.
-    """
-    covers_same_names = candidate.domains in {(), token.domains} and candidate.issuers in {(), token.issuers}
-    is_unused = last_used is None or last_used - timedelta(days=1) < estimate_secret_creation_time(
-        candidate, parse_token_expiry(candidate.expires)
-    )
-    return is_unused and token.renewal is None and covers_same_names and set(candidate.scope) >= set(token.scope)
-
-
-def _token_expiry_advice(token: Token, acme_accounts: Collection[str]) -> str:
-    if token.renewal is None and acme_accounts:
-        return "Rotate the token on the Tokens page. ACME clients keep their accounts; API clients need the new secret."
-    if token.renewal is None:
-        return "Rotate the token on the Tokens page, and give the new secret to the clients that use it."
-    if token.expires == token.renewal.until or not token.renewal.until:
-        return "The token has reached its maximum lifetime. Extend it with Actions > Allow renewal on the Tokens page."
-    return "A running agent renews its token automatically. For any other client, rotate the token on the Tokens page."
+def _add_outage_time(alert: Alert, forecast: OutageForecast) -> Alert:
+    return alert if alert.by else replace(alert, by=forecast.find_first_outage_time([alert.key]))
 
 
 def merge_node_alerts(alerts_by_node: Iterable[tuple[str, Sequence[Alert]]]) -> Iterator[Alert]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from acme_manager.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.alerts import Alert
@@ -11,28 +11,39 @@ from acme_manager.domain.restrictions import allows_issuer
 from acme_manager.domain.runbook_alerts import build_runbook_alert
 from acme_manager.domain.token import Token, has_token_expired
 from acme_manager.services.runtime.dependencies import NodeDeps
+from acme_manager.util.concurrency import CooperativeIterator
 
 
-def unrestricted_ca_alerts(deps: NodeDeps) -> Iterator[Alert]:
-    """Yield an alert for each private issuer that is not restricted, with the tokens that can get any name from it."""
+async def unrestricted_ca_alerts(deps: NodeDeps) -> list[Alert]:
+    """Return an alert for each unrestricted private issuer, with the tokens that can get any name from it."""
     issuers = deps.context.settings.issuers
     exposed = [name for name, config in issuers.items() if config.type == VAULT_PKI and not config.restricted]
     if not exposed:
-        return
+        return []
     unlimited = [
-        token for token in deps.state.token_index.list_requesting_tokens() if _can_token_request_any_name(deps, token)
+        token
+        async for token in CooperativeIterator(deps.state.token_index.list_requesting_tokens())
+        if _can_token_request_any_name(deps, token)
     ]
+    alerts = []
     for issuer in exposed:
         usable_via = _issuers_falling_back_to(issuer, issuers)
-        tokens = [token for token in unlimited if any(_can_token_use_issuer(deps, token, name) for name in usable_via)]
+        tokens = [
+            token
+            async for token in CooperativeIterator(unlimited)
+            if any(_can_token_use_issuer(deps, token, name) for name in usable_via)
+        ]
         if tokens:
             details = (
                 "These tokens are not limited to specific names: "
                 f"{format_truncated_name_list(sorted(map(_describe_token, tokens)))}"
             )
-            yield build_runbook_alert(
-                f"unrestricted CA {issuer}", "unrestricted CA", issuer, reason=details, page="tokens"
+            alerts.append(
+                build_runbook_alert(
+                    f"unrestricted CA {issuer}", "unrestricted CA", issuer, reason=details, page="tokens"
+                )
             )
+    return alerts
 
 
 def _can_token_request_any_name(deps: NodeDeps, token: Token) -> bool:

@@ -21,6 +21,7 @@ from acme_manager.domain.request import (
     LabelParams,
     OperationParams,
 )
+from acme_manager.domain.sizes import MAX_LABELS_PER_CERTIFICATE
 from acme_manager.errors import (
     AcmeManagerError,
     CertificateNotFound,
@@ -31,7 +32,7 @@ from acme_manager.services.bulk_operations.actions import BulkOperations
 from acme_manager.services.bulk_operations.selection import compute_selection_digest
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.services.certificates.moves import CertificateMoves
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _MAX_CONCURRENT_WRITES = 8
 _BULK_CHANGE_TIMEOUT_SECONDS = 15.0  # callers wait a little longer
@@ -110,18 +111,25 @@ class BulkMetadataChanges:
         """Add and remove labels. Raises InvalidRequest, NotLeader, StorageUnavailable."""
         if not params.add and not params.remove:
             raise InvalidRequest("specify the labels to 'add' or to 'remove'", "add")
-        validate_labels(",".join(params.add))
+        added = ",".join(params.add)
+        added_count = added.count(",") + 1
+        if added_count > MAX_LABELS_PER_CERTIFICATE:
+            raise InvalidRequest(
+                f"'add' has {added_count} labels; at most {MAX_LABELS_PER_CERTIFICATE} are allowed", "add"
+            )
+        validate_labels(added)
+        removed = frozenset(params.remove)
         await self.operations.wait_until_current()
         selected = await self.operations.list_selected_certificates(params)
         to_change = [
             certificate
-            for certificate in selected
-            if apply_label_changes(certificate.labels, params.add, params.remove) != certificate.labels
+            async for certificate in CooperativeIterator(selected)
+            if apply_label_changes(certificate.labels, params.add, removed) != certificate.labels
         ]
 
         async def relabel_certificate(certificate: Certificate) -> None:
             if not params.preview:
-                await self.certificates.change_labels(certificate.id, params.add, params.remove)
+                await self.certificates.change_labels(certificate.id, params.add, removed)
 
         return await apply_bulk_change(relabel_certificate, to_change, selected=selected, is_preview=params.preview)
 

@@ -63,6 +63,9 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     offset: int = 0
     limit: int = 50
 
+    def __post_init__(self) -> None:
+        parse_search_terms(self.q)  # refuses a search beyond the limits, even if there are no rows
+
     def filter_rows(
         self, rows: Sequence[CatalogueRow], now: float, reported_keys: Collection[str]
     ) -> Sequence[CatalogueRow]:

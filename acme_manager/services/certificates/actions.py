@@ -38,7 +38,7 @@ from acme_manager.domain.certificate import (
 from acme_manager.domain.labels import apply_label_changes
 from acme_manager.domain.renewal_plan import compute_renewal_date, get_validity_period
 from acme_manager.domain.request import RenewParams, RevocationReason, parse_revocation_reason
-from acme_manager.domain.sizes import validate_field_sizes
+from acme_manager.domain.sizes import MAX_LABELS_PER_CERTIFICATE, validate_field_sizes
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import (
@@ -139,7 +139,7 @@ class CertificateService(CertificateReader):
             return
         team = self._state.get_team(id.owner)
         has_new_name = bool(id.name) and not self._store.exists(id)
-        has_protected_names = any(other.guards for _, other in self._state.teams.items())
+        has_protected_names = self._state.team_index.has_protected_names
         if team.most_certificates or team.names or has_protected_names or has_new_name:
             await self.take_over.wait_until_loaded()
 
@@ -189,14 +189,20 @@ class CertificateService(CertificateReader):
         self.authorization.authorize_certificate(caller, requested, request_approval=True)
         return self.build_order_work(caller, requested)
 
+    def _reject_existing_certificate(self, caller: Token, certificate_id: CertificateId) -> None:
+        existing = self._state.certificates.get(certificate_id.key)
+        if existing is not None:
+            raise CertificateExists(certificate_id.key, hidden=not caller.read_access.covers(existing))
+
     def validate_request_params(self, caller: Token, params: CertificateParams) -> Certificate:
         """Validate the request for a new certificate, and return the certificate. Team limits are not checked."""
         self._state.require_loaded()
+        if params.labels.count(",") >= MAX_LABELS_PER_CERTIFICATE:
+            # A client that resends the labels from an earlier release needs the conflict, to continue with an update.
+            self._reject_existing_certificate(caller, _certificate_id_from_params(caller, params))
         requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._deps.issuers)
         self._check_cluster_supports_settings(requested)
-        existing = self._state.certificates.get(requested.id.key)
-        if existing is not None:
-            raise CertificateExists(requested.id.key, hidden=not caller.read_access.covers(existing))
+        self._reject_existing_certificate(caller, requested.id)
         if is_server_certificate(requested) and caller is not SERVER_CALLER:
             raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
         self.validate_csr_key(requested.csr)
@@ -540,7 +546,7 @@ class CertificateService(CertificateReader):
 
         def apply_labels(certificate: Certificate) -> Certificate:
             labels = apply_label_changes(certificate.labels, add, remove)
-            validate_field_sizes(CertificateParams(issuer=certificate.issuer, domain=certificate.domain, labels=labels))
+            validate_field_sizes(CertificateParams(labels=labels), certificate)
             return replace(certificate, labels=labels)
 
         return await self._deps.jobs.run_or_join(

@@ -41,6 +41,8 @@ from acme_manager.services.orders import changes
 from acme_manager.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.storage import keys
 
+_MAX_OWNER_SUGGESTIONS = 20  # per request; each suggestion compares a name with all owners
+
 
 @attrs.define
 class DeclarationResult:
@@ -253,9 +255,9 @@ class DeclarationChecker:
         """Add a warning for an owner that the declaration would create, because its name may be a typo."""
         if owner in self._existing_owners or owner in self._declared_teams:
             return
-        if owner not in self._owner_suggestions:
+        if owner not in self._owner_suggestions and len(self._owner_suggestions) < _MAX_OWNER_SUGGESTIONS:
             self._owner_suggestions[owner] = format_did_you_mean(owner, self._existing_owners)
-        result.warnings.append(f"the owner '{owner}' is new, and has no team{self._owner_suggestions[owner]}")
+        result.warnings.append(f"the owner '{owner}' is new, and has no team{self._owner_suggestions.get(owner, '')}")
 
     async def _check_profile(self, owner: str, params: CertificateParams, issuer: str) -> None:
         """Raise InvalidRequest if the CA is known to refuse the profile. A CA that is down is no error in the file."""

@@ -45,6 +45,7 @@ from acme_manager.services.orders import changes
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
+from acme_manager.util.concurrency import CooperativeIterator
 
 PREFIX = "queued-request/"
 MAX_QUEUED_REQUESTS_PER_OWNER = 50
@@ -170,12 +171,11 @@ class ApprovalRequestQueue:
         """As the leader, store new approval requests, and submit the queued requests that are fully approved."""
         await self._approvals.flush_pending_requests()
         async with self._lock:
-            for queued in self.list_all():
+            async for queued in CooperativeIterator(self.list_all()):
                 await self._submit_or_expire(queued)
 
     async def _submit_or_expire(self, queued: QueuedRequest) -> None:
-        by_id = {request.id: request.status for request in self._approvals.list_requests(queued.owner)}
-        statuses = {by_id.get(approval_id) for approval_id in queued.approval_ids}
+        statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
         expired = self._deps.clock.certainly_passed_time() - from_unix_milliseconds(queued.queued_at) >= RETENTION
         exists = self._deps.state.certificates.get(queued.certificate_id.key) is not None
         obsolete = exists != bool(queued.edited)  # a new certificate was issued meanwhile, or an edited one deleted

@@ -322,7 +322,7 @@ class DiscoveryInventory:
         """Classify one entry again, because managed certificates may have changed since the last full run."""
         fresh = self._classify_observations(entry.seen, self._get_unix_seconds())
         can_view_managed = access.owner is None or fresh.ours.startswith(f"{access.owner}/")
-        teams = dict(self.deps.state.teams.items())
+        teams = self.deps.state.team_index
         protected_by = () if access.owner is None else find_other_protecting_teams(teams, access.owner, entry.names)
         return replace(
             fresh, ours=fresh.ours if can_view_managed else "", partly=entry.partly, protected_by=protected_by

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 
 from acme_manager.domain.patterns import NamePatternMatcher
 from acme_manager.domain.team import Team
+from acme_manager.services.state.team_index import TeamIndex
 
 
 class OwnedNames:
@@ -27,11 +28,11 @@ class OwnedNames:
         return self._has_patterns and self._patterns.matches_name(name)
 
 
-def find_other_protecting_teams(teams: Mapping[str, Team], owner: str, names: Iterable[str]) -> list[str]:
+def find_other_protecting_teams(teams: TeamIndex, owner: str, names: Iterable[str]) -> list[str]:
     """Return the other teams that protect one of these names, unless the owner's team protects that name too."""
     other_teams = set[str]()
     for name in names:
-        protectors = {team_name for team_name, team in teams.items() if team.protects_name(name)}
+        protectors = teams.find_protecting_teams(name)
         if owner not in protectors:
-            other_teams |= protectors
+            other_teams.update(protectors)
     return sorted(other_teams)

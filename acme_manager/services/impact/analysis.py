@@ -80,7 +80,8 @@ class ImpactAnalyzer:
             current_serial = normalize_serial(certificate.serial)
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
-        return [_predict_effect(holder, action, now) for holder in await self.list_holders(certificate)]
+        holders = CooperativeIterator(await self.list_holders(certificate))
+        return [_predict_effect(holder, action, now) async for holder in holders]
 
     async def list_version_dependents(
         self, certificate: Certificate, is_affected: VersionFilter, action: ImpactAction
@@ -108,7 +109,7 @@ class ImpactAnalyzer:
     async def analyze_tokens(self, tokens: Sequence[Token], action: ImpactAction) -> list[Impact]:
         """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive."""
         dependents = await self._list_token_dependents(tokens, action)
-        return [self._combine("token", token.id, [token], dependents) for token in tokens]
+        return [self._combine("token", token.id, [token], dependents) async for token in CooperativeIterator(tokens)]
 
     async def analyze_team_deletions(self, owners: Sequence[str]) -> list[Impact]:
         """Return the impact of deleting each team together with its tokens."""
@@ -136,7 +137,9 @@ class ImpactAnalyzer:
     ) -> Mapping[str, list[Dependent]]:
         """Return the dependents by token ID, with one pass over hosts and certificates. Expired tokens have none."""
         now = self.deps.clock.now()
-        valid_tokens = {token.id: token for token in tokens if not has_token_expired(token, now)}
+        valid_tokens = {
+            token.id: token async for token in CooperativeIterator(tokens) if not has_token_expired(token, now)
+        }
         dependents = defaultdict[str, list[Dependent]](list)
         async for host in CooperativeIterator(list(self.reports.all_reports().values())):
             for token_id in valid_tokens.keys() & host.senders:
@@ -145,7 +148,7 @@ class ImpactAnalyzer:
         async for token_id, dependent in self._iter_acme_dependents(valid_tokens, now):
             if action is not ImpactAction.REPLACE:
                 dependents[token_id].append(dependent)
-        for token in valid_tokens.values():
+        async for token in CooperativeIterator(valid_tokens.values()):
             last_use = self.fetches.last_token_use(token.id)
             has_acme_accounts = bool(self.acme_clients.get_account_ids_for_token(token.id))
             if last_use is not None and not dependents[token.id] and not has_acme_accounts:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 
 import attrs
@@ -72,8 +72,14 @@ class HolderFinder:
 
     def iter_holders(self, certificate: Certificate, now: datetime) -> Iterator[Holder]:
         """Yield all holders. Offline hosts count, because their services keep running."""
+        return self.iter_clients_and_hosts(certificate, self.reports.hosts_with_certificate(certificate.id), now)
+
+    def iter_clients_and_hosts(
+        self, certificate: Certificate, hosts: Iterable[tuple[HostReport, InstalledCertificate]], now: datetime
+    ) -> Iterator[Holder]:
+        """Yield the given hosts as holders, and the ACME and API clients that have the certificate."""
         reporting_tokens = set[str]()
-        for host, installed in self.reports.hosts_with_certificate(certificate.id):
+        for host, installed in hosts:
             reporting_tokens.update(f"token {token_id}" for token_id in host.senders)
             yield self.build_host_holder(host, installed, certificate, now)
         if certificate.acme_account:

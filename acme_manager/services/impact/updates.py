@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 import attrs
@@ -13,6 +14,7 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.services.impact.analysis import ImpactAnalyzer
 from acme_manager.services.impact.holders import Holder
 from acme_manager.services.impact.model import Dependent, DependentKind, Impact
+from acme_manager.util.concurrency import CooperativeIterator
 
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
@@ -39,10 +41,15 @@ async def analyze_new_rights(
     accounts = analyzer.acme_clients.get_account_ids_for_token(token.id)
     now = analyzer.deps.clock.now()
     dependents: list[Dependent] = []
-    async for certificate in analyzer.deps.state.certificates.iter_records_cooperatively():
-        if certificate.owner != token.username:
-            continue
-        for holder in await analyzer.list_holders(certificate):
+    hosts_by_certificate = defaultdict(list)
+    async for host in CooperativeIterator(analyzer.reports.list_reports_sent_with_token(token.id)):
+        for installed in host.report.certificates:
+            hosts_by_certificate[installed.build_certificate_key(host.owner)].append((host, installed))
+    access_index = analyzer.deps.state.access_index
+    await access_index.prepare_lookup(token.read_access)
+    async for certificate in CooperativeIterator(access_index.find_accessible(token.read_access)):
+        holders = analyzer.holders.iter_clients_and_hosts(certificate, hosts_by_certificate[certificate.key], now)
+        async for holder in CooperativeIterator(holders):
             is_acme_client = holder.kind is DependentKind.ACME_CLIENT
             uses_token = certificate.acme_account in accounts if is_acme_client else token.id in holder.token_ids
             if uses_token and _can_get_renewal(holder, token) and not _can_get_renewal(holder, narrowed):

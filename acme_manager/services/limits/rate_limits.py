@@ -206,7 +206,7 @@ class OrderRateLimiter:
         now = self._clock.now()
         default_limit = self._default_limit()
         max_window: dict[str, float] = {}  # among each owner's tokens, in seconds
-        for token in [token for _, token in self._state.tokens.items()]:
+        async for token in self._state.tokens.iter_records_cooperatively():
             max_window[token.username] = max(
                 effective_limit_for_token(token, default_limit).window, max_window.get(token.username, 0)
             )

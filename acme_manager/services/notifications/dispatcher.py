@@ -7,6 +7,7 @@ silent. The next leader adopts that state, and reports that the cluster has reco
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 from typing import TypeVar
@@ -59,7 +60,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.state import ClusterState
 from acme_manager.services.state.tables import NodeAttribute
 from acme_manager.storage import keys
-from acme_manager.util.concurrency import map_concurrently
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently
 
 _log = structlog.get_logger(__name__)
 
@@ -142,7 +143,7 @@ class NotificationDispatcher:
         states = {} if has_all_receivers else dict(self._states)
         outgoing = dict[str, Sequence[TargetedMessage]]()
         snapshot = await self.alerts.take_snapshot()
-        for receiver in (_AUDIT_LOG_RECEIVER, *self.notifier.receivers):
+        async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name
             states[name], outgoing[name] = await self._plan_messages_for_receiver(
                 snapshot, receiver, self._states.get(name)
@@ -166,10 +167,10 @@ class NotificationDispatcher:
         current_time = self.context.clock.now()
         now = self._now_unix_seconds()
         calendar = _quiet_hours_calendar(receiver)
-        owner_filter = NamePatternMatcher(receiver.owners).matches_name if receiver.owners else None
+        owner_filter = functools.cache(NamePatternMatcher(receiver.owners).matches_name) if receiver.owners else None
         incidents = self.notifier.is_incident_receiver(receiver)
         is_dismissed = self.alerts.hosts.is_alert_of_dismissed_host
-        alerts = self.alerts.compute_alerts(snapshot, owner_filter)
+        alerts = await self.alerts.compute_alerts(snapshot, owner_filter)
         alerts_by_node = {
             name: _decode_json_or_warn(value, list[Alert]) or []
             for name, value in self._alerts_attribute.values_by_node(alive_only=False).items()

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from acme_manager.dns.challenge import DNS_PERSIST_01_TYPE, build_txt_record_name
 from acme_manager.dns.lookup import DnsLookup
 from acme_manager.dns.solver import DnsSolverFactory
-from acme_manager.domain.certificate import Certificate, CertificateParams
+from acme_manager.domain.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.names import Identifier, IdentifierType
 from acme_manager.domain.rate_limits import get_ca_capabilities
 from acme_manager.domain.request import PreflightResult, format_truncated_name_list, merge_results_by_name
@@ -55,7 +55,7 @@ from acme_manager.services.preflight.request import (
 from acme_manager.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.services.runtime.background_tasks import WorkerStats
 from acme_manager.services.runtime.dependencies import NodeDeps
-from acme_manager.util.concurrency import map_concurrently, run_in_thread_if
+from acme_manager.util.concurrency import CooperativeIterator, map_concurrently, run_in_thread_if
 
 _CHALLENGE_CHECK_TIMEOUT_SECONDS = 20.0  # per certificate
 _MAX_CONCURRENT_CHALLENGE_CHECKS = 4
@@ -156,7 +156,9 @@ class PreflightChecker:
 
     async def check_request(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
         """Return the results of all checks of a request, in a fixed order. Errors are returned as results too."""
-        too_large = collect_validation_failures("request", validate_field_sizes, params)
+        requested_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+        stored = self.deps.state.certificates.get(requested_id.key)
+        too_large = collect_validation_failures("request", validate_field_sizes, params, stored)
         if too_large:
             return too_large
         await preparse_large_san_and_csr(params)
@@ -283,9 +285,12 @@ class PreflightChecker:
             detail=detail,
             remedy="update the certificate with PUT /api/v1/certificate; POST returns 409",
         )
-        read_accesses = [token.read_access for _, token in self.deps.state.tokens.items() if Scope.READ in token.scope]
-        readers = [access for access in read_accesses if access.covers(existing)]
-        left_out = sum(not access.covers(request.certificate) for access in readers)
+        tokens = CooperativeIterator(self.deps.state.token_index.list_tokens_of_owner(existing.owner))
+        readers = [token async for token in tokens if Scope.READ in token.scope and token.read_access.covers(existing)]
+        left_out = 0
+        async for token in CooperativeIterator(readers):
+            if not token.read_access.covers(request.certificate):
+                left_out += 1
         if not left_out:
             return [update]
         detail = (

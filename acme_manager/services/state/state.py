@@ -57,6 +57,7 @@ from acme_manager.services.state.tables import (
     SharedMapRecords,
     unavailable_as_outcome_unknown,
 )
+from acme_manager.services.state.team_index import TeamIndex
 from acme_manager.services.state.token_index import TokenIndex
 from acme_manager.util.concurrency import CooperativeIterator
 
@@ -103,6 +104,7 @@ class ClusterState:
         )
         self.disclosures = ReplicatedTable(SharedMapRecords(shared, "disclosed/", KeyDisclosure))
         self.teams = ReplicatedTable(SharedMapRecords(shared, TEAM_PREFIX, Team))  # by owner
+        self.team_index = TeamIndex(self.teams)
         self.operations.add_listener(self._invalidate_open_operations)
         self.keys_with_pasted_private_key: set[str] = set()  # certificates whose map entry contains a private key
         self._known_clean_entries: Mapping[str, bytes] = {}  # checked for private keys, and being published

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from datetime import datetime
 
 import msgspec
 
-from acme_manager.domain.token import Scope, Token, parse_token_expiry
+from acme_manager.domain.token import Scope, Token, count_quota_patterns, parse_token_expiry
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.sorted_groups import SortedGroups
 
@@ -23,13 +24,17 @@ class _IndexedToken(msgspec.Struct, frozen=True):
 
 
 class TokenIndex:
-    """Finds tokens by owner, expiry and kind. Follows the table of tokens."""
+    """Finds tokens by owner, expiry, certificate, host and kind. Follows the table of tokens."""
 
     def __init__(self, tokens: ObservableTable[Token]) -> None:
         self._tokens = tokens
         self._indexed: dict[str, _IndexedToken] = {}
         self._by_owner = SortedGroups(_place_by_owner)
         self._by_expiry = SortedGroups(_place_by_expiry)
+        self._by_certificate = SortedGroups(_place_by_certificate)
+        self._by_host = SortedGroups(_place_by_host)
+        self._secret_hashes = Counter[str]()
+        self._pattern_counts = Counter[str]()  # by owner
         self._host_token_ids = set[str]()
         self._requesting_token_ids = set[str]()
         tokens.add_listener(self._on_token_changed)
@@ -51,6 +56,26 @@ class TokenIndex:
     def list_tokens_of_owner(self, owner: str) -> Sequence[Token]:
         """Return an owner's tokens, in no particular order."""
         return [indexed.token for indexed in self._by_owner.get(owner)]
+
+    def list_tokens_of_certificate(self, certificate_key: str) -> Sequence[Token]:
+        """Return the tokens that are bound to a certificate, sorted by ID."""
+        return [indexed.token for indexed in self._by_certificate.get(certificate_key)]
+
+    def list_tokens_of_host(self, host: str) -> Sequence[Token]:
+        """Return the tokens of all owners that were created for a host name, sorted by ID."""
+        return [indexed.token for indexed in self._by_host.get(host)]
+
+    def count_tokens(self, owner: str) -> int:
+        """Return the number of an owner's tokens."""
+        return len(self._by_owner.get(owner))
+
+    def count_patterns(self, owner: str) -> int:
+        """Return the number of patterns that count towards an owner's limit."""
+        return self._pattern_counts[owner]
+
+    def has_secret_hash(self, secret_hash: str) -> bool:
+        """Return True if any token has a secret with this hash."""
+        return secret_hash in self._secret_hashes
 
     def list_expiring_before(self, deadline: datetime) -> Sequence[Token]:
         """Return the tokens that expire before a time, or have expired, the earliest first."""
@@ -78,8 +103,22 @@ class TokenIndex:
                 self._host_token_ids.add(token_id)
             if Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope):
                 self._requesting_token_ids.add(token_id)
-        self._by_owner.replace(old, new)
-        self._by_expiry.replace(old, new)
+            self._update_counts(token, 1)
+        if old is not None:
+            self._update_counts(old.token, -1)
+        for groups in (self._by_owner, self._by_expiry, self._by_certificate, self._by_host):
+            groups.replace(old, new)
+
+    def _update_counts(self, token: Token, sign: int) -> None:
+        _add_to_count(self._pattern_counts, token.username, sign * count_quota_patterns(token))
+        for secret_hash in token.secret_hashes:
+            _add_to_count(self._secret_hashes, secret_hash, sign)
+
+
+def _add_to_count(counts: Counter[str], key: str, difference: int) -> None:
+    counts[key] += difference
+    if not counts[key]:
+        del counts[key]
 
 
 def _compute_final_expiry(token: Token) -> float:
@@ -95,3 +134,11 @@ def _place_by_owner(indexed: _IndexedToken) -> Mapping[str, object]:
 
 def _place_by_expiry(indexed: _IndexedToken) -> Mapping[None, object]:
     return {None: (indexed.expires_at, indexed.id)}
+
+
+def _place_by_certificate(indexed: _IndexedToken) -> Mapping[str, object]:
+    return dict.fromkeys(indexed.token.certificates, indexed.id)
+
+
+def _place_by_host(indexed: _IndexedToken) -> Mapping[str, object]:
+    return {indexed.token.host: indexed.id} if indexed.token.host else {}

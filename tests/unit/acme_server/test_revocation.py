@@ -280,8 +280,10 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
             (problem,) = (await services.catalogue.build_overview(CertificateAccessFilter(owner="alice"))).problems
             assert problem.condition.code is ConditionCode.REVOKED
             assert problem.condition.advice.startswith(case.advice)
-            (alert,) = services.alerts.compute_alerts(
-                await services.alerts.take_snapshot(), lambda owner: owner == "alice"
+            (alert,) = (
+                await services.alerts.compute_alerts(
+                    await services.alerts.take_snapshot(), lambda owner: owner == "alice"
+                )
             ).values()
             assert "revoked" in alert.title
 

@@ -6,7 +6,9 @@ import re
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.certificate import (
     Certificate,
@@ -20,13 +22,18 @@ from acme_manager.domain.sizes import (
     MAX_CERTIFICATE_KEY_BYTES,
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
+    MAX_LABELS_PER_CERTIFICATE,
     MAX_LIST_BYTES,
     MAX_LIST_ELEMENTS,
     MAX_NAMES_BYTES,
     MAX_NAMES_PER_CERTIFICATE,
+    MAX_SEARCH_WORDS,
     MAX_SELECTED_SERIALS,
+    MAX_TOKEN_PATTERNS_PER_OWNER,
+    MAX_TOKENS_PER_OWNER,
 )
 from tests.unit.api.world import ADMIN, open_api
+from tests.unit.services.world import ALICE, certificate_params
 
 CERTIFICATE, TOKEN, OPERATION = "/api/v1/certificate", "/api/v1/token", "/api/v1/operations/renew"
 REQUEST_BODY = {"domain": "example.com", "issuer": "test"}
@@ -41,6 +48,7 @@ MANY = ",".join(f"h{number}.example.com" for number in range(50_000))
         (CERTIFICATE, "san", "!," * 300_000),
         (CERTIFICATE, "csr", "A" * (MAX_CSR_BYTES + 1)),
         (CERTIFICATE, "labels", f"note={'ü' * (MAX_LABELS_BYTES // 2)}"),
+        (CERTIFICATE, "labels", ",".join(f"l{number}=" for number in range(MAX_LABELS_PER_CERTIFICATE + 1))),
         (CERTIFICATE, "profile", "p" * 2000),
         (CERTIFICATE, "name", "n" * MAX_CERTIFICATE_KEY_BYTES),
         (CERTIFICATE, "domain", "ü" * 100_000),
@@ -111,6 +119,36 @@ async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) 
         assert longer.status_code == 400
 
 
+async def test_certificate_with_too_many_stored_labels_stays_usable() -> None:
+    labels = ",".join(f"l{number}=old" for number in range(2 * MAX_LABELS_PER_CERTIFICATE))
+    async with open_api() as api:
+        issued = await api.world.certificates.request(ALICE, certificate_params())
+        stored = attrs.evolve(issued, certificate=replace(issued.certificate, labels=labels))
+        api.world.storage.seed("certificates/alice/test/example.com", stored_certificate_to_json(stored))
+        await api.services.resync()
+        headers = api.token()
+        resent = REQUEST_BODY | {"labels": labels}
+        checked = await api.client.post(f"{CERTIFICATE}/check", json=resent | {"san": "!"}, headers=headers)
+        assert "at most" not in await checked.get_data(as_text=True)
+        assert (await api.client.post(CERTIFICATE, json=resent, headers=headers)).status_code == 409
+        assert (await api.client.post(f"{CERTIFICATE}/renew", json=REQUEST_BODY, headers=headers)).status_code == 200
+        for text, status in ((labels, 200), (labels.replace("old", "new"), 200), (f"{labels},more=", 400)):
+            updated = await api.client.put(CERTIFICATE, json=REQUEST_BODY | {"labels": text}, headers=headers)
+            assert updated.status_code == status
+        relabeled = await api.world.certificates.change_labels(issued.certificate.id, (), ("l0",))
+        assert relabeled.certificate.labels.startswith("l1=new,")
+
+
+async def test_search_is_limited_to_different_words() -> None:
+    words = "+".join(f"w{number}" for number in range(MAX_SEARCH_WORDS))
+    async with open_api() as api:
+        for path in ("alerts", "certificates", "certificate/metadata", "hosts", "token", "discovery", "rate-limits"):
+            assert (await api.client.get(f"/api/v1/{path}?q={words}+{words}", headers=ADMIN)).status_code == 200
+            refused = await api.client.get(f"/api/v1/{path}?q={words}+more", headers=ADMIN)
+            assert refused.status_code == 400, path
+            assert f"words; at most {MAX_SEARCH_WORDS} are allowed" in (await refused.get_json())["detail"]
+
+
 async def test_limits_are_documented_in_openapi_and_manual() -> None:
     async with open_api() as api:
         schemas = (await (await api.client.get("/swagger/doc.json")).get_json())["components"]["schemas"]
@@ -131,7 +169,10 @@ async def test_limits_are_documented_in_openapi_and_manual() -> None:
     )
     assert rows["`san`"] == f"{MAX_NAMES_PER_CERTIFICATE:,} names, {MAX_NAMES_BYTES // KIB} KiB"
     assert rows["`csr`"] == f"{MAX_CSR_BYTES // KIB} KiB"
-    assert rows["`labels` of a certificate"] == f"{MAX_LABELS_BYTES // KIB} KiB"
+    assert rows["`labels` of a certificate"] == f"{MAX_LABELS_PER_CERTIFICATE} labels, {MAX_LABELS_BYTES // KIB} KiB"
+    assert rows["Search (`q`)"] == f"{MAX_SEARCH_WORDS} different words, 1 KiB"
+    assert f"hosts | {MAX_TOKENS_PER_OWNER:,} |" in manual
+    assert f"together | {MAX_TOKEN_PATTERNS_PER_OWNER:,} |" in manual
     assert f"{MAX_CERTIFICATE_KEY_BYTES} bytes" in rows.values()
     assert f"{MAX_LIST_ELEMENTS:,} elements, {MAX_LIST_BYTES // KIB} KiB" in rows.values()
     assert rows["Whole request body"] == f"{MAX_BODY_BYTES // KIB // KIB} MiB (status 413)"

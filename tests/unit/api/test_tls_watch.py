@@ -96,7 +96,7 @@ async def test_plain_http_callers_are_listed_during_transition() -> None:
         assert "The server still accepts requests without TLS" in get_alert_titles(api.world)
         with api.world.services.catalogue.watch_state(), api.world.services.reports.subscribed():
             needs = api.world.services.alerts
-            assert needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
+            assert await needs.compute_alerts(await needs.take_snapshot(), None) == {}, "people are at it"
 
 
 async def test_login_page_explains_browser_certificate_warning() -> None:

@@ -29,7 +29,7 @@ async def failing(world: World, domain: str, **state: object) -> None:
 async def alert_titles(world: World, owner: str = "") -> Mapping[str, str]:
     seen = await world.services.alerts.take_snapshot()
     assert seen.is_complete
-    alerts = world.services.alerts.compute_alerts(
+    alerts = await world.services.alerts.compute_alerts(
         seen, (lambda candidate_owner: candidate_owner == owner) if owner else None
     )
     return {key: alert.title for key, alert in alerts.items()}
@@ -72,8 +72,8 @@ async def test_notification_about_expired_certificates_begins_with_a_noun() -> N
                 world.state.publish_certificate(
                     replace(stored.certificate, expires=format_go_time(NOW - timedelta(hours=1)))
                 )
-                (alert,) = world.services.alerts.compute_alerts(
-                    await world.services.alerts.take_snapshot(), None
+                (alert,) = (
+                    await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
                 ).values()
                 assert alert.detail.startswith(f"{beginning} expired.")
 
@@ -85,7 +85,7 @@ async def test_notification_lists_the_same_causes_as_the_home_page() -> None:
             await failing(world, "b.shop.test", error="no host b.shop.test", cause="challenge")
             await failing(world, "c.other.test", error="no host c.other.test", cause="challenge")
             await failing(world, "d.shop.test", error="it is forbidden", cause="rejected")
-            alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            alerts = await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
             shop, other = (alerts[f"certificates renewal test {zone}"] for zone in ("shop.test", "other.test"))
             assert "Certificates from test: a.shop.test, b.shop.test" in shop.detail
             assert "Certificates from test: d.shop.test" in shop.detail
@@ -97,7 +97,9 @@ async def test_stalled_ca_is_notified_although_its_health_check_passes():
     async with open_world() as world:
         with world.services.catalogue.watch_state(), world.services.reports.subscribed():
             await failing(world, "a.test", error="the CA is still validating the names", **stalled)
-            (alert,) = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None).values()
+            (alert,) = (
+                await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            ).values()
             assert "`fallback`" in alert.detail
             assert alert.runbook_key == "CA stalled"
 
@@ -123,7 +125,7 @@ async def test_expiring_token_raises_no_alert_once_replaced() -> None:
             soon, late = (format_go_time(NOW + timedelta(days=days)) for days in (5, 50))
             world.state.tokens.put("old", attrs.evolve(ALICE, id="old", expires=soon, purpose="Kim's laptop"))
             assert await alert_titles(world) == {"token old": "A token of alice expires on 29 Nov 2026"}
-            alerts = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+            alerts = await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
             assert "requests with token old (Kim's laptop) are rejected" in alerts["token old"].detail
             world.state.tokens.put("new", attrs.evolve(ALICE, id="new", expires=late))
             assert await alert_titles(world) == {}

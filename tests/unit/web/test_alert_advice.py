@@ -344,7 +344,7 @@ async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_adv
 
     async def reported_owners():
         alerts = api.services.alerts
-        alert = alerts.compute_alerts(await alerts.take_snapshot(), None).get("unrestricted CA bare")
+        alert = (await alerts.compute_alerts(await alerts.take_snapshot(), None)).get("unrestricted CA bare")
         home_page = (await admin.get()).text
         assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)
         return re.findall(r"t-\S+ \((\w+)\)", alert.detail) if alert else []

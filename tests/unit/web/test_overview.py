@@ -17,6 +17,7 @@ from acme_manager.domain.certificate import API_CERTIFICATE_NAME, CertificateId
 from acme_manager.domain.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal_plan import RenewalState
 from acme_manager.domain.runbook import get_runbook_entry
+from acme_manager.domain.team import Team
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.titles import build_certificate_page_url
 from acme_manager.domain.token import Scope
@@ -469,3 +470,16 @@ async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
         page = await Browser(api).get("certificates?q=gone")
         assert "No matching certificates" in page.text
         assert "deleted certificates" not in page.text.lower()
+
+
+async def test_many_alerts_of_one_kind_are_summarized() -> None:
+    async with open_api() as api:
+        await api.services.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        san = ",".join(f"n{number}.pay.example" for number in range(49))
+        body = {"issuer": "test", "domain": "www.pay.example", "san": san}
+        await api.client.post("/api/v1/approvals", json=body, headers=api.token())
+        browser = await administrator(api)
+        page = await browser.get()
+        assert 9 <= page.text.count("requests approval for") < 50
+        assert "41 more pending approval requests" in page.text
+        assert len((await browser.json()).json["troubles"]) >= 50

@@ -24,7 +24,7 @@ async def request(api: Api, username: str, domain: str, **more: Any) -> None:
 
 async def needs(api: Api, *owners: str) -> list[Alert]:
     alert_service = api.services.alerts
-    alerts = alert_service.compute_alerts(
+    alerts = await alert_service.compute_alerts(
         await alert_service.take_snapshot(), (lambda one: one in owners) if owners else None
     )
     return [one for one in alerts.values() if one.key.startswith("name ")]

@@ -43,9 +43,9 @@ def statuses(world):
     return {(request.name, request.issuer): request.status for request in world.services.approvals.list_requests()}
 
 
-def alert_titles(world, owner):
+async def alert_titles(world, owner):
     approvals = world.services.approvals
-    alerts = build_approval_alerts(approvals, approvals.list_requests(), owner.__eq__, world.services.clock.now())
+    alerts = await build_approval_alerts(approvals, approvals.list_requests(), owner.__eq__, world.services.clock.now())
     return [alert.title for alert in alerts]
 
 
@@ -54,11 +54,13 @@ async def test_approval_covers_only_the_requested_issuer():
         await world.services.teams.save_team("pay", PROTECTING)
         request_id = await ask(world)
         assert await ask(world) == request_id
-        assert alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
+        assert await alert_titles(world, "pay") == [f"alice requests approval for {NAME}"]
         await world.services.approvals.approve(request_id, member_of("pay"))
-        assert alert_titles(world, "alice") == [f"{NAME} for alice was approved: the certificate can now be issued"]
+        assert await alert_titles(world, "alice") == [
+            f"{NAME} for alice was approved: the certificate can now be issued"
+        ]
         await world.certificates.request(ALICE, certificate_params(domain=NAME))
-        assert alert_titles(world, "alice") == alert_titles(world, "pay") == []
+        assert await alert_titles(world, "alice") == await alert_titles(world, "pay") == []
         await ask(world, issuer="other")
         assert statuses(world) == {(NAME, "test"): ApprovalStatus.APPROVED, (NAME, "other"): ApprovalStatus.PENDING}
 
@@ -96,7 +98,7 @@ async def test_reason_is_in_the_requesters_alert_and_is_ignored_by_release_0_1_0
         approvals = world.services.approvals
         await world.services.teams.save_team("pay", PROTECTING)
         denied = await approvals.deny(await ask(world), member_of("pay"), "Use shop.example")
-        (alert,) = build_approval_alerts(
+        (alert,) = await build_approval_alerts(
             approvals, approvals.list_requests(), "alice".__eq__, world.services.clock.now()
         )
         assert alert.detail == "Reason: Use shop.example"
@@ -110,37 +112,37 @@ async def test_pending_count_follows_requests_and_teams():
     async with open_world() as world:
         teams, approvals = world.services.teams, world.services.approvals
 
-        def count_pending():
-            count = approvals.count_pending_requests(ADMIN)
+        async def count_pending():
+            count = await approvals.count_pending_requests(ADMIN)
             assert count == list(statuses(world).values()).count(ApprovalStatus.PENDING)
             return count
 
         await teams.save_team("pay", PROTECTING)
         await teams.save_team("security", Team(guards=("b.pay.example",)))
         approved, denied, withdrawn, _ = [await ask(world, f"{label}.pay.example") for label in "abcd"]
-        assert count_pending() == 4
-        assert approvals.count_pending_requests(member_of("security")) == 1
+        assert await count_pending() == 4
+        assert await approvals.count_pending_requests(member_of("security")) == 1
         await approvals.approve(approved, ADMIN)
         await approvals.deny(denied, member_of("security"))
         await approvals.withdraw(withdrawn, REQUESTER)
-        assert count_pending() == 1
+        assert await count_pending() == 1
         await teams.save_team("security", Team())  # its denial no longer counts
-        assert count_pending() == 2
+        assert await count_pending() == 2
         await teams.save_team("alice", Team(agreed=("d.pay.example",)))
-        assert count_pending() == 1
+        assert await count_pending() == 1
         await teams.save_team("pay", Team())
-        assert count_pending() == 0
+        assert await count_pending() == 0
 
 
 async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeypatch):
     async with open_world() as world:
         await world.services.teams.save_team("pay", PROTECTING)
         await ask(world)
-        assert world.services.approvals.count_pending_requests(ADMIN) == 1
+        assert await world.services.approvals.count_pending_requests(ADMIN) == 1
         with monkeypatch.context() as patch:
             patch.delattr(msgspec.json, "decode")
             patch.delattr(Team, "protects_name")
-            assert world.services.approvals.count_pending_requests(ADMIN) == 1
+            assert await world.services.approvals.count_pending_requests(ADMIN) == 1
 
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
@@ -183,7 +185,7 @@ async def test_approvers_own_restrictions_apply():
             member_of("pay", issuers=("other",)),
             member_of("pay", domains=(NAME,), certificates=(f"pay/test/{NAME}",)),
         ):
-            assert approvals.list_visible_requests(outsider) == []
+            assert await approvals.list_visible_requests(outsider) == []
             with pytest.raises(NotFound):
                 await approvals.approve(request_id, outsider)
         for bystander in (
@@ -192,11 +194,11 @@ async def test_approvers_own_restrictions_apply():
             attrs.evolve(member_of("pay"), speaks_for_team=False),
             ApprovalParticipant(name="oidc sam", is_auditor=True),
         ):
-            assert len(approvals.list_visible_requests(bystander)) == 1
+            assert len(await approvals.list_visible_requests(bystander)) == 1
             for decide in (approvals.approve, approvals.deny):
                 with pytest.raises(AccessDenied):
                     await decide(request_id, bystander)
-        assert approvals.list_visible_requests(member_of("pay", scope=(Scope.UPDATE,))) == []
+        assert await approvals.list_visible_requests(member_of("pay", scope=(Scope.UPDATE,))) == []
         await approvals.approve(request_id, member_of("pay", domains=("*.pay.example",), issuers=("test",)))
 
 

@@ -218,3 +218,14 @@ async def test_tokens_keep_read_access_until_restricted() -> None:
         await world.tokens.restrict_read_access("t1")
         replaced, _ = await world.tokens.replace_token(token_params(id="t1", domains=("c.*",)))
         assert replaced.limits_reading
+
+
+async def test_batch_revocation_finds_a_token_that_was_moved_after_the_listing() -> None:
+    async with open_world() as world:
+        first, _ = await world.tokens.create_token(token_params())
+        moved, _ = await world.tokens.create_token(token_params())
+        listing = world.tokens.create_path_listing()
+        await world.tokens.revoke_token(first.id, listing=listing)
+        await world.tokens.replace_token(token_params(id=moved.id, username="carol"))
+        await world.tokens.revoke_token(moved.id, listing=listing)
+        assert await world.storage.list("tokens") == []

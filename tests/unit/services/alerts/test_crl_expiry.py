@@ -35,7 +35,7 @@ def report(api, *crls, host="gate", **options):
 
 async def crl_alerts(api, owner=None):
     alerts = api.services.alerts
-    active_alerts = alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
+    active_alerts = await alerts.compute_alerts(await alerts.take_snapshot(), owner and owner.__eq__)
     return [alert for alert in active_alerts.values() if " CRL " in alert.key]
 
 

@@ -87,7 +87,7 @@ class MailServer:
         alerts = self.api.services.alerts
         return {
             alert.title: alert.detail
-            for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+            for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
             if "TLSA" in alert.key
         }
 

@@ -245,7 +245,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             await seen.refresh_notifications()
             return [
                 alert.title
-                for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
                 if alert.page == "findings"
             ]
 
@@ -275,7 +275,7 @@ async def test_new_certificates_are_notified_daily_and_expiring_ones_weekly() ->
             clock.at += timedelta(days=1)  # they may have been renewed since
             [ending] = [
                 alert
-                for alert in alerts.compute_alerts(await alerts.take_snapshot(), None).values()
+                for alert in (await alerts.compute_alerts(await alerts.take_snapshot(), None)).values()
                 if alert.page == "findings"
             ]
             assert ending.detail.startswith(f"Found by nmap on {scanned:%-d %b}: ")

@@ -142,7 +142,9 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         }
         others = compute_system_alerts(world.services.surroundings, {}, sees_all=True, is_admin=False)
         assert not [alert for alert in others if alert.key.startswith("log")]
-        messages = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None).values()
+        messages = (
+            await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)
+        ).values()
         assert [alert.title for alert in messages if alert.key.startswith("log")] == [persistent_title]
 
 

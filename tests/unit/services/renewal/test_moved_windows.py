@@ -65,7 +65,7 @@ async def test_moving_500_windows_causes_one_notification_within_15_minutes(
                 assert [notification.title for notification in notifications] == [
                     "Issuer test asks for early renewal of many certificates"
                 ]
-                alert = world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None)[
+                alert = (await world.services.alerts.compute_alerts(await world.services.alerts.take_snapshot(), None))[
                     "windows of test"
                 ]
                 assert (alert.link, alert.page) == (

@@ -1,0 +1,108 @@
+"""Alerts about tokens that expire soon, and that no other token has replaced."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from datetime import datetime, timedelta
+from itertools import product
+from operator import itemgetter
+
+from acme_manager.domain.alerts import Alert
+from acme_manager.domain.severity import Severity
+from acme_manager.domain.token import (
+    EXPIRY_NOTICE,
+    Scope,
+    Token,
+    estimate_secret_creation_time,
+    is_credential_expiring_soon,
+    parse_token_expiry,
+)
+from acme_manager.ports.acme_clients import AcmeClientQueries
+from acme_manager.services.activity.fetches import CertificateFetchLog
+from acme_manager.services.state.token_index import TokenIndex
+from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder
+
+_SWITCH_OVER_PERIOD = timedelta(days=1)  # for clients to move from a token to its replacement
+_Restrictions = tuple[str, tuple[str, ...], tuple[str, ...]]  # owner, domains and issuers
+
+
+class _ReplacementCandidates:
+    """The newest creation time for each combination of rights, among the tokens that were added."""
+
+    def __init__(self) -> None:
+        self._creation_times = defaultdict[_Restrictions, dict[frozenset[Scope], datetime]](dict)
+
+    def add(self, token: Token, expires_at: datetime) -> None:
+        """Add a token that may have replaced tokens that expire earlier."""
+        created_at = estimate_secret_creation_time(token, expires_at)
+        times_by_scopes = self._creation_times[token.username, token.domains, token.issuers]
+        scopes = frozenset(token.scope)
+        times_by_scopes[scopes] = max(created_at, times_by_scopes.get(scopes, created_at))
+
+    def has_replacement(self, token: Token, last_used: datetime | None) -> bool:
+        """Return True if a candidate has the token's rights, and the token was not used a day after its creation.
+
+        A token that its holder renews is never replaced: similar tokens belong to other hosts.
+        """
+        if token.renewal is not None:
+            return False
+        for restrictions in product([token.username], [(), token.domains], [(), token.issuers]):
+            for scopes, created_at in self._creation_times.get(restrictions, {}).items():
+                is_unused = last_used is None or last_used - _SWITCH_OVER_PERIOD < created_at
+                if is_unused and scopes.issuperset(token.scope):
+                    return True
+        return False
+
+
+async def build_token_expiry_alerts(
+    tokens: TokenIndex, fetches: CertificateFetchLog, acme_clients: AcmeClientQueries, now: datetime
+) -> list[tuple[str, Alert]]:
+    """Return the owner and the alert of each token that expires soon and has no replacement, the earliest first."""
+    expiring = []
+    async for token in CooperativeIterator(tokens.list_expiring_before(now + EXPIRY_NOTICE)):
+        expires_at = parse_token_expiry(token.expires)
+        if is_credential_expiring_soon(estimate_secret_creation_time(token, expires_at), expires_at, now):
+            expiring.append((token, expires_at))
+    remaining = await _list_tokens_by_expiry(tokens, {token.username for token, _ in expiring})
+    candidates = _ReplacementCandidates()
+    yielder = PeriodicYielder()
+    alerts = []
+    for token, expires_at in reversed(expiring):  # so that the candidates are the tokens that expire later
+        while remaining and remaining[-1][1] > expires_at:
+            candidates.add(*remaining.pop())
+            await yielder.yield_if_due()
+        accounts = acme_clients.get_account_ids_for_token(token.id)
+        if accounts or not candidates.has_replacement(token, fetches.last_token_use(token.id)):
+            alerts.append((token.username, _build_alert(token, expires_at, accounts)))
+        await yielder.yield_if_due()
+    return alerts[::-1]
+
+
+async def _list_tokens_by_expiry(tokens: TokenIndex, owners: Collection[str]) -> list[tuple[Token, datetime]]:
+    """Return the tokens of these owners with their expiry times, the earliest first."""
+    owned = CooperativeIterator(token for owner in owners for token in tokens.list_tokens_of_owner(owner))
+    return sorted([(token, parse_token_expiry(token.expires)) async for token in owned], key=itemgetter(1))
+
+
+def _build_alert(token: Token, expires_at: datetime, acme_accounts: Collection[str]) -> Alert:
+    key = f"token {token.id}"
+    name = f" ({token.purpose})" if token.purpose else ""
+    return Alert(
+        key=key,
+        severity=Severity.WARN,
+        title=f"A token of {token.username} expires on {expires_at:%-d %b %Y}",
+        detail=f"After that date, requests with {key}{name} are rejected. {_token_expiry_advice(token, acme_accounts)}",
+        until=expires_at,
+        page="tokens",
+    )
+
+
+def _token_expiry_advice(token: Token, acme_accounts: Collection[str]) -> str:
+    if token.renewal is None and acme_accounts:
+        return "Rotate the token on the Tokens page. ACME clients keep their accounts; API clients need the new secret."
+    if token.renewal is None:
+        return "Rotate the token on the Tokens page, and give the new secret to the clients that use it."
+    if token.expires == token.renewal.until or not token.renewal.until:
+        return "The token has reached its maximum lifetime. Extend it with Actions > Allow renewal on the Tokens page."
+    return "A running agent renews its token automatically. For any other client, rotate the token on the Tokens page."
