@@ -184,6 +184,12 @@ class ApiClient:
             headers["Content-Type"] = "application/json"
         return headers
 
+    def pin_to_reachable_node(self) -> str:
+        """Send all further requests to one node, without failover, and return that node's URL."""
+        url = self._get_connection().url
+        self.context = self.context._replace(urls=(url,))
+        return url
+
     def _get_connection(self) -> Connection:
         if self._connection is not None and self._connection.is_reusable():
             return self._connection

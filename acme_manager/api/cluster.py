@@ -17,6 +17,7 @@ from acme_manager.api.request import current_request, current_services, is_brows
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.domain.sanitize import refuse_private_keys
 from acme_manager.errors import InvalidRequest
+from acme_manager.services.leader.differences import StorageResyncResult
 
 routes = Blueprint("cluster", __name__)
 resync_routes = Blueprint("resync", __name__, url_prefix="/api/v1/operations")
@@ -175,6 +176,10 @@ async def resync() -> Response:
     """
     with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
         result = await current_services().resync()
+    return _build_resync_response(result)
+
+
+def _build_resync_response(result: StorageResyncResult) -> Response:
     changed = {
         name: ResyncChangedKeys(count=len(keys), keys=sorted(keys)[:_MAX_LISTED_KEYS])
         for name, keys in msgspec.structs.asdict(result).items()
@@ -183,9 +188,22 @@ async def resync() -> Response:
     return json_response(build_struct_from_attributes(ResyncResponse, result, **changed))
 
 
+@resync_routes.get("/accept-storage")
+@describe_admin_route({200: ResyncResponse}, problems=(401, 503, 504))
+async def preview_accept_storage() -> Response:
+    """Preview a switch to a different storage.
+
+    Compares the storage of the responding node with the certificates and tokens that this node has received from the
+    cluster, and changes nothing. The entries that are listed as gone would be lost. Returns 504 after 240 s.
+    """
+    with trio.fail_after(_RESYNC_TIMEOUT_SECONDS):
+        result = await current_services().storage_switch_preview.compare()
+    return _build_resync_response(result)
+
+
 @resync_routes.post("/accept-storage")
 @with_audit_action("storage.accept")
-@describe_admin_route({200: LeaderResponse}, problems=(401, 409, 503), preview="GET /api/v1/cluster")
+@describe_admin_route({200: LeaderResponse}, problems=(401, 409, 503), preview="GET /api/v1/operations/accept-storage")
 async def accept_storage() -> Response:
     """Switch the cluster to a different storage.
 

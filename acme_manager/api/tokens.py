@@ -208,7 +208,7 @@ async def replace_token() -> Response:
 
     Changes the token `id` and gives it a new secret. With `keep_secret`, the secret stays, and `token` in the response
     is empty. Omitted fields keep their values, and without `duration` the expiry date stays. To remove a restriction,
-    send the field with an empty value.
+    send the field with an empty value. Another `username` or `duration` is refused together with `keep_secret`.
 
     With `If-Match`, the update fails with 412 unless the token still has that `ETag`. Of two concurrent requests, one
     gets 409. If storage does not confirm the new secret, the old secret stays valid. After 503 `outcome-unknown`, it is

@@ -14,6 +14,7 @@ from shlex import quote
 import attrs
 import trio
 
+from acme_manager.cli.dry_run import describe_file_write
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.prompts import NewKeyFlags, reveal_api_key_on_success, run_and_print_errors
 from acme_manager.config import dotenv
@@ -90,6 +91,7 @@ def _create_or_rotate_api_key(flags: ApiKeyFlags, purpose: str) -> int:
     _reject_ignored_flags(flags, purpose)
     places = flags.installation_paths
     places.require_writable()
+    flags.require_replaceable_key_file()
     config = load_config(
         places.config, dotenv.merge_environment(os.environ, places.read_env_variables()), allow_unverified_plugins=True
     )
@@ -177,6 +179,8 @@ def _print_planned_key(flags: ApiKeyFlags, purpose: str, files: Collection[Path]
         print(f"Would create {'a read-only' if flags.read_only else 'an admin'} API key for {purpose}.")
     for file in files:
         print(f"  Would write {file}")
+    if flags.api_key_file:
+        print(f"  {describe_file_write(Path(flags.api_key_file))}")
     print("Nothing was changed.")
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import textwrap
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pkgutil import resolve_name
 
 import msgspec
@@ -157,11 +159,17 @@ def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
 
 def _reject_invalid_flags(invocation: ParsedCommandLine, words: Sequence[str]) -> None:
     try:
-        parse_flags(
-            invocation.declared_flags, words, single_valued=_SAFEGUARD_FLAGS if invocation.command else ("dry-run",)
-        )
+        parse_flags(invocation.declared_flags, words, on_override=partial(_report_overridden_flag, invocation))
     except UsageError as error:
         exit_with_usage_error(f"{invocation.title}: {error}")
+
+
+def _report_overridden_flag(invocation: ParsedCommandLine, name: str) -> None:
+    """Raise UsageError for a safeguard, and warn about any other flag. The values may be secret, and are not shown."""
+    problem = f"-{name} was given twice with different values"
+    if name == "dry-run" or (invocation.command and name in _SAFEGUARD_FLAGS):
+        raise UsageError(f"{problem}: give one value")
+    print(f"{invocation.title}: warning: {problem}: only the last value applies", file=sys.stderr)
 
 
 def _validate_flags_and_argument_count(invocation: ParsedCommandLine) -> None:

@@ -1,4 +1,4 @@
-"""The parts that the dry runs of `backup`, `restore` and the `storage` commands share."""
+"""The parts that the dry runs of the server's commands share."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from acme_manager.config.model import Config, Flags
 from acme_manager.errors import make_flag_error
 from acme_manager.ports.storage import Storage
 from acme_manager.services.runtime.storage import must_start_embedded_storage, open_storage
+from acme_manager.setup.config_diff import describe_config_changes
 from acme_manager.util.files import is_replaced_when_written
 
 DRY_RUN_SUMMARY = "Dry run: nothing was changed."
@@ -23,6 +24,12 @@ def describe_file_write(file: Path) -> str:
     with use_invoker_privileges():
         is_overwritten = is_replaced_when_written(file)
     return f"Would overwrite {file}" if is_overwritten else f"Would write {file}"
+
+
+def print_config_changes(old_text: str, new_text: str) -> None:
+    """Print the settings that would change, below the line that names `config.yml`."""
+    for change in describe_config_changes(old_text, new_text):
+        print(f"  {change}")
 
 
 @asynccontextmanager

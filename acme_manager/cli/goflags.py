@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import NoReturn, TypeVar
 
 import attrs
@@ -82,12 +82,12 @@ def exit_with_usage_error(message: str) -> NoReturn:
 
 
 def parse_flags(
-    flags: Sequence[Flag], arguments: Sequence[str], *, single_valued: Collection[str] = ()
+    flags: Sequence[Flag], arguments: Sequence[str], *, on_override: Callable[[str], None] | None = None
 ) -> dict[str, FlagValue]:
     """Parse flags into values by name. Raises UsageError.
 
-    If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all. The flags in `single_valued`
-    must not have different values.
+    If a flag is repeated, its last value applies; `FlagType.STRINGS` collects them all. `on_override` is called with
+    the name of a flag whenever a different value replaces its earlier value.
     """
     flags_by_name = {flag.name: flag for flag in flags}
     values: dict[str, FlagValue] = {}
@@ -109,8 +109,8 @@ def parse_flags(
                 raise UsageError(f"flag needs an argument: -{name}, write -{name}=… ({get_value_placeholder(flag)})")
             value = "true" if flag.kind is FlagType.BOOL else words.pop(0)
         parsed = _parse_and_accumulate_value(flag, value, values.get(name))
-        if name in single_valued and values.get(name, parsed) != parsed:
-            raise UsageError(f"-{name} was given twice with different values: give one value")
+        if on_override and flag.kind is not FlagType.STRINGS and values.get(name, parsed) != parsed:
+            on_override(name)
         values[name] = parsed
     return values
 

@@ -19,7 +19,8 @@ from prometheus_client import CollectorRegistry
 from acme_manager.build import locate_manual_page
 from acme_manager.cli.api_key import add_api_key_to_config, generate_api_key
 from acme_manager.cli.dns_commands import check_provider
-from acme_manager.cli.goflags import parse_flags_or_exit
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, print_config_changes
+from acme_manager.cli.goflags import exit_with_usage_error, parse_flags_or_exit
 from acme_manager.cli.init_next_steps import format_next_steps
 from acme_manager.cli.init_questions import EMBEDDED, InitFlags, InitQuestionnaire, Settings
 from acme_manager.cli.prompts import (
@@ -68,6 +69,8 @@ def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
     flags = parse_flags_or_exit(InitFlags, "acme-manager-server init", words)
     places = flags.installation_paths
+    if flags.serve and flags.dry_run:
+        exit_with_usage_error("acme-manager-server init: -dry-run can't preview a running server: remove -serve")
     if flags.serve and places.config.exists():
         _replace_process_with_server(places)
     exit_code = run_and_print_errors(lambda: _create_or_update_installation(flags))
@@ -87,6 +90,7 @@ def _replace_process_with_server(places: ServerInstallationPaths) -> NoReturn:
 def _create_or_update_installation(flags: InitFlags) -> int:
     places = flags.installation_paths
     places.require_writable()
+    flags.require_replaceable_key_file()
     writer = ServerConfigWriter(
         places, InitQuestionnaire(flags, SettingPrompter(variables=load_environment_with_file(flags.variables)))
     )
@@ -95,12 +99,18 @@ def _create_or_update_installation(flags: InitFlags) -> int:
             f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept "
             "the default answer shown in [brackets]."
         )
-        checks_passed = writer.verify_installation(writer.create_installation(), is_new=True)
+        issuer_name = writer.create_installation()
+        if flags.dry_run:
+            return 0
+        checks_passed = writer.verify_installation(issuer_name, is_new=True)
         start_answer = "yes" if flags.start else ""
         is_running = checks_passed and offer_to_start_service(places, writer.questions.dialogue, start_answer)
         print(format_next_steps(places, is_running=is_running or (checks_passed and flags.serve)))
     elif flags.requests_changes or flags.storage or load_installed_config(places).admin_lockout_error:
-        checks_passed = writer.verify_installation(writer.update_installation())
+        issuer_name = writer.update_installation()
+        if flags.dry_run:
+            return 0
+        checks_passed = writer.verify_installation(issuer_name)
     else:
         print(
             f"{places.config} already exists, and was not changed. To change a setting, pass its flag: see init -help."
@@ -112,11 +122,14 @@ def _create_or_update_installation(flags: InitFlags) -> int:
 
 @attrs.frozen(eq=False, repr=False)
 class ServerConfigWriter:
-    """Creates or updates the server's configuration files on this host, from flags and interactive answers."""
+    """Creates or updates the server's configuration files on this host, from flags and interactive answers.
+
+    No file is written before all input has been accepted.
+    """
 
     places: ServerInstallationPaths
     questions: InitQuestionnaire
-    written_paths: list[str] = attrs.field(factory=list, init=False)
+    _planned_files: dict[Path, bytes] = attrs.field(factory=dict, init=False)  # in the order of writing
 
     def create_installation(self) -> str:
         """Write the files of a new installation, and return the issuer name."""
@@ -141,15 +154,19 @@ class ServerConfigWriter:
         )
         self._append_env_variables(variables)
         if EMBEDDED in storage and not places.storage_secret_file.exists():
-            self._write_and_record_file(places.storage_secret_file, f"{_generate_base64_secret()}\n".encode())
+            self._planned_files[places.storage_secret_file] = f"{_generate_base64_secret()}\n".encode()
         header = _CONFIG_HEADER.format(
             manual=locate_manual_page("reference/server-configuration.md"), path=quote(str(places.config))
         )
-        with self._reveal_admin_key_on_success(api_key):
-            self._write_config("", "\n".join((header, *map(format_block_yaml, sections))))
-            print(f"\nWritten: {', '.join(self.written_paths)}")
-            self._print_secret_files_notice()
-        _print_restricted_issuers_notice(private_issuers)
+        self._plan_config("", "\n".join((header, *map(format_block_yaml, sections))))
+        if questions.flags.dry_run:
+            self._print_dry_run("", creates_api_key=True)
+        else:
+            with self._reveal_admin_key_on_success(api_key):
+                self._write_planned_files()
+                print(f"\nWritten: {self._format_planned_paths()}")
+                self._print_secret_files_notice()
+            _print_restricted_issuers_notice(private_issuers)
         return next(iter(issuers))
 
     def _ask_first_acme_issuer(self) -> tuple[str, dict[str, Settings], dict[str, str]]:
@@ -165,15 +182,29 @@ class ServerConfigWriter:
         challenge, variables = questions.ask_challenge_settings(self.places.read_env_variables())
         return contact["contact"], {issuer_name: {**ca_settings, **contact, **challenge}}, variables
 
-    def _write_config(self, old_text: str, new_text: str) -> bool:
-        """Write the configuration and its secret files, and return whether `config.yml` has changed."""
+    def _plan_config(self, old_text: str, new_text: str) -> None:
+        """Plan to write the secret files, and then `config.yml` if its text changes."""
         edit = separate_secrets(old_text, new_text, self.places.config_dir, move_all=self.questions.flags.secret_files)
-        for file, content in edit.secret_files.items():
-            self._write_and_record_file(file, content)
-        if edit.text == old_text:
-            return False
-        self._write_and_record_file(self.places.config, edit.text.encode())
-        return True
+        self._planned_files.update(edit.secret_files)
+        if edit.text != old_text:
+            self._planned_files[self.places.config] = edit.text.encode()
+
+    def _write_planned_files(self) -> None:
+        for path, content in self._planned_files.items():
+            write_config_file_atomically(path, content)
+
+    def _format_planned_paths(self) -> str:
+        return ", ".join(map(str, self._planned_files))
+
+    def _print_dry_run(self, old_config_text: str, *, creates_api_key: bool) -> None:
+        for path, content in self._planned_files.items():
+            print(f"Would add variables to {path}" if path == self.places.env else describe_file_write(path))
+            if path == self.places.config:
+                print_config_changes(old_config_text, content.decode())
+        key_file = self.questions.flags.api_key_file
+        if creates_api_key and key_file:
+            print(describe_file_write(Path(key_file)))
+        print(DRY_RUN_SUMMARY)
 
     def _print_secret_files_notice(self) -> None:
         if self.questions.flags.secret_files:
@@ -212,9 +243,13 @@ class ServerConfigWriter:
         api_key, key_hash = generate_api_key()
         key_purpose = flags.contact or config.contact or "administrator"
         text = add_api_key_to_config(text, key_hash, key_purpose) if config.admin_lockout_error else text
+        self._plan_config(original_text, text)
+        if flags.dry_run:
+            self._print_dry_run(original_text, creates_api_key=bool(config.admin_lockout_error))
+            return issuer_name
         with self._reveal_admin_key_on_success(api_key) if config.admin_lockout_error else nullcontext():
-            has_config_changed = self._write_config(original_text, text)
-            print(f"Changed: {', '.join(self.written_paths)}" if self.written_paths else "Nothing had to be changed.")
+            self._write_planned_files()
+            print(f"Changed: {self._format_planned_paths()}" if self._planned_files else "Nothing had to be changed.")
             self._print_secret_files_notice()
         _print_restricted_issuers_notice(private_issuers)
         if names and text != original_text:
@@ -223,7 +258,7 @@ class ServerConfigWriter:
                 f"{', '.join(names)}."
             )
             print("If the order fails, the Overview page in the web UI shows why.")
-        if self.written_paths:
+        if self._planned_files:
             changed_by_section = {
                 "common": config.admin_lockout_error,
                 "tls": flags.tls or names,
@@ -231,7 +266,7 @@ class ServerConfigWriter:
             }
             sections = " and ".join(section for section, changed in changed_by_section.items() if changed)
             self._print_copy_instructions(
-                config, sections, config_changed=has_config_changed and not flags.secret_files
+                config, sections, config_changed=path in self._planned_files and not flags.secret_files
             )
         return issuer_name
 
@@ -240,7 +275,7 @@ class ServerConfigWriter:
         other_nodes = list_remote_member_hosts(config.common.ring_members)
         if not other_nodes:
             return
-        files = ", ".join(self.written_paths)
+        files = self._format_planned_paths()
         if config_changed:
             files += f" ({sections})"  # config.yml is written last, so the sections follow its name
         print(f"Copy the changes in {files} to the other nodes: {', '.join(other_nodes)}.")
@@ -315,12 +350,8 @@ class ServerConfigWriter:
         bundle = settings.get("ca_bundle")
         if bundle:
             settings["ca_bundle"] = str(self.places.config_dir / f"{name}.pem")
-            self._write_and_record_file(Path(settings["ca_bundle"]), Path(bundle).read_bytes())
+            self._planned_files[Path(settings["ca_bundle"])] = Path(bundle).read_bytes()
         return name, settings
-
-    def _write_and_record_file(self, path: Path, content: bytes) -> None:
-        write_config_file_atomically(path, content)
-        self.written_paths.append(str(path))
 
     def _append_env_variables(self, variables: Mapping[str, str]) -> None:
         """Add variables to `.env`."""
@@ -329,7 +360,7 @@ class ServerConfigWriter:
         existing_text = read_text_file(self.places.env) if self.places.env.exists() else ""
         lines = "".join(dotenv.format_assignment(name, value) for name, value in variables.items())
         separator = "" if existing_text[-1:] in {"", "\n"} else "\n"
-        self._write_and_record_file(self.places.env, f"{existing_text}{separator}{lines}".encode())
+        self._planned_files[self.places.env] = f"{existing_text}{separator}{lines}".encode()
 
     def verify_installation(self, issuer_name: str, *, is_new: bool = False) -> bool:
         """Load the files as the server would, then test storage and the DNS provider. Return True if all tests pass."""

@@ -142,6 +142,12 @@ class InitFlags(NewKeyFlags):
     check: bool = flag(
         "check", True, "Test the settings against the CA, storage and the DNS provider. -check=false skips the tests."
     )
+    dry_run: bool = flag(
+        "dry-run",
+        False,
+        "List the files and settings that would be written, and change nothing. Storage and the DNS provider are not "
+        "tested, and the server is not started.",
+    )
 
     @property
     def requests_changes(self) -> bool:

@@ -14,6 +14,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, print_config_changes
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.config import dotenv
@@ -42,6 +43,7 @@ class InviteFlags(InstallationFlags):
     server: str = flag(
         "server", f"127.0.0.1:{DEFAULT_SERVER_PORT}", "Address of the server running on this node: host:port or URL."
     )
+    dry_run: bool = flag("dry-run", False, "List the invitations and the changes to config.yml, and change nothing.")
 
 
 def main(words: Sequence[str]) -> int:
@@ -74,6 +76,13 @@ def _invite_nodes(flags: InviteFlags, addresses: list[str]) -> int:
         if address not in config.common.ring_members:
             config_text = append_yaml_list_item(config_text, ("common", _RING_MEMBERS_KEY), address)
     bundle = msgspec.json.encode(replace(NodeConfigBundle.from_installation(places), config=config_text.encode()))
+    if flags.dry_run:
+        print(f"Would invite {', '.join(new_addresses)}")
+        if config_text != original_text:
+            print(describe_file_write(places.config))
+            print_config_changes(original_text, config_text)
+        print(DRY_RUN_SUMMARY)
+        return 0
     codes = {address: InvitationCode.generate() for address in new_addresses}
     expires_at = trio.run(_store_invitations, config, codes, bundle)
     if config_text != original_text:

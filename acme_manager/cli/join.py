@@ -12,6 +12,7 @@ import attrs
 import msgspec
 
 from acme_manager.cli import storage
+from acme_manager.cli.dry_run import DRY_RUN_SUMMARY
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.init import offer_to_start_service
 from acme_manager.cli.prompts import SettingPrompter, prompt_until_valid, run_and_print_errors
@@ -36,6 +37,9 @@ class JoinFlags(InstallationFlags):
     """The flags of `join`."""
 
     instance_id: str = flag("ring.instance-id", "", "Unique name of this node in the cluster. Empty: the host name.")
+    dry_run: bool = flag(
+        "dry-run", False, "Check this host and list what would change, without using the one-time code."
+    )
 
 
 def main(words: Sequence[str]) -> int:
@@ -83,6 +87,17 @@ def _load_received_config(places: ServerInstallationPaths, flags: Sequence[str])
         ) from None
 
 
+def _print_dry_run(places: ServerInstallationPaths, node_name: str) -> None:
+    """Print the changes that are known without the invitation, which can be fetched only once."""
+    print(f"Would join the cluster as the node {node_name}")
+    print(f"Would write {places.config}, {places.env} and the files that they refer to, without overwriting a file")
+    if places.defaults_file and places.defaults_file.exists() and not places.read_service_flags():
+        print(f"Would add the cluster's service flags, if there are any, to {places.defaults_file}")
+    if not StorageFolder(places.storage_dir).is_new:
+        print(f"Would move the data in {places.storage_dir} aside, if the cluster's storage uses that directory")
+    print(DRY_RUN_SUMMARY)
+
+
 def _join_cluster(flags: JoinFlags, host: str) -> int:
     places = flags.installation_paths
     places.require_writable()
@@ -91,6 +106,9 @@ def _join_cluster(flags: JoinFlags, host: str) -> int:
     node_name = flags.instance_id or socket.gethostname()
     if any(member.id == node_name for member in cluster_node.fetch_live_members()):
         raise Conflict(f"the cluster already has a node '{node_name}': rename this host or pass -ring.instance-id=NAME")
+    if flags.dry_run:
+        _print_dry_run(places, node_name)
+        return 0
     question = "One-time code printed by `acme-manager-server invite`"
     parse_code = InvitationCode.parse
     code = prompt_until_valid("code", question, parse_code) if sys.stdin.isatty() else parse_code(sys.stdin.readline())

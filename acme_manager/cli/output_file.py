@@ -49,9 +49,26 @@ def _is_csr(start: bytes) -> bool:
     return start.startswith(b"-----BEGIN CERTIFICATE REQUEST-----") and start.count(b"-----BEGIN") == 1
 
 
+def _is_api_key(start: bytes) -> bool:
+    return len(start.split()) <= 1 and start.isascii() and not start.startswith(b"AGE-SECRET-KEY-")
+
+
+API_KEY = OutputKind("saved API key", _is_api_key)
 BACKUP = OutputKind("backup", _is_backup)
 SNAPSHOT = OutputKind("storage snapshot", _is_snapshot)
 CSR = OutputKind("CSR", _is_csr)
+
+
+def parse_output_path(text: str) -> Path:
+    """Return the path that a user typed. Raises Conflict if it is written as a directory, but is not a directory.
+
+    `Path` drops a final slash, so the output would become a file with the directory's name.
+    """
+    path = Path(text)
+    with use_invoker_privileges():
+        if text.endswith(("/", "/.")) and not path.is_dir():
+            raise Conflict(f"there is no directory {text}, so nothing was written. Create or mount the directory first")
+    return path
 
 
 def require_replaceable_output(file: Path, kind: OutputKind) -> None:
@@ -62,7 +79,4 @@ def require_replaceable_output(file: Path, kind: OutputKind) -> None:
         with file.open("rb") as existing_file:
             start = existing_file.read(_INSPECTED_BYTES)
     if start and not kind.matches(start):
-        raise Conflict(
-            f"{file} exists and is not a {kind.name}, so it was not overwritten. Specify a new file or a directory "
-            f"for the {kind.name}"
-        )
+        raise Conflict(f"{file} exists and is not a {kind.name}, so it was not overwritten. Specify another path")

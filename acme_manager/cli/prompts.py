@@ -13,12 +13,14 @@ from typing import TextIO, TypeVar
 
 import attrs
 
+from acme_manager.cli.output_file import API_KEY, parse_output_path, require_replaceable_output
 from acme_manager.cli.start import EXIT_INTERRUPTED
 from acme_manager.config import dotenv
 from acme_manager.config.flag_types import flag
 from acme_manager.errors import AcmeManagerError, ConfigInvalid, InputRejected, InvalidRequest, make_flag_error
 from acme_manager.observability import logs
 from acme_manager.setup.files import InstallationFlags
+from acme_manager.setup.secret_files import list_referenced_secret_files
 from acme_manager.util.concurrency import flatten_exception_group
 from acme_manager.util.files import open_for_atomic_replace
 
@@ -146,6 +148,17 @@ class NewKeyFlags(InstallationFlags):
         "",
         "Write the new API key to this file (mode 0600) instead of printing it, to keep it out of logs.",
     )
+
+    def require_replaceable_key_file(self) -> None:
+        """Raise ConfigInvalid or Conflict if the new key would replace anything but an earlier API key."""
+        if not self.api_key_file:
+            return
+        file = parse_output_path(self.api_key_file)
+        places = self.installation_paths
+        own_files = (places.config, places.env, places.storage_secret_file, *list_referenced_secret_files(places))
+        if file.resolve() in {own_file.resolve() for own_file in own_files}:
+            raise make_flag_error("-api-key-file", f"{file} is part of the server's configuration: name another file")
+        require_replaceable_output(file, API_KEY)
 
 
 @contextmanager

@@ -24,6 +24,7 @@ from acme_manager.cli.failure import is_caused_by_hidden_credentials, report_fat
 from acme_manager.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.cli.health import check_server_health
 from acme_manager.cli.installed import INSTALLED_SERVER
+from acme_manager.cli.output_file import parse_output_path
 from acme_manager.cli.server_commands import SERVER
 from acme_manager.cli.server_user import switch_to_server_user
 from acme_manager.cli.storage_flags import DryRunFlags, reject_flags_without_effect
@@ -104,9 +105,10 @@ def _run_server_or_command(flags: Flags, command: str, backup_file: str = "") ->
 
         config = load_config(flags.config_path, _load_environment(flags, os.environ), allow_unverified_plugins=True)
         switch_to_server_user(config)
-        trio.run(
-            backup.write_backup if command == "backup" else restore.restore_backup, config, flags, Path(backup_file)
-        )
+        if command == "backup":
+            trio.run(backup.write_backup, config, flags, parse_output_path(backup_file))
+        else:
+            trio.run(restore.restore_backup, config, flags, Path(backup_file))
         return 0
     if flags.dev and not flags.config_check:
         from acme_manager.dev.run import run_dev_server

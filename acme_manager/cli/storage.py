@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from acme_manager.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write
 from acme_manager.cli.goflags import split_arguments_and_flags
 from acme_manager.cli.installed import INSTALLED_SERVER
-from acme_manager.cli.output_file import CSR, SNAPSHOT, require_replaceable_output
+from acme_manager.cli.output_file import CSR, SNAPSHOT, parse_output_path, require_replaceable_output
 from acme_manager.cli.prompts import choose_message_stream, run_and_print_errors
 from acme_manager.cli.server_user import (
     open_seekable_as_invoker,
@@ -158,7 +158,7 @@ async def _forget_node(config: Config, flags: DryRunFlags, name: str) -> None:
 
 
 async def _save_snapshot(config: Config, flags: DryRunFlags, target: str) -> None:
-    file = resolve_output_path(Path(target), format_snapshot_file_name(SystemClock().now()))
+    file = resolve_output_path(parse_output_path(target), format_snapshot_file_name(SystemClock().now()))
     require_replaceable_output(file, SNAPSHOT)
     node = await _build_node(config, flags)
     async with _connect_to_running_storage(node):
@@ -305,7 +305,7 @@ def _build_nothing_to_reset_error(path: Path) -> NotFound:
 
 async def _write_intermediate_csr(config: Config, flags: DryRunFlags, target: str) -> None:
     """Write the CSR for the private CA's intermediate, to be signed by an external root CA."""
-    file = resolve_output_path(Path(target), "intermediate.csr")
+    file = resolve_output_path(parse_output_path(target), "intermediate.csr")
     require_replaceable_output(file, CSR)
     if flags.dry_run:
         print("Would store a key for the next intermediate CA, unless a key from an earlier request is pending")

@@ -79,6 +79,7 @@ from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.issuers.solvers import BuiltinHttpSolver
 from acme_manager.services.leader.differences import StorageResyncResult
+from acme_manager.services.leader.storage_preview import StorageSwitchPreview
 from acme_manager.services.leader.wiring import LeaderServices, make_leader_services
 from acme_manager.services.limits.budgets import CaRateLimitBudgets
 from acme_manager.services.limits.rate_limits import OrderRateLimiter
@@ -206,6 +207,7 @@ class Services:
     issuers: IssuerRegistry
     issuer_findings: IssuerHealthRegistry
     start: StartupRequestGate
+    storage_switch_preview: StorageSwitchPreview
     resync: Callable[[], Awaitable[StorageResyncResult]]  # on the leader only
     store_shared_changes: Callable[[], Awaitable[None]]  # on the leader, before it acknowledges a request
     cluster: Cluster
@@ -242,6 +244,7 @@ def make_node_deps(
     return NodeDeps(
         context=context,
         storage=GuardedStorage(storage, ring.storage, dirty_log.log_before_write),
+        unguarded_storage=storage,
         dirty_log=dirty_log,
         access_changes=AccessChangeLog(guarded_storage, ring, state, prefix),
         ring=ring,
@@ -420,6 +423,7 @@ def make_services(
         issuers=deps.issuers,
         issuer_findings=context.findings,
         start=StartupRequestGate(deps.state),
+        storage_switch_preview=StorageSwitchPreview(deps),
         resync=leader.reconciler.resync,
         store_shared_changes=partial(_store_shared_changes, deps, access.approvals),
         cluster=deps.ring,

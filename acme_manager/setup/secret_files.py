@@ -11,7 +11,7 @@ from typing import Any
 import attrs
 import yaml
 
-from acme_manager.config.document import KeyPath, format_key_path
+from acme_manager.config.document import KeyPath, format_key_path, read_yaml_document
 from acme_manager.config.secret_references import (
     FROM_ENV,
     FROM_FILE,
@@ -19,8 +19,10 @@ from acme_manager.config.secret_references import (
     RING_KEYS,
     SecretReference,
     find_secret_settings,
+    list_secret_references,
 )
 from acme_manager.errors import InvalidRequest
+from acme_manager.setup.files import ServerInstallationPaths
 from acme_manager.setup.yaml_text import set_yaml_value
 
 SECRET_FILE_SUFFIX = ".secret"  # noqa: S105 not a secret
@@ -60,6 +62,14 @@ def separate_secrets(old_text: str, new_text: str, config_dir: Path, *, move_all
             secret_files[file] = _format_file_content(key_path, value)
             new_text = set_yaml_value(new_text, key_path, {FROM_FILE: file.name})
     return ConfigEdit(new_text, secret_files)
+
+
+def list_referenced_secret_files(places: ServerInstallationPaths) -> list[Path]:
+    """Return the secret files that the installed configuration refers to. Raises ConfigInvalid."""
+    if not places.config.exists():
+        return []
+    content = read_yaml_document(places.config, "config-path").content
+    return [reference.file for reference in list_secret_references(content, places.config_dir) if reference.file]
 
 
 def _require_file(reference: SecretReference) -> Path:

@@ -12,6 +12,7 @@ from acme_manager.admin_cli.confirmation import (
     confirmation_options,
     require_listed,
 )
+from acme_manager.admin_cli.errors import ApiError
 from acme_manager.admin_cli.output import (
     Colored,
     Columns,
@@ -99,9 +100,35 @@ def resync(session: Session) -> None:
 def accept_storage(session: Session, yes: bool) -> None:
     """Make the cluster use the storage of the responding node, after an intended change of storage."""
     warning = "The cluster loses every certificate and token that is not there."
-    confirm_action(session, f"Accept the storage of the node at {session.context.urls[0]}", yes=yes, warning=warning)
+    url = session.admin_client.pin_to_reachable_node()  # each node may have a different storage
+    differences = _list_storage_differences(session)
+    confirm_action(session, f"Accept the storage of the node at {url}", yes=yes, warning=warning, objects=differences)
     result = session.admin_client.post("/operations/accept-storage", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS)
     session.print_result(result, "The cluster now uses this node's storage.")
+
+
+def _list_storage_differences(session: Session) -> list[str]:
+    """Return what accepting the node's storage would lose or change. Only a dry run fails without that list."""
+    try:
+        with show_progress("Reading storage"):
+            response = session.admin_client.request(
+                "GET", "/operations/accept-storage", timeout_seconds=_STORAGE_SCAN_TIMEOUT_SECONDS
+            )
+    except ApiError as error:
+        if session.is_dry_run:
+            raise
+        print_note(f"Warning: the server could not tell what would be lost: {error.message}", "yellow")
+        return []
+    preview = response.json()
+    lines = []
+    for difference, label in (("gone", "Lost"), ("changed", "Different or new in that storage")):
+        for noun in ("certificate", "token"):
+            entries = preview[f"{noun}s_{difference}"]
+            lines += [f"{label}: {noun} {key}" for key in entries["keys"]]
+            unlisted_count = entries["count"] - len(entries["keys"])
+            if unlisted_count:
+                lines.append(f"{label}: {format_count(unlisted_count, f'more {noun}')}")
+    return lines or ["That storage has every certificate and token that the node knows."]
 
 
 @group.command("preview-cleanup", examples="acme-manager cluster preview-cleanup")

@@ -62,7 +62,7 @@ class StatePreloader:
     async def load_from_storage(self) -> None:
         """Load all certificates, tokens and teams. Raises StorageUnavailable, StorageDenied."""
         certificates = list[Certificate]()
-        token_paths = await list_token_secret_paths(self.deps)
+        token_paths = await list_token_secret_paths(self.deps.storage, self.deps.token_prefix)
         content = await self.snapshot.read() or await self.snapshot.list_all_secrets()
         self.deps.state.set_expected_certificate_count(len(content.entries) + len(content.unread_paths), certificates)
         async for text in CooperativeIterator(content.entries.values()):
@@ -74,7 +74,7 @@ class StatePreloader:
             max_concurrency=_MAX_CONCURRENT_READS,
         )
         results = await map_concurrently(
-            lambda item: read_latest_token_secret(self.deps, *item),
+            lambda item: read_latest_token_secret(self.deps.storage, self.deps.token_prefix, *item),
             list(token_paths.items()),
             max_concurrency=_MAX_CONCURRENT_READS,
         )

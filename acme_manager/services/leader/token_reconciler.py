@@ -15,7 +15,7 @@ from acme_manager.errors import (
     StaleVersion,
     StorageDenied,
 )
-from acme_manager.ports.storage import VersionedValue
+from acme_manager.ports.storage import Storage, VersionedValue
 from acme_manager.services.access.token_writer import is_same_token, purge_removed_token, sort_paths_newest_first
 from acme_manager.services.access.tokens import Tokens
 from acme_manager.services.leader.differences import StorageResyncResult
@@ -41,7 +41,7 @@ class TokenReconciler:
     async def reconcile_all_tokens(self, result: StorageResyncResult) -> None:
         """Compare every token once. Raises StorageUnavailable, StorageDenied, OutcomeUnknown."""
         paths_by_id: dict[str, Sequence[str]] = dict.fromkeys(self.deps.state.tokens.keys(), ())
-        paths_by_id |= await list_token_secret_paths(self.deps)
+        paths_by_id |= await list_token_secret_paths(self.deps.storage, self.deps.token_prefix)
         await self.reconcile_tokens(result, paths_by_id)
 
     async def reconcile_tokens(self, result: StorageResyncResult, paths_by_id: Mapping[str, Sequence[str]]) -> None:
@@ -60,7 +60,9 @@ class TokenReconciler:
             paths = list(dict.fromkeys((*paths, current_path)))
         if not paths:
             return
-        (key, *older_paths), secret, stored = await read_latest_token_secret(self.deps, token_id, paths)
+        (key, *older_paths), secret, stored = await read_latest_token_secret(
+            self.deps.storage, self.deps.token_prefix, token_id, paths
+        )
         if not secret.value:
             self._unpublish_token(result, current, key)
             if secret.value is not None:  # a revocation was interrupted after it had emptied the record
@@ -135,25 +137,25 @@ class TokenReconciler:
             )
 
 
-async def list_token_secret_paths(deps: NodeDeps) -> Mapping[str, Sequence[str]]:
+async def list_token_secret_paths(storage: Storage, prefix: str) -> Mapping[str, Sequence[str]]:
     """Return the paths of all secrets of each token, by its ID."""
     paths_by_id = defaultdict[str, list[str]](list)
-    for key in await deps.storage.list(deps.token_prefix):
+    for key in await storage.list(prefix):
         paths_by_id[key.rpartition("/")[2]].append(key)
     return paths_by_id
 
 
 async def read_latest_token_secret(
-    deps: NodeDeps, id: str, paths: Sequence[str]
+    storage: Storage, prefix: str, id: str, paths: Sequence[str]
 ) -> tuple[Sequence[str], VersionedValue, Token | None]:
     """Return a token's paths (latest first), its latest secret, and the token, or None if the secret is invalid."""
-    paths = await sort_paths_newest_first(deps.storage, paths)
-    secret = await deps.storage.get(paths[0])
+    paths = await sort_paths_newest_first(storage, paths)
+    secret = await storage.get(paths[0])
     token = None
     try:
         if secret.value:
             token = token_from_json(id, secret.value)
-            expected_path = keys.build_token_path(deps.token_prefix, token.username, id)
+            expected_path = keys.build_token_path(prefix, token.username, id)
             if paths[0] != expected_path:
                 raise ValueError(f"the token should be stored at {expected_path}")
     except (ValueError, InvalidRequest) as error:

@@ -17,6 +17,7 @@ from acme_manager.dns.solver import DnsSolverFactory
 from acme_manager.observability.metrics import create_metrics_registry
 from acme_manager.plugin_runner import PluginMetrics, PluginRunner
 from acme_manager.ports.cluster import ClusterPort
+from acme_manager.ports.storage import Storage
 from acme_manager.services.issuers.health import IssuerHealthRegistry
 from acme_manager.services.issuers.issuers import IssuerRegistry
 from acme_manager.services.runtime.background_tasks import BackgroundTasks
@@ -80,6 +81,7 @@ class NodeDeps:
 
     context: NodeContext
     storage: GuardedStorage
+    unguarded_storage: Storage  # only for reading storage that may not be the cluster's
     dirty_log: DirtyLog  # `storage` records each change of a certificate here first
     access_changes: AccessChangeLog  # services record each change of a token, team, approval or ACME account here first
     ring: ClusterPort

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import threading
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -115,6 +115,29 @@ async def test_secret_of_another_controller_is_overwritten_only_on_request(tmp_p
         assert "labels" not in server.applied["metadata"]
         # Renewals continue for a Secret that an earlier release or TAKE_OVER has overwritten.
         assert await deploy_over({"annotations": CERT_MANAGER, "managedFields": WRITTEN_BY_AGENT}) == {}
+
+
+async def test_key_in_a_secret_without_an_owner_is_overwritten_only_on_request(tmp_path):
+    request = certificate("www.example.test")
+    other_key = certificate("other.example.test")["key"]
+    with open_pod(tmp_path) as (server, env):
+
+        async def run_over(action, key, metadata, **more_env):
+            data = {"tls.key": b64encode(key.encode()).decode()}
+            server.secret = {"metadata": {"resourceVersion": "1", **metadata}, "data": data}
+            return await ask(tmp_path, "kubernetes", action, request, **env, **more_env)
+
+        server.applied = None
+        for action in ("preview", "deploy"):
+            assert "did not deliver" in (await run_over(action, other_key, {}))["error"]
+        assert server.applied is None
+
+        assert await run_over("deploy", other_key, {}, TAKE_OVER="1") == {}
+        assert await run_over("deploy", "placeholder", {}) == {}
+        assert await run_over("deploy", request["key"], {}) == {}
+        # Earlier releases set neither the label nor the annotation. A restore may drop the managed fields.
+        assert await run_over("deploy", other_key, {"managedFields": WRITTEN_BY_AGENT}) == {}
+        assert await run_over("deploy", other_key, {"annotations": {"acme-manager/certificate": "www"}}) == {}
 
 
 async def test_kubeconfig_delivers_through_kubectl_without_a_key_in_the_arguments(tmp_path):

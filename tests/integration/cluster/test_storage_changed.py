@@ -68,6 +68,8 @@ async def test_cluster_keeps_its_data_when_storage_is_rolled_back_or_replaced(tm
 
         with case("it is accepted"):
             async with leader.anonymous(**AS_ADMINISTRATOR) as client:
+                preview = (await client.get("/api/v1/operations/accept-storage")).json()
+                assert "alice/pebble/kept.example.test" in preview["certificates_gone"]["keys"]
                 accepted = await client.post("/api/v1/operations/accept-storage")
             assert (accepted.status_code, accepted.json()) == (200, {"name": leader.name})
             await cluster.wait_until_formed()

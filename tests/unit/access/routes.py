@@ -358,6 +358,7 @@ ADMINISTRATION_API = (
     ),
     Route("GET /api/v1/operations/cleanup", OVERSEERS),
     Route("POST /api/v1/operations/resync", ADMINISTRATOR, changes=False),
+    Route("GET /api/v1/operations/accept-storage", OVERSEERS),
     Route("POST /api/v1/operations/accept-storage", ADMINISTRATOR),
     Route("GET /api/v1/plugins", OVERSEERS),
     Route("GET /api/v1/workers", OVERSEERS),

@@ -115,6 +115,14 @@ async def test_dry_run_names_the_objects_and_changes_nothing_even_with_yes(name,
     assert not list(Path.cwd().iterdir())
 
 
+async def test_dry_run_of_accept_storage_lists_what_storage_lacks(tmp_path):
+    with capture_logs():
+        async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:
+            key = min(scene.world.state.certificates.keys())
+            await scene.world.storage.delete(f"certificates/{key}")
+            assert f"Lost: certificate {key}" in await Cli(scene, server.url).text("cluster accept-storage --dry-run")
+
+
 async def test_dry_run_fails_for_an_object_that_does_not_exist(tmp_path):
     with capture_logs():
         async with open_scene(tmp_path) as scene, serving(scene.acme_test_server.http.app) as server:

@@ -4,10 +4,10 @@ import trio
 from trio.testing import MockClock
 
 from acme_manager.domain.access import CertificateAccessFilter
-from acme_manager.errors import NoQuorum, StorageUnavailable
+from acme_manager.errors import NoQuorum, StorageUnavailable, WrongStorage
 from tests.unit.api.served import Follower
 from tests.unit.api.world import ADMIN, open_api
-from tests.unit.services.world import ALICE, certificate_params
+from tests.unit.services.world import ALICE, certificate_params, token_params
 
 PATH = "/api/v1/operations/resync"
 
@@ -36,6 +36,30 @@ async def test_resync_requires_admin_and_reports_unavailable_storage() -> None:
         assert (await api.client.post(PATH, headers=api.token())).status_code == 401
         api.world.storage.down = StorageUnavailable("sealed")
         assert (await api.client.post(PATH, headers=ADMIN)).status_code == 503
+
+
+async def test_preview_of_another_storage_predicts_the_resync() -> None:
+    async with open_api() as api:
+        storage = api.world.storage
+        for name in ("kept", "lost", "different"):
+            await api.world.certificates.request(ALICE, certificate_params(domain=f"{name}.example.com"))
+            await api.world.tokens.create_token(token_params())
+        _, lost_token_path, different_token_path = await storage.list("tokens")
+        await storage.delete("certificates/alice/test/lost.example.com")
+        await storage.delete(lost_token_path)
+        for path, change in (
+            ("certificates/alice/test/different.example.com", {"labels": "a=b"}),
+            (different_token_path, {"scope": ["delete"]}),
+        ):
+            stored = await storage.get(path)
+            await storage.put(path, {**stored.value, **change}, expected=stored.version)
+
+        api.services.cluster.storage.error = WrongStorage("another storage")
+        preview = await (await api.client.get("/api/v1/operations/accept-storage", headers=ADMIN)).get_json()
+        api.services.cluster.storage.error = None
+        result = await (await api.client.post(PATH, headers=ADMIN)).get_json()
+        assert {**preview, "seconds": 0} == {**result, "seconds": 0}
+        assert [entries["count"] for entries in preview.values() if isinstance(entries, dict)] == [1, 1, 1, 1]
 
 
 async def test_admin_accepts_different_storage_on_affected_node() -> None:

@@ -13,7 +13,7 @@ import pytest
 from acme_manager.agent.subcommands import AgentSubcommands
 from acme_manager.cli import agent, server
 from acme_manager.cli.agent_commands import AGENT
-from acme_manager.cli.commands import parse_command_line
+from acme_manager.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.cli.server_commands import SERVER
 
 
@@ -167,3 +167,29 @@ def test_warnings_of_a_command_are_sentences_on_a_terminal(tmp_path):
 def test_a_command_refuses_two_values_for_a_safeguard(program, words, capsys):
     code, _, errors = run_until_exit(program, words.split(), capsys)
     assert (code, "twice with different values" in errors) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("program", "command", "flag"),
+    [(SERVER, [], "-config-path"), (SERVER, ["init"], "-names"), (AGENT, [], "-client.manager-token")],
+)
+def test_an_overridden_flag_causes_a_warning_without_its_values(program, command, flag, capsys):
+    parse_command_line(program, [f"{flag}=secret1", *command, flag, "secret2"])
+    output, errors = capsys.readouterr()
+    assert f"warning: {flag} was given twice" in errors
+    assert (output, "secret" in errors) == ("", False)
+
+
+def test_equal_values_and_lists_cause_no_warning(capsys):
+    parse_command_line(SERVER, ["-cleanup", "-cleanup=true", "-backup.recipient=a", "-backup.recipient=b"])
+    assert capsys.readouterr() == ("", "")
+
+
+def test_every_server_command_that_changes_data_has_a_dry_run():
+    without_dry_run = {
+        " ".join(names)
+        for names, command in command_paths(SERVER)
+        if not command.commands
+        and "dry-run" not in {flag.name for flag in ParsedCommandLine((SERVER, command), []).declared_flags}
+    }
+    assert without_dry_run <= {"help", "version", "storage status", "kubernetes-secret"}  # never changes a Secret

@@ -439,6 +439,12 @@ def test_a_command_gets_its_file_and_the_usual_flags(
     assert served.config is None
 
 
+@pytest.mark.parametrize("target", ["missing/", "missing/.", "config.yml/"])
+def test_backup_refuses_a_missing_directory(target, config, capfd):
+    assert server.main(["backup", f"{config.parent}/{target}", "-config-path", str(config)]) == 1
+    assert "there is no directory" in capfd.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("words", "expected_message"),
     [
