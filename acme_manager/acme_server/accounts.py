@@ -208,6 +208,11 @@ class AcmeClientAccountStore:
         """Return the creation times of a token's accounts by account ID, in Unix milliseconds."""
         return self._accounts_by_token.get(token_id, {})
 
+    def get_creation_time(self, account_id: str) -> int:
+        """Return an account's `created_at`; 0 if the account is unknown."""
+        account = self._shared_accounts.get(account_id)
+        return 0 if account is None else account.created_at
+
     def list_active_accounts(self, token_id: str) -> list[AcmeAccount]:
         """Return a token's accounts that are neither deactivated nor ended, the latest first."""
         accounts = filter(None, map(self._shared_accounts.get, self.get_accounts_of_token(token_id)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -86,7 +87,10 @@ async def list_token_acme_accounts(token_id: str) -> Response:
 
     To authenticate with the token itself instead of the admin API key, use `self` as `token_id`.
     """
-    return paginate_as_json(list_acme_accounts_using_token(_authorize_token_access(token_id)), _convert_account_usage)
+    token = _authorize_token_access(token_id)
+    return await paginate_as_json(
+        lambda: list_acme_accounts_using_token(token), attrgetter("sort_key"), _convert_account_usage
+    )
 
 
 def _convert_account_usage(usage: AcmeAccountUsage) -> TokenAccountResponse:
@@ -107,7 +111,13 @@ async def list_active_token_acme_accounts(token_id: str) -> Response:
     These accounts keep working after a rotation of the token, unless the rotation ends them. To authenticate with the
     token itself instead of the admin API key, use `self` as `token_id`.
     """
-    return paginate_as_json(list_active_acme_accounts(_authorize_token_access(token_id)), msgspec.to_builtins)
+    token = _authorize_token_access(token_id)
+    get_creation_time = current_services().acme_clients.get_account_creation_time
+    return await paginate_as_json(
+        lambda: list_active_acme_accounts(token),
+        lambda active: (-get_creation_time(active.account), active.account),
+        msgspec.to_builtins,
+    )
 
 
 def _choose_eab_key_id(token: Token, recipient: CredentialOrigin | None) -> EabKeyId:

@@ -45,6 +45,10 @@ class AcmeClientRegistry(AcmeClientAdministration):
         return self.accounts.get_accounts_of_token(token_id)
 
     @override
+    def get_account_creation_time(self, account_id: str) -> int:
+        return self.accounts.get_creation_time(account_id)
+
+    @override
     def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
         return {account.id: account.origin for account in self.accounts.list_active_accounts(token_id)}
 

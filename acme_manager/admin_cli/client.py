@@ -103,18 +103,20 @@ class ApiClient:
         items: list[JsonObject] = []
         for page in self.get_pages(path, {**(query or {}), "limit": min(limit or _PAGE_SIZE, _PAGE_SIZE)}):
             items.extend(page or ())
-            if not page or (limit and len(items) >= limit):
+            if limit and len(items) >= limit:
                 break
         return items[:limit]
 
     def get_pages(self, path: str, query: Query | None = None) -> Iterator[Any]:
         """Yield the pages of a list. Only the query of each `next` link is used, so requests stay on this server."""
         response = self.request("GET", path, query=query)
+        followed_links = set[str]()
         while True:
             yield response.json()
             next_link = re.search(r'<([^>]*)>;\s*rel="?next', response.headers.get("link", ""))
-            if next_link is None:
+            if next_link is None or next_link[1] in followed_links:
                 return
+            followed_links.add(next_link[1])
             response = self.request("GET", f"{path}?{urlsplit(next_link[1]).query}")
 
     def request(

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import datetime
-from operator import itemgetter
 from typing import Annotated, Literal
 from urllib.parse import urlencode
 
@@ -36,7 +35,6 @@ from acme_manager.api.views.overview import (
     collect_visible_alerts,
     dismiss_failed_requests,
     find_group_outage_time,
-    rank_alert_urgency,
     retry_failed_certificates,
 )
 from acme_manager.domain.alerts import Alert
@@ -49,10 +47,13 @@ from acme_manager.domain.status_labels import get_condition_label
 from acme_manager.domain.token import Scope
 from acme_manager.errors import Conflict, NotFound
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
+from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import SortKey
 
 routes = Blueprint("alerts", __name__, url_prefix="/api/v1/alerts")
 
 _ID_BYTES = 6
+_SEVERITY_RANKS = {level: rank for rank, level in enumerate(SeverityLevel)}
 _MAX_LISTED_CERTIFICATES = 100
 _ACTION_PROBLEMS = (401, 403, 404, 409, 503, 504)
 
@@ -112,12 +113,15 @@ async def list_alerts() -> Response:
     viewer = await require_viewer()
     query = parse_query(AlertQuery)
     words = parse_search_terms(query.q)
-    alerts = [
-        alert
-        for alert in _build_alert_responses(viewer, await _collect_alerts(viewer))
-        if query.severity in {"", alert.severity} and matches_search_terms(words, _build_search_text(alert))
-    ]
-    return paginate_as_json(alerts)
+
+    async def list_matches() -> list[AlertResponse]:
+        return [
+            alert
+            async for alert in CooperativeIterator(_build_alert_responses(viewer, await _collect_alerts(viewer)))
+            if query.severity in {"", alert.severity} and matches_search_terms(words, _build_search_text(alert))
+        ]
+
+    return await paginate_as_json(list_matches, _get_sort_key)
 
 
 @routes.get("/<id>")
@@ -161,15 +165,16 @@ async def dismiss_alert(id: str) -> Response:
     return json_response(CertificateCountResponse(certificates=await dismiss_failed_requests(viewer, group.cases)))
 
 
-def _build_alert_responses(viewer: Viewer, visible: VisibleAlerts) -> Sequence[AlertResponse]:
-    """Return all alerts, ordered by when they cause an outage, then by severity."""
-    ranked = [(rank_alert_urgency(alert.by, alert.severity), _convert_alert(viewer, alert)) for alert in visible.alerts]
+def _build_alert_responses(viewer: Viewer, visible: VisibleAlerts) -> Iterator[AlertResponse]:
+    for alert in visible.alerts:
+        yield _convert_alert(viewer, alert)
     for group in visible.groups:
-        outage_at = find_group_outage_time(group, visible.forecast)
-        ranked.append(
-            (rank_alert_urgency(outage_at, group.condition.severity), _convert_group(viewer, group, outage_at))
-        )
-    return [response for _, response in sorted(ranked, key=itemgetter(0))]
+        yield _convert_group(viewer, group, find_group_outage_time(group, visible.forecast))
+
+
+def _get_sort_key(alert: AlertResponse) -> SortKey:
+    """Order alerts by when they cause an outage, then by severity, then by age."""
+    return alert.outage_at is None, alert.outage_at or "", _SEVERITY_RANKS[alert.severity], alert.since or "", alert.id
 
 
 def _split_detail_and_remedy(alert: Alert) -> tuple[str, str]:

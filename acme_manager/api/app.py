@@ -59,6 +59,7 @@ from acme_manager.api.capacity import REQUEST_LIMITER_EXTENSION as SHARES
 from acme_manager.api.capacity import ConcurrentRequestLimiter, ConnectionLimits
 from acme_manager.api.forward import FORWARDER_EXTENSION, HOP_REFUSED, LeaderForwarder, always_runs_on_leader
 from acme_manager.api.ignored_input import reject_ignored_input
+from acme_manager.api.list_snapshots import SNAPSHOTS_EXTENSION, ListSnapshots
 from acme_manager.api.middleware import (
     RequestLogAndMetrics,
     choose_request_id,
@@ -230,6 +231,7 @@ class ApiApplication(QuartTrio):
         self.url_map.merge_slashes = False  # _collapse_slashes does this without redirects
         self._observer = RequestLogAndMetrics(services.registry, services.tokens)
         self.extensions[FORWARDER_EXTENSION] = forwarder
+        self.extensions[SNAPSHOTS_EXTENSION] = ListSnapshots()
         self.request_limiter = self.extensions[SHARES] = ConcurrentRequestLimiter(
             ConnectionLimits.for_current_process()
         )

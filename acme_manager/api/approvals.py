@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated
 
 import attrs
@@ -115,11 +116,14 @@ async def list_approvals() -> Response:
     A token needs the scope `read`. The list contains the requests that the token's owner has sent or may decide. Only
     requests for the token's allowed names and issuers are listed. The admin API key sees all requests.
     """
-    requests = await current_services().approvals.list_visible_requests(_authenticate_participant(Scope.READ))
+    participant = _authenticate_participant(Scope.READ)
     status = parse_query(ApprovalQuery).status
-    return paginate_as_json(
-        [request for request in requests if status in {"", request.status}], build_approval_response
-    )
+
+    async def list_matches() -> list[ApprovalRequest]:
+        requests = await current_services().approvals.list_visible_requests(participant)
+        return [request for request in requests if status in {"", request.status}]
+
+    return await paginate_as_json(list_matches, attrgetter("sort_key"), build_approval_response)
 
 
 @routes.get("/<id>")

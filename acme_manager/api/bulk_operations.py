@@ -14,7 +14,7 @@ from acme_manager.api.auth import describe_admin_route
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import OWN_PREVIEW, WRITE_PROBLEMS
-from acme_manager.api.paging import PageQuery, paged_json_response, parse_page
+from acme_manager.api.paging import PageQuery, Pager
 from acme_manager.api.request import build_audit_sender_fields, current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
 from acme_manager.api.tokens import revoke_tokens_with_audit
@@ -23,6 +23,7 @@ from acme_manager.domain.bulk_operation import BulkOperation, BulkOperationKind,
 from acme_manager.domain.request import LabelParams, OperationParams
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.token import Token
+from acme_manager.services.bulk_operations.actions import get_operation_sort_key
 from acme_manager.services.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.services.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
 from acme_manager.services.certificates.cleanup import CleanupReport, Line
@@ -331,10 +332,9 @@ async def list_operations() -> Response:
 
     Returns all unfinished operations and the last 50 finished operations, newest first.
     """
-    operations = current_services().operations.list_operations()
-    page = parse_page()
-    entries = [await build_bulk_operation_response(operation) for operation in page.select(operations)]
-    return paged_json_response(entries, len(operations), page)
+    pager = Pager()
+    page = await pager.select(current_services().operations.list_operations, get_operation_sort_key)
+    return pager.build_response(page, [await build_bulk_operation_response(operation) for operation in page.rows])
 
 
 @routes.get("/<id>")

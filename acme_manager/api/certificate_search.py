@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated
 
 import attrs
@@ -27,12 +28,7 @@ from acme_manager.api.listing import (
 )
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.openapi import ANY_CALLER, Csv, File, describe_route
-from acme_manager.api.paging import (
-    Page,
-    PageQuery,
-    paged_json_response,
-    parse_page,
-)
+from acme_manager.api.paging import PageQuery, Pager
 from acme_manager.api.query import MAX_INTEGER_PARAMETER, describe_choices, describe_sort_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import build_struct_from_attributes, json_response
@@ -48,6 +44,7 @@ from acme_manager.api.schemas import (
 from acme_manager.api.viewer import require_viewer
 from acme_manager.api.views.certificate_table import make_certificates_csv
 from acme_manager.api.views.certificates import download_as_pkcs12, download_pem_part, read_chain_and_versions
+from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.bulk_operation import parse_rfc3339_to_milliseconds
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.chain import ChainCertificate
@@ -58,9 +55,11 @@ from acme_manager.domain.request import RenewParams
 from acme_manager.domain.search import parse_pasted_serial
 from acme_manager.domain.status_labels import get_condition_label
 from acme_manager.domain.token import Scope
-from acme_manager.services.catalogue.row import SORT_KEYS, WEAKNESSES
+from acme_manager.services.catalogue.row import SORT_KEYS, WEAKNESSES, CatalogueRow
 from acme_manager.services.catalogue.views import CatalogueEntry, CatalogueQuery
 from acme_manager.services.certificate_store.versions import CertificateVersion
+from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import KeyedRow, Page, PageRequest
 
 routes = Blueprint("certificate_search", __name__, url_prefix="/api/v1/certificates")
 
@@ -81,6 +80,15 @@ _PROPERTIES_BY_PARAMETER = {
 }
 """The catalogue's filter property for each query parameter."""
 _MAX_LISTED_DEPLOYMENTS = 1000
+
+_CHANGE_TIME_GETTERS = {
+    **dict.fromkeys(
+        ("condition", "expires", "issued", "due", "renewal_date", "renewal_count", "serial"), attrgetter("issued_at")
+    ),
+    "updated_at": attrgetter("updated_at"),
+}
+"""For each order in which a renewal moves a certificate: when the certificate last moved. Later pages leave out what
+has moved since the first page. Otherwise a client that renews each listed certificate would never reach the end."""
 
 
 class CertificateSearchQuery(PageQuery, frozen=True, kw_only=True):
@@ -238,15 +246,17 @@ async def search_certificates() -> Response:
     """Search certificates.
 
     Returns the matching certificates with their status, the most urgent first. The admin API key sees the certificates
-    of all owners.
+    of all owners. If the sort order depends on the latest issuance, as the default order does, the `next` links leave
+    out the certificates that were issued or renewed after the first page.
     """
     viewer = await require_viewer()
-    page = parse_page()
     query = parse_query(CertificateSearchQuery)
-    result = await current_services().catalogue.query_page(viewer.read_access, _build_catalogue_query(query, page))
+    pager = Pager(sort=query.sort)
+    select = _select_page_by_offset if pager.request.after is None else _select_page_after_cursor
+    page = await select(viewer.read_access, _build_catalogue_query(query, pager.request), pager)
     if query.format == "csv":
-        return make_certificates_csv(result.rows)
-    return paged_json_response(map(_build_certificate_summary, result.rows), result.total, page)
+        return make_certificates_csv(page.rows)
+    return pager.build_response(page, map(_build_certificate_summary, page.rows))
 
 
 @routes.get("/details")
@@ -346,7 +356,38 @@ async def list_request_options() -> Response:
     return json_response(options)
 
 
-def _build_catalogue_query(query: CertificateSearchQuery, page: Page) -> CatalogueQuery:
+async def _select_page_by_offset(
+    access: CertificateAccessFilter, query: CatalogueQuery, pager: Pager
+) -> Page[CatalogueEntry]:
+    """Return a page without sorting the other pages, which most callers never read."""
+    services = current_services()
+    page = await services.catalogue.query_page(access, query)
+    if page.has_next_page and query.sort in _CHANGE_TIME_GETTERS:
+        pager.newest = max(map(_CHANGE_TIME_GETTERS[query.sort], services.certificates.list(access)), default=0)
+    return page
+
+
+async def _select_page_after_cursor(
+    access: CertificateAccessFilter, query: CatalogueQuery, pager: Pager
+) -> Page[CatalogueEntry]:
+    services = current_services()
+
+    async def list_unmoved_rows() -> Sequence[KeyedRow[CatalogueRow]]:
+        rows = await services.catalogue.list_sorted_rows(access, query)
+        get_change_time = _CHANGE_TIME_GETTERS.get(query.sort)
+        if get_change_time is None:
+            return rows
+        return [
+            (key, row)
+            async for key, row in CooperativeIterator(rows)
+            if get_change_time(row.certificate) <= pager.newest
+        ]
+
+    page = await pager.select_from_sorted(list_unmoved_rows, descending=query.descending)
+    return page.with_rows(await services.catalogue.build_entries(page.rows, services.clock.now()))
+
+
+def _build_catalogue_query(query: CertificateSearchQuery, page: PageRequest) -> CatalogueQuery:
     """Translate the filters and the sort order for the catalogue. Raises InvalidRequest."""
     sort = query.sort or "status"
     properties = {

@@ -277,7 +277,7 @@ async def list_certificates() -> Response:
     response = stream_encoded_json_list(lines)
     response.headers["X-Total-Count"] = str(page.total)
     response.headers["Cluster-Nodes"] = _format_cluster_nodes_header()
-    links = query.format_link_header(current_request().path, page)
+    links = query.format_link_header(page)
     if links:
         response.headers["Link"] = links
     return response

@@ -7,6 +7,7 @@ import enum
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
+from operator import attrgetter
 from typing import Annotated
 
 import attrs
@@ -17,7 +18,7 @@ from quart import Blueprint, Response
 from acme_manager.api.bodies import read_json_body
 from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.openapi import ANY_CALLER, WRITE_PROBLEMS, Csv, describe_route
-from acme_manager.api.paging import PageQuery, paginate_as_json, parse_page
+from acme_manager.api.paging import PageQuery, Pager
 from acme_manager.api.query import SearchParameter, describe_choices, parse_query
 from acme_manager.api.request import current_services
 from acme_manager.api.responses import json_response
@@ -160,15 +161,23 @@ async def list_discovered_certificates() -> Response:
     viewer = await require_viewer()
     query = parse_query(DiscoveryQuery)
     key_type = query.key_type.lower()
-    matches = [
-        entry
-        async for entry in CooperativeIterator(await search_discovered_certificates(viewer, query.q, query.weakness))
-        if query.status in {"", _get_status(entry)} and key_type in {"", encryption_to_key_type(entry.about.encryption)}
-    ]
+
+    async def list_matches() -> list[DiscoveryEntry]:
+        return [
+            entry
+            async for entry in CooperativeIterator(
+                await search_discovered_certificates(viewer, query.q, query.weakness)
+            )
+            if query.status in {"", _get_status(entry)}
+            and key_type in {"", encryption_to_key_type(entry.about.encryption)}
+        ]
+
+    pager = Pager()
+    page = await pager.select(list_matches, attrgetter("sort_key"))
     if query.format == "csv":
-        return await make_discovery_csv(viewer, parse_page().select(matches))
+        return await make_discovery_csv(viewer, page.rows)
     reclassify = partial(current_services().discovery.reclassify_for_viewer, access=viewer.read_access)
-    return paginate_as_json(matches, lambda entry: _convert_entry(reclassify(entry)))
+    return pager.build_response(page, (_convert_entry(reclassify(entry)) for entry in page.rows))
 
 
 @routes.get("/<id>")

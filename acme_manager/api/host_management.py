@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
@@ -16,7 +17,7 @@ from acme_manager.api.forward import runs_on_leader
 from acme_manager.api.listing import CertificateLookupQuery
 from acme_manager.api.middleware import with_audit_action
 from acme_manager.api.openapi import ANY_CALLER, API_KEY_SCHEME, WRITE_PROBLEMS, Nothing, describe_route
-from acme_manager.api.paging import PageQuery, paged_json_response, paginate_as_json, parse_page
+from acme_manager.api.paging import PageQuery, Pager, paginate_as_json
 from acme_manager.api.query import SearchParameter, describe_choices, parse_query
 from acme_manager.api.request import current_request, current_services
 from acme_manager.api.responses import json_response
@@ -176,17 +177,18 @@ async def search_hosts() -> Response:
     """
     viewer = await require_viewer()
     query = parse_query(HostListQuery)
-    page = parse_page()
+    pager = Pager()
     host_query = HostQuery(
         q=query.q,
         status=HostState(query.status) if query.status else None,
         owner=query.owner,
         certificate=query.certificate,
-        offset=page.offset,
-        limit=page.limit,
+        offset=pager.request.offset,
+        limit=pager.request.limit,
+        after=pager.request.after,
     )
     result = await current_services().hosts.query_hosts(viewer.read_access, host_query)
-    return paged_json_response(map(_convert_host, result.hosts), result.total, page)
+    return pager.build_response(result, map(_convert_host, result.hosts))
 
 
 @routes.get("/<owner>/<name>")
@@ -261,8 +263,9 @@ async def list_unreported_hosts() -> Response:
 
     If you don't recognize a host, its enrollment token may have been stolen: revoke the host's token.
     """
-    return paginate_as_json(
-        current_services().host_codes.find_tokens_without_reports(current_services().reports),
+    return await paginate_as_json(
+        lambda: current_services().host_codes.find_tokens_without_reports(current_services().reports),
+        lambda token: (token.id,),
         lambda token: UnreportedHostResponse(owner=token.username, name=token.host, token_id=token.id),
     )
 
@@ -336,7 +339,8 @@ async def list_open_enrollments() -> Response:
             expires_at=format_rfc3339(command.expires_at),
         )
 
-    return paginate_as_json(await list_open_install_commands(Viewer.from_api_key(require_api_key())), to_response)
+    viewer = Viewer.from_api_key(require_api_key())
+    return await paginate_as_json(lambda: list_open_install_commands(viewer), attrgetter("sort_key"), to_response)
 
 
 @enrollment_routes.delete("/<id>")

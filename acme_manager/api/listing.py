@@ -7,12 +7,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, NamedTuple
-from urllib.parse import urlencode
 
 import msgspec
 from msgspec import Meta
 
-from acme_manager.api.query import MAX_INTEGER_PARAMETER, describe_sort_choices, list_sent_parameters
+from acme_manager.api.paging import SnapshotReader, format_page_links
+from acme_manager.api.query import MAX_INTEGER_PARAMETER, describe_sort_choices
 from acme_manager.api.request import current_services
 from acme_manager.domain.access import CertificateAccessFilter, normalize_primary_name
 from acme_manager.domain.certificate import Certificate, CertificateId, FieldUsage, list_fields_with_usage
@@ -25,6 +25,7 @@ from acme_manager.errors import CertificateNotFound, InvalidRequest
 from acme_manager.services.certificate_store.versions import CertificateVersion
 from acme_manager.services.certificates.actions import CertificateService
 from acme_manager.util.concurrency import run_in_thread_if
+from acme_manager.util.paging import build_invalid_cursor_error
 
 SORTABLE_FIELDS = list_fields_with_usage(FieldUsage.API_SORT)
 _SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.API_SEARCH)
@@ -196,11 +197,19 @@ class CertificateListRequest:
         requested for too many certificates.
         """
         await service.prepare_name_index(access)
-        if self.issuer or self.domain or self.name or self.q or self.labels or self.sort or self.after:
-            matches = await self._find_matching_certificates(service, access)
+        if self.issuer or self.domain or self.name or self.q or self.labels or self.sort:
+            find_matches = partial(self._find_matching_certificates, service, access)
+            if self.after:
+                matches = await SnapshotReader(self.after.newest).get_or_build(find_matches)
+            else:
+                matches = await find_matches()
             start = bisect_left(matches, True, key=self._is_after_cursor) if self.after else self.offset
             newest = self.after.newest if self.after else max(map(self._get_change_time, matches), default=0)
             page = CertificateListPage(matches[self._make_page_slice(start)], start, len(matches), newest)
+        elif self.after:
+            matches = service.list(access)
+            start = bisect_left(matches, True, key=self._is_after_cursor)
+            page = CertificateListPage(matches[self._make_page_slice(start)], start, len(matches))
         else:
             certificates, total = service.list_page(access, self._make_page_slice(self.offset))
             page = CertificateListPage(certificates, self.offset, total)
@@ -225,7 +234,7 @@ class CertificateListRequest:
                 return bool(sort_value < cursor_value if self.descending else sort_value > cursor_value)
         return certificate.key > self.after.key
 
-    def format_link_header(self, path: str, page: CertificateListPage) -> str:
+    def format_link_header(self, page: CertificateListPage) -> str:
         """Return `Link` (RFC 8288) with the first, previous, next and last page; empty without a limit.
 
         The next page begins after the last certificate of this one, whatever is added or deleted in between.
@@ -237,7 +246,7 @@ class CertificateListRequest:
             last = page.certificates[-1]
             cursor = PagingCursor(last.key, getattr(last, self.sort) if self.sort else "", page.newest)
             after = msgspec.json.encode(cursor).decode()
-        return format_page_links(path, page.start, self.limit, page.total, after)
+        return format_page_links(page.start, self.limit, page.total, after)
 
     async def _find_matching_certificates(
         self, service: CertificateService, access: CertificateAccessFilter
@@ -299,23 +308,6 @@ class CertificateListRequest:
         return _parse_sortable_timestamp(value) if self.sort in _TIME_FIELDS else value
 
 
-def format_page_links(path: str, start: int, limit: int, total: int, after: str = "") -> str:
-    """Return `Link` (RFC 8288) with the first, previous, next and last page. `after` is the next page's cursor."""
-    paging_by_relation: dict[str, dict[str, Any]] = {"first": {"offset": 0}}
-    if start:
-        paging_by_relation["prev"] = {"offset": max(0, start - limit)}
-    if start + limit < total:
-        paging_by_relation["next"] = {"offset": start + limit}
-        if after:
-            paging_by_relation["next"]["after"] = after
-    paging_by_relation["last"] = {"offset": max(0, (total - 1) // limit * limit)}
-    other_params = [(name, value) for name, value in list_sent_parameters() if name not in {"offset", "after"}]
-    return ", ".join(
-        f'<{path}?{urlencode([*other_params, *paging.items()])}>; rel="{relation}"'
-        for relation, paging in paging_by_relation.items()
-    )
-
-
 def encode_certificate_metadata(
     certificates: Iterable[Certificate], access: CertificateAccessFilter
 ) -> Iterator[JsonFragments]:
@@ -332,11 +324,7 @@ def _parse_cursor(text: str, sort: str) -> PagingCursor:
         sample_value = getattr(Certificate(), sort) if sort else ""
         if type(cursor.value) is type(sample_value):
             return cursor
-    raise InvalidRequest(
-        "'after' must be a paging cursor: use the 'next' URL from the previous response's Link header unchanged, "
-        "with the same 'sort'",
-        "after",
-    )
+    raise build_invalid_cursor_error()
 
 
 def _parse_labels_or_empty(certificate: Certificate) -> Mapping[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated
 
 import attrs
@@ -226,7 +227,9 @@ async def list_offboarded_users() -> Response:
             name=record.name, offboarded_at=format_rfc3339(record.changed_at), offboarded_by=record.changed_by
         )
 
-    return paginate_as_json(current_services().offboarding.users.list_offboarded(), to_response)
+    return await paginate_as_json(
+        current_services().offboarding.users.list_offboarded, attrgetter("sort_key"), to_response
+    )
 
 
 @routes.post("/users/readmit")

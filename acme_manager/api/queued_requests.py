@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Annotated
 
 import attrs
@@ -67,7 +68,9 @@ async def list_queued_requests() -> Response:
     """
     viewer = await require_viewer()
     viewer.require_scope(Scope.READ, viewer.owner, "")
-    return paginate_as_json(list_visible_queued_requests(viewer), _convert_queued_request)
+    return await paginate_as_json(
+        lambda: list_visible_queued_requests(viewer), attrgetter("sort_key"), _convert_queued_request
+    )
 
 
 @routes.delete("")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from operator import attrgetter
+
 import msgspec
 from quart import Blueprint, Response
 
@@ -44,8 +47,10 @@ async def list_rate_limit_windows() -> Response:
     The certificate that is closest to its limit comes first. `/api/v1/issuers` shows the rate limits of the CAs.
     """
     viewer = await require_viewer()
-    windows = search_rate_limit_windows(viewer, parse_query(RateLimitQuery).q, current_services().clock.now())
-    return paginate_as_json(windows, _convert_usage)
+    list_windows = partial(
+        search_rate_limit_windows, viewer, parse_query(RateLimitQuery).q, current_services().clock.now()
+    )
+    return await paginate_as_json(list_windows, attrgetter("sort_key"), _convert_usage)
 
 
 def _convert_usage(usage: Usage) -> RateLimitWindowResponse:

@@ -91,7 +91,11 @@ async def list_receivers() -> Response:
     """List the notification receivers, including those in `config.yml`."""
 
     async def respond() -> Response:
-        return paginate_as_json(await current_services().notifier.load_definitions(), build_receiver_response)
+        return await paginate_as_json(
+            current_services().notifier.load_definitions,
+            lambda receiver: (isinstance(receiver, StoredReceiver), receiver.name),
+            build_receiver_response,
+        )
 
     return await serve_on_leader_or_locally(respond, timeout_seconds=LEADER_TIMEOUT_SECONDS)
 

@@ -87,8 +87,10 @@ class TeamDeletionQuery(msgspec.Struct, frozen=True, kw_only=True):
 @describe_admin_route({200: list[TeamResponse]}, query=PageQuery, problems=(400, 401, 503))
 async def list_teams() -> Response:
     """List all teams."""
-    teams = list(current_services().teams.list_teams().items())
-    return paginate_as_json(teams, lambda entry: build_team_response(*entry))
+    teams = current_services().teams
+    return await paginate_as_json(
+        lambda: teams.list_teams().items(), lambda entry: (entry[0],), lambda entry: build_team_response(*entry)
+    )
 
 
 @routes.get("/<owner>")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from quart import Blueprint, Response
@@ -42,6 +42,7 @@ from acme_manager.domain.token import Scope, Token, estimate_renewal_period, tok
 from acme_manager.errors import EditConflict
 from acme_manager.services.access.enrollment import is_report_from_host_token
 from acme_manager.services.access.tokens import compute_secret_version, compute_token_version, get_token_audit_fields
+from acme_manager.util.concurrency import CooperativeIterator
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")
 
@@ -263,19 +264,33 @@ async def rotate_token(token_id: str) -> Response:
 @describe_admin_route({200: TokenListResponse}, query=TokenListQuery, problems=(400, 401, 503))
 async def list_tokens() -> Response:
     """List all API tokens, without their secrets and hashes."""
-    lookalikes = current_services().owners.find_confusable_owners()
     query = parse_query(TokenListQuery)
     words = parse_search_terms(query.q)
-    tokens = [
-        token
-        for token in filter_tokens_by_creator(current_services().tokens.list_tokens(), query.created_by)
-        if query.owner in {"", token.username} and (not words or token_matches_search(token, words, sees_people=True))
-    ]
 
-    def to_list_entry(token: Token) -> dict[str, Any]:
-        return {"id": token.id} | token_to_json_without_hash(token) | _build_lookalike_owners_field(token, lookalikes)
+    async def list_matches() -> list[_ListedToken]:
+        lookalikes = current_services().owners.find_confusable_owners()
+        tokens = filter_tokens_by_creator(current_services().tokens.list_tokens(), query.created_by)
+        return [
+            _ListedToken(token, lookalikes)
+            async for token in CooperativeIterator(tokens)
+            if query.owner in {"", token.username}
+            and (not words or token_matches_search(token, words, sees_people=True))
+        ]
 
-    return paginate_as_json(tokens, to_list_entry)
+    return await paginate_as_json(list_matches, lambda listed: (listed.token.id,), _ListedToken.to_entry)
+
+
+class _ListedToken(NamedTuple):
+    """A row of the token list. All rows share `lookalikes`, which takes a pass over all owners to compute."""
+
+    token: Token
+    lookalikes: Mapping[str, tuple[str, ...]]
+
+    def to_entry(self) -> dict[str, Any]:
+        token = self.token
+        return (
+            {"id": token.id} | token_to_json_without_hash(token) | _build_lookalike_owners_field(token, self.lookalikes)
+        )
 
 
 def filter_tokens_by_creator(tokens: Iterable[Token], name: str) -> list[Token]:

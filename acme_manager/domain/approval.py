@@ -112,6 +112,11 @@ class ApprovalRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         new = [TeamDecision(team=team, status=status, by=by, at=at, reason=reason) for team in teams]
         return replace(self, decisions=(*others, *new))
 
+    @property
+    def sort_key(self) -> tuple[str | float, ...]:
+        """The place in a list: the oldest request first."""
+        return self.requested_at, self.owner, self.name, self.issuer
+
 
 def parse_decision_reason(text: str) -> str:
     """Return the reason for a denial or withdrawal as one printable line. Raises InvalidRequest if it is too long."""

@@ -31,6 +31,9 @@ class AcmeClientQueries(Protocol):
     def get_account_ids_for_token(self, token_id: str) -> Collection[str]:
         """Return the IDs of the accounts that are bound to a token. The accounts expire with the token."""
 
+    def get_account_creation_time(self, account_id: str) -> int:
+        """Return when an account was registered, in Unix milliseconds; 0 if the account is unknown."""
+
     def get_active_account_origins(self, token_id: str) -> Mapping[str, CredentialOrigin | None]:
         """Return the origin of each account of a token that has not ended, by ID. None stands for unknown."""
 

@@ -12,6 +12,7 @@ from quart import Blueprint, Response
 from acme_manager.api.approvals import approve_with_audit, build_approval_response, deny_with_audit, withdraw_with_audit
 from acme_manager.api.query import parse_query
 from acme_manager.api.request import current_services
+from acme_manager.api.responses import stream_json_list
 from acme_manager.api.viewer import Viewer
 from acme_manager.api.views.approvals import (
     dismiss_queued_request,
@@ -28,14 +29,10 @@ from acme_manager.domain.token import Scope, Token
 from acme_manager.errors import ApprovalPending
 from acme_manager.services.certificates.queued_requests import QueuedRequest
 from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import SortKey, select_page
 from acme_manager.web.forms import Form, form_handler, form_page
-from acme_manager.web.page import (
-    PAGE_SIZE,
-    CommonPageQuery,
-    redirect_to,
-    render_page,
-    render_page_or_json,
-)
+from acme_manager.web.page import redirect_to, render_page, wants_json
+from acme_manager.web.paging import parse_page_request
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
@@ -82,18 +79,17 @@ async def show_approvals_page() -> Response:
     counts = Counter(request.status for request in requests)
     status = parse_query(ApprovalsPageQuery).status
     requests = [request for request in requests if status in {"", request.status}]
-    offset = parse_query(CommonPageQuery).offset
-    return await render_page_or_json(
+    page = select_page(requests, _approval_sort_key, parse_page_request())
+    if wants_json():
+        return stream_json_list(map(build_approval_response, requests))
+    return await render_page(
         "approvals/inbox.html",
         viewer,
-        [build_approval_response(request) for request in requests],
-        rows=[_build_approval_row(viewer, request) for request in requests[offset : offset + PAGE_SIZE]],
+        rows=[_build_approval_row(viewer, request) for request in page.rows],
         queued_rows=await list_queued_request_rows(viewer),
         counts=counts,
         selected_status=status,
-        offset=offset,
-        limit=PAGE_SIZE,
-        total=len(requests),
+        page=page,
     )
 
 
@@ -201,11 +197,11 @@ def _require_withdrawal_scope(viewer: Viewer) -> None:
         viewer.require_scope(Scope.UPDATE, viewer.owner, "")
 
 
-def _approval_sort_key(request: ApprovalRequest) -> tuple[int, int]:
+def _approval_sort_key(request: ApprovalRequest) -> SortKey:
     """Sort pending requests first, oldest first: a new request must not move under the approver's pointer."""
     if request.status is ApprovalStatus.PENDING:
-        return 0, request.requested_at
-    return 1, -request.changed_at
+        return 0, *request.sort_key
+    return 1, -request.changed_at, *request.sort_key
 
 
 def _build_approval_row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow:

@@ -76,14 +76,8 @@ from acme_manager.web.guides import build_installation_guides
 from acme_manager.web.host_access import is_client_only_chain
 from acme_manager.web.lifetime_bar import CertificateLifetimeBar
 from acme_manager.web.order_history import format_attempt_for_template
-from acme_manager.web.page import (
-    PAGE_SIZE,
-    CommonPageQuery,
-    redirect_to,
-    render_page,
-    wait_for_replication,
-    wants_json,
-)
+from acme_manager.web.page import CommonPageQuery, redirect_to, render_page, wait_for_replication, wants_json
+from acme_manager.web.paging import parse_page_request
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificate", __name__, url_prefix="/ui")
@@ -186,6 +180,7 @@ async def _render_existing_certificate(
         from_storage = {"chain": stored_data.chain, "versions": stored_data.versions, "storage": stored_data.read_error}
         return json_response({**facts, "renewal": renewal, "attempts": attempts, **status, **from_storage})
     attempt_views = [format_attempt_for_template(attempt, current_services().clock.now()) for attempt in attempts]
+    page = parse_page_request()
     return await render_page(
         "certificates/detail.html",
         viewer,
@@ -196,7 +191,7 @@ async def _render_existing_certificate(
         challenge=_describe_challenge(dns, http),
         attempts=attempt_views,
         deployments=await current_services().hosts.query_deployments(
-            record.id, offset=parse_query(CommonPageQuery).offset, limit=PAGE_SIZE
+            record.id, offset=page.offset, limit=page.limit, after=page.after
         ),
         **_build_properties_context(viewer, entry, stored_data),
         **_build_actions_context(

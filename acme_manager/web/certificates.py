@@ -39,6 +39,7 @@ from acme_manager.web.bulk_operations import quote_owner_name
 from acme_manager.web.filters import count_conditions_by_label
 from acme_manager.web.login import set_cookie
 from acme_manager.web.page import render_page, wants_json
+from acme_manager.web.paging import parse_page_request
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_certificates", __name__, url_prefix="/ui")
@@ -121,7 +122,7 @@ async def show_certificates_page() -> Response:
         return await _list_certificates_as_json(viewer)
     try:
         table_query = parse_query(CertificateTableQuery)
-        query = _build_catalogue_query(table_query)
+        query = replace(_build_catalogue_query(table_query), after=parse_page_request(table_query.sort).after)
         query_error = None
     except InvalidRequest as error:
         table_query = CertificateTableQuery()

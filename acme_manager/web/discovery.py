@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
+from operator import attrgetter
 
 import msgspec
 from quart import Blueprint, Response
@@ -31,8 +32,10 @@ from acme_manager.domain.token import Scope
 from acme_manager.services.catalogue.row import WEAKNESSES
 from acme_manager.services.catalogue.weaknesses import list_weakness_codes
 from acme_manager.services.discovery.inventory import DiscoveryEntry
+from acme_manager.util.paging import select_page
 from acme_manager.web.forms import Form, form_page
-from acme_manager.web.page import paginate, redirect_to, render_page, wants_json
+from acme_manager.web.page import redirect_to, render_page, wants_json
+from acme_manager.web.paging import parse_page_request
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_findings", __name__, url_prefix="/ui")
@@ -63,7 +66,7 @@ async def show_discovery_page() -> Response:
     return await render_page(
         "discovery/list.html",
         viewer,
-        **paginate(selected, with_current_state),
+        page=select_page(selected, attrgetter("sort_key"), parse_page_request()).convert_rows(with_current_state),
         state=query.state,
         weakness=query.weakness,
         counts=counts,

@@ -19,7 +19,8 @@ from acme_manager.dns.providers import SUPPORT_TIER_LABELS, is_credential_variab
 from acme_manager.domain.names import guess_dns_zone
 from acme_manager.services.alerts.grouping import CertificateProblemGroup
 from acme_manager.web.forms import Form, form_handler
-from acme_manager.web.page import CommonPageQuery, paginate, render_page, render_page_or_json
+from acme_manager.web.page import CommonPageQuery, render_page, render_page_or_json
+from acme_manager.web.paging import paginate
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_dns", __name__, url_prefix="/ui")
@@ -67,7 +68,7 @@ async def _render_dns_page(viewer: Viewer, form: Form | None = None, error: Base
         acme_issuers=[issuer for issuer in setup["issuers"] if issuer["name"] not in private_ca_names],
         ready_providers=summary.ready_providers,
         provider_count=summary.provider_count,
-        page=paginate(setup["known"]),
+        page=await paginate(setup["known"], lambda provider: (provider["name"],)),
         test_options=[(name, name) for name in dict.fromkeys(testable_names)],
         get_problem_provider=_get_problem_provider,
         build_credentials_snippet=build_zone_credentials_snippet,

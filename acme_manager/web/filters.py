@@ -36,6 +36,7 @@ from acme_manager.domain.titles import (
     reveal_hidden_whitespace,
 )
 from acme_manager.errors import InvalidRequest
+from acme_manager.web.paging import format_page_cursor
 
 _LEADING_DOMAIN_OR_URL = re.compile(r"\S*[.:/]\S")
 _MIN_DISPLAYED_DAYS = 2  # shorter times are shown in hours or minutes
@@ -234,5 +235,6 @@ GLOBALS: Mapping[str, Any] = {
     "lasting": format_duration_from_now,
     "count": format_count,
     "address": build_page_url,
+    "page_cursor": format_page_cursor,
     "of_certificate": build_certificate_page_url,
 }

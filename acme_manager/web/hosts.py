@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from datetime import datetime
 from glob import escape
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Annotated
 
 import msgspec
@@ -57,15 +57,8 @@ from acme_manager.services.catalogue.host_queries import HostQuery
 from acme_manager.services.catalogue.host_status import HostState
 from acme_manager.web.forms import Form, form_handler, form_page, read_authenticated_form
 from acme_manager.web.host_rows import build_host_row, can_submit_host_forms
-from acme_manager.web.page import (
-    PAGE_SIZE,
-    CommonPageQuery,
-    paginate,
-    redirect_to,
-    render_page,
-    render_page_or_json,
-    wants_json,
-)
+from acme_manager.web.page import redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.web.paging import PAGE_SIZE, paginate, parse_page_request
 from acme_manager.web.viewer import get_current_viewer, reauthenticate_viewer
 
 routes = Blueprint("ui_hosts", __name__, url_prefix="/ui")
@@ -104,7 +97,7 @@ async def show_hosts_page() -> Response:
     query = _parse_host_query()
     if wants_json():
         return stream_json_list(
-            (await hosts.query_hosts(viewer.read_access, replace(query, offset=0, limit=None))).hosts
+            (await hosts.query_hosts(viewer.read_access, replace(query, offset=0, limit=None, after=None))).hosts
         )
     page = await hosts.query_hosts(viewer.read_access, query)
     totals = await hosts.count_hosts(viewer.read_access)
@@ -140,20 +133,22 @@ async def show_host_page() -> Response:
         viewer,
         host,
         row=build_host_row(viewer, host, newest_agent_version),
-        page=paginate(host.certificates),
+        page=await paginate(host.certificates, attrgetter("sort_key")),
     )
 
 
 def _parse_host_query() -> HostQuery:
     """Return the filters and the page in the query string. An unknown status selects all hosts."""
     query = parse_query(HostsPageQuery)
+    page = parse_page_request()
     return HostQuery(
         q=query.q,
         status=query.status,
         owner=query.owner,
         certificate=query.certificate,
-        offset=parse_query(CommonPageQuery).offset,
-        limit=PAGE_SIZE,
+        offset=page.offset,
+        limit=page.limit,
+        after=page.after,
     )
 
 
@@ -278,7 +273,9 @@ async def show_install_commands_page() -> Response:
     """List the install commands that can still be used."""
     viewer = await get_current_viewer()
     commands = await list_open_install_commands(viewer)
-    return await render_page("hosts/install_commands.html", viewer, **paginate(commands))
+    return await render_page(
+        "hosts/install_commands.html", viewer, page=await paginate(commands, attrgetter("sort_key"))
+    )
 
 
 @form_handler(routes, "install-command-cancel", "host.cancel_invitation")

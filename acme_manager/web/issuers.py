@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -25,7 +26,8 @@ from acme_manager.errors import NotFound
 from acme_manager.ports.issuance import IssuerMetadata
 from acme_manager.services.catalogue.views import CatalogueQuery
 from acme_manager.services.issuers.health import IssuerHealth
-from acme_manager.web.page import CommonPageQuery, paginate, render_page_or_json
+from acme_manager.web.page import CommonPageQuery, render_page_or_json
+from acme_manager.web.paging import paginate
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_issuers", __name__, url_prefix="/ui")
@@ -131,5 +133,5 @@ async def show_rate_limits_page() -> Response:
         viewer,
         [build_rate_limit_usage_response(usage, now) for usage in matching_windows],
         common=current_services().settings.common,
-        page=paginate(matching_windows),
+        page=await paginate(matching_windows, attrgetter("sort_key")),
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from quart import Blueprint, Response
 
 from acme_manager.api.offboarding import AccessReviewQuery
@@ -16,7 +18,8 @@ from acme_manager.api.views.offboarding import (
     review_access,
 )
 from acme_manager.web.forms import Form, form_handler, form_page
-from acme_manager.web.page import paginate, redirect_to, render_page
+from acme_manager.web.page import redirect_to, render_page
+from acme_manager.web.paging import paginate
 from acme_manager.web.viewer import require_admin_or_auditor
 
 routes = Blueprint("ui_offboarding", __name__, url_prefix="/ui")
@@ -27,7 +30,7 @@ async def show_offboarding_page() -> Response:
     """Ask whom to offboard, and list the offboarded users."""
     viewer = await require_admin_or_auditor()
     offboarded = current_services().offboarding.users.list_offboarded()
-    return await render_page("access/offboarding.html", viewer, **paginate(offboarded))
+    return await render_page("access/offboarding.html", viewer, page=await paginate(offboarded, attrgetter("sort_key")))
 
 
 @routes.get("/access-review")
@@ -88,7 +91,7 @@ async def show_restore_review_page() -> Response:
         viewer,
         review=review,
         held_certificates=reviews.list_held_certificates(),
-        **paginate(await reviews.list_restored_tokens(review) if review else ()),
+        page=await paginate(await reviews.list_restored_tokens(review) if review else (), attrgetter("sort_key")),
     )
 
 

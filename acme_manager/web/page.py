@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, tzinfo
-from typing import Annotated, Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 import msgspec
@@ -16,7 +16,7 @@ from quart import Response, g
 
 from acme_manager.api.endpoint import get_public_server_url
 from acme_manager.api.problem_kinds import get_problem_kind
-from acme_manager.api.query import DEFAULT_IF_INVALID, list_sent_parameters, parse_query
+from acme_manager.api.query import list_sent_parameters, parse_query
 from acme_manager.api.request import current_request, current_services, redact_request_credentials
 from acme_manager.api.responses import json_response
 from acme_manager.api.viewer import Viewer
@@ -40,14 +40,12 @@ from acme_manager.web.menu import build_navigation, get_manual_link
 from acme_manager.web.templates import FLASH_MESSAGES, render_template
 from acme_manager.web.viewer import get_current_viewer
 
-T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 _THEMES = frozenset({"dark", "light"})
 _INVALID_PARAMETER_PREFIX = re.compile(r"^invalid '\w+' parameter: ")  # not needed next to the field
 _MISSING_PARAMETER_MESSAGE = re.compile(r"^missing/empty '\w+' parameter$")  # the Go implementation's wording
 _PATH_BELOW_PAGE = re.compile(r"/ui/(?!static/|images/)([a-z0-9-]+)(/.*)")
-PAGE_SIZE = 50  # rows of a list
 _TIME_ZONE_COOKIE = "acme_manager_zone"
 _MESSAGE_REPLACEMENTS = {  # for the Go implementation's validation messages
     'domain "': '"',
@@ -63,7 +61,6 @@ class CommonPageQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     q: str = ""
     owner: str = ""
-    offset: Annotated[int, DEFAULT_IF_INVALID] = 0
     flash: str = msgspec.field(default="", name=FLASH_PARAMETER)
 
 
@@ -126,13 +123,6 @@ async def render_page(
 async def render_page_or_json(template: str, viewer: Viewer, data: Any, **context: Any) -> Response:
     """Render the page, or return `data` if the client asks for JSON."""
     return json_response(data) if wants_json() else await render_page(template, viewer, **context)
-
-
-def paginate(items: Sequence[T], to_row: Callable[[T], Any] = lambda item: item) -> Mapping[str, Any]:
-    """Return the rows of the page that the query string selects, with the context that `ui.pagination` needs."""
-    offset = parse_query(CommonPageQuery).offset
-    rows = [to_row(item) for item in items[offset : offset + PAGE_SIZE]]
-    return {"shown": rows, "total": len(items), "offset": offset, "limit": PAGE_SIZE}
 
 
 def redirect_to(target: str, **query: Any) -> Response:

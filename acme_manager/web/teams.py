@@ -21,7 +21,8 @@ from acme_manager.domain.search import matches_search_terms, parse_search_terms
 from acme_manager.domain.team import Team
 from acme_manager.errors import AccessDenied, InvalidRequest, NotFound
 from acme_manager.web.forms import Form, check_no_concurrent_edit, form_handler, form_page, rebase_form
-from acme_manager.web.page import CommonPageQuery, paginate, redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.web.page import CommonPageQuery, redirect_to, render_page, render_page_or_json, wants_json
+from acme_manager.web.paging import paginate
 from acme_manager.web.team_choices import list_team_form_choices
 from acme_manager.web.viewer import get_current_viewer
 
@@ -39,7 +40,8 @@ async def show_teams_page() -> Response:
         return json_response([build_team_response(owner, team) for owner, team in teams.items()])
     terms = parse_search_terms(parse_query(CommonPageQuery).q)
     matches = [owner for owner, team in teams.items() if matches_search_terms(terms, _build_search_text(owner, team))]
-    page = paginate(sorted(matches, key=str.casefold), lambda owner: build_team_response(owner, teams[owner]))
+    owners = await paginate(matches, lambda owner: (owner.casefold(), owner))
+    page = owners.convert_rows(lambda owner: build_team_response(owner, teams[owner]))
     return await render_page("teams/list.html", viewer, page=page, team_count=len(teams))
 
 

@@ -6,6 +6,7 @@ import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import partial
 
 import msgspec
 from quart import Blueprint, Response
@@ -24,7 +25,9 @@ from acme_manager.domain.titles import reveal_hidden_whitespace
 from acme_manager.domain.token import NEVER_EXPIRES, Token, parse_token_expiry
 from acme_manager.errors import TokenNotFound
 from acme_manager.util.concurrency import CooperativeIterator
-from acme_manager.web.page import paginate, render_page, render_page_or_json, wants_json
+from acme_manager.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
+from acme_manager.web.page import render_page, render_page_or_json, wants_json
+from acme_manager.web.paging import paginate
 from acme_manager.web.viewer import get_current_viewer
 
 routes = Blueprint("ui_token_list", __name__, url_prefix="/ui")
@@ -102,8 +105,7 @@ async def show_tokens_page() -> Response:
         return json_response(
             {token.id: token_to_json_without_hash(token, public=viewer.public) async for token in tokens}
         )
-    if sees_people:
-        selected.sort(key=lambda token: (token.username, (token.token_name or token.purpose or token.id).casefold()))
+    page = await paginate(selected, partial(_get_sort_key, sees_people=sees_people))
     owners = sorted({token.username for token in visible})
     creators = sorted({token.creator for token in visible if token.creator})
     return await render_page(
@@ -118,7 +120,7 @@ async def show_tokens_page() -> Response:
         status_badges=_STATUS_BADGES,
         status_counts=Counter(status for _, status in matches),
         lookalikes=current_services().owners.find_confusable_owners(),
-        **paginate(selected, lambda token: _build_token_row(token, now)),
+        page=page.convert_rows(lambda token: _build_token_row(token, now)),
     )
 
 
@@ -162,6 +164,12 @@ def get_token_status(token: Token, now: datetime) -> TokenStatus:
 def get_max_renewal_days(token: Token) -> int:
     """Return the renewal period that one click allows: a year, or the limit of the token's team."""
     return current_services().tokens.cap_token_days(token.username, YEAR_DAYS)
+
+
+def _get_sort_key(token: Token, *, sees_people: bool) -> SortKey:
+    """Order tokens by owner, and then by their title, if the viewer may know the title."""
+    title = (token.token_name or token.purpose or token.id) if sees_people else ""
+    return token.username, title.casefold()[:MAX_SORT_TEXT_LENGTH], token.id
 
 
 async def _filter_tokens(tokens: Sequence[Token], filters: Mapping[str, str], sees_people: bool) -> list[Token]:

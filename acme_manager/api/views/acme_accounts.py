@@ -12,6 +12,7 @@ from acme_manager.domain.access import CertificateAccessFilter
 from acme_manager.domain.certificate import Certificate
 from acme_manager.domain.origin import CredentialOrigin
 from acme_manager.domain.token import Token
+from acme_manager.util.paging import SortKey
 
 _issued_at = attrgetter("issued_at")
 
@@ -27,6 +28,11 @@ class AcmeAccountUsage:
         )
         self.last = max(fetches, key=attrgetter("at"), default=None)
 
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the account with the latest certificate first."""
+        return -self.certificates[0].issued_at, self.account
+
 
 def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
     """Return the ACME accounts that got certificates with a token's permissions, latest first."""
@@ -39,7 +45,7 @@ def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
         AcmeAccountUsage(account_id, account_certificates)
         for account_id, account_certificates in certificates_by_account.items()
     ]
-    return sorted(usages, key=lambda usage: _issued_at(usage.certificates[0]), reverse=True)
+    return sorted(usages, key=attrgetter("sort_key"))
 
 
 class ActiveAcmeAccount(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
+from operator import attrgetter
 
 from acme_manager.api.request import current_services
 from acme_manager.api.viewer import Viewer
@@ -18,5 +19,5 @@ def search_rate_limit_windows(viewer: Viewer, text: str, now: datetime) -> list[
     matching_windows = [
         usage for usage in current_windows if matches_search_terms(words, normalize_for_search(usage.id.key))
     ]
-    matching_windows.sort(key=lambda usage: (-usage.request_count / max(1, usage.max_requests), usage.id.key))
+    matching_windows.sort(key=attrgetter("sort_key"))
     return matching_windows

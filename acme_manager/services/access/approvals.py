@@ -45,7 +45,7 @@ from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
 _MAX_APPLICANTS = 100  # of one request
-_OLDEST_FIRST = attrgetter("requested_at", "owner", "name", "issuer")
+_OLDEST_FIRST = attrgetter("sort_key")
 
 
 class Approvals:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -17,6 +18,7 @@ from acme_manager.domain.session import LoginSession, session_from_json, session
 from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.access.invitations import Invitation, InvitationStore
 from acme_manager.services.access.sessions import WebSessions
+from acme_manager.util.paging import SortKey
 
 
 class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +43,11 @@ class OpenInstallCommand(msgspec.Struct, frozen=True, kw_only=True):
     certificate: CertificateId
     origin: CredentialOrigin
     expires_at: datetime
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the latest command first."""
+        return -self.expires_at.timestamp(), self.id
 
 
 def get_invitation_origin(invitation: Invitation) -> CredentialOrigin:
@@ -87,7 +94,7 @@ class InstallCommands:
             for invitation in await self.invitations.list_unused_invitations()
             if invitation.is_for_host
         ]
-        return sorted(commands, key=lambda command: (command.expires_at, command.id), reverse=True)
+        return sorted(commands, key=attrgetter("sort_key"))
 
     async def cancel_commands_of_owner(self, owner: str, by: str) -> None:
         """Cancel the open commands for an owner's certificates."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
+from operator import attrgetter
 
 import msgspec
 import trio
@@ -14,6 +15,7 @@ from acme_manager.errors import AccessDenied, Conflict, NotFound
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
+from acme_manager.util.paging import SortKey
 
 _PREFIX = "offboarded-user/"
 
@@ -29,6 +31,11 @@ class OffboardingRecord(msgspec.Struct, frozen=True, kw_only=True):
     revision: int
     changed_at: datetime
     changed_by: str
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the latest change first."""
+        return -self.changed_at.timestamp(), self.name
 
 
 class OffboardedUsers:
@@ -79,7 +86,7 @@ class OffboardedUsers:
         """Return the offboarded users, the latest first. Raises StillStarting."""
         self._deps.state.require_loaded()
         records = [record for record in self._records.iter_records() if record.is_offboarded]
-        return sorted(records, key=lambda record: (record.changed_at, record.name), reverse=True)
+        return sorted(records, key=attrgetter("sort_key"))
 
     def require_cluster_support(self) -> None:
         """Raise Conflict unless every node refuses offboarded users."""

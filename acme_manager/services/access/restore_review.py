@@ -13,6 +13,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from operator import attrgetter
 
 import msgspec
 import trio
@@ -33,6 +34,7 @@ from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.services.state.tables import SharedMapRecords, unavailable_as_outcome_unknown
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import SortKey
 
 HOLD_PREFIX = "restore-hold/"  # followed by the owner and a name; the value has the keys of the revoked certificates
 _REVIEW_PREFIX = "restore-review/"
@@ -51,6 +53,11 @@ class RestoredToken(msgspec.Struct, frozen=True, kw_only=True):
     token: Token
     was_used_since: bool
     held_certificates: Sequence[str]
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: first the tokens that can access a held certificate, then the unused tokens."""
+        return not self.held_certificates, self.was_used_since, self.token.id
 
 
 class RestoreReviews:
@@ -173,7 +180,7 @@ class RestoreReviews:
             )
             async for token in CooperativeIterator(list(self._iter_restored_tokens(review)))
         ]
-        return sorted(restored_tokens, key=lambda restored: (not restored.held_certificates, restored.was_used_since))
+        return sorted(restored_tokens, key=attrgetter("sort_key"))
 
     def _iter_restored_tokens(self, review: RestoreReview) -> Iterator[Token]:
         listed_ids = None if review.token_ids is None else set(review.token_ids)

@@ -77,6 +77,13 @@ class UiChangeNotifier:
             stack.enter_context(watch("member/", self._on_node_attribute_changed))
             yield
 
+    @property
+    def write_version(self) -> tuple[int, ...]:
+        """A value that changes with every audited action, and with every certificate, team, token and approval."""
+        last_changes = self._last_changes.get(None, {})
+        sequence_numbers = (last_changes.get(topic, 0) for topic in (AUDIT, TOKENS, APPROVALS))
+        return self._state.certificates.change_count, self._state.teams.change_count, *sequence_numbers
+
     def announce_change(self, topic: str) -> None:
         """Record a change of a topic that concerns all owners."""
         self._record_change(topic, _ALL_OWNERS)

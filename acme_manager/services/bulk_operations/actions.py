@@ -65,6 +65,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import raise_on_timeout, run_in_thread_if
+from acme_manager.util.paging import SortKey
 
 _log = structlog.get_logger(__name__)
 
@@ -155,7 +156,7 @@ class BulkOperations:
         """Return all operations, newest first."""
         self.deps.state.require_loaded()
         operations = (operation for _, operation in self.deps.state.operations.items())
-        return sorted(operations, key=lambda operation: -_parse_operation_number(operation.id))
+        return sorted(operations, key=get_operation_sort_key)
 
     def get_operation(self, operation_id: str) -> BulkOperation:
         """Return an operation. Raises OperationNotFound."""
@@ -517,6 +518,11 @@ def _validate_options_and_parse_reason(kind: BulkOperationKind, params: Operatio
     if not 0 <= params.share <= 100:
         raise InvalidRequest("invalid 'share' parameter: must be a percentage from 1 to 100", "share")
     return reason
+
+
+def get_operation_sort_key(operation: BulkOperation) -> SortKey:
+    """Return an operation's place in a list: the newest operation first."""
+    return -_parse_operation_number(operation.id), operation.id
 
 
 def _parse_operation_number(operation_id: str) -> int:

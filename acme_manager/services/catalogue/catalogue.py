@@ -42,6 +42,7 @@ from acme_manager.services.catalogue.row import (
     build_catalogue_row,
     get_sorted_page,
     iter_row_batches,
+    make_row_sort_key,
 )
 from acme_manager.services.catalogue.views import (
     CatalogueEntry,
@@ -64,6 +65,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.queues import DelayQueue, KeyBacklog
 from acme_manager.services.state.tables import ObservableTable
 from acme_manager.util.concurrency import CooperativeIterator, WakeupEvent
+from acme_manager.util.paging import KeyedRow, is_after
 
 _log = structlog.get_logger(__name__)
 
@@ -265,11 +267,52 @@ class CertificateCatalogue:
                 await self._rows.update_needed.wait()
 
     async def query_page(self, access: CertificateAccessFilter, query: CatalogueQuery) -> CataloguePage:
-        """Return the page of the certificate table that a query selects."""
+        """Return the page of the certificate table that a query selects. Raises InvalidRequest for a wrong cursor."""
         now = await self._rows.refresh_dirty_rows()
+        visible = self._rows.list_visible_rows(access)
+        selected, counts = await self._select_rows(visible, query, now)
+        sort_key = make_row_sort_key(query.sort)
+        candidates = selected
+        skipped = query.offset
+        if query.after is not None:
+            candidates = []
+            skipped = 0
+            async for batch in iter_row_batches(selected):
+                candidates += [
+                    row for row in batch if is_after(sort_key(row), query.after, descending=query.descending)
+                ]
+        page = await get_sorted_page(
+            candidates, SORT_KEYS[query.sort], descending=query.descending, offset=skipped, limit=query.limit
+        )
+        last_key = sort_key(page[-1]) if page else None
+        return CataloguePage(
+            rows=await self.build_entries(page, now),
+            total=len(selected),
+            offset=len(selected) - len(candidates) + skipped,
+            limit=query.limit,
+            last_key=last_key,
+            counts=_fill_missing_codes_with_zero(counts),
+            facets=await self._get_or_compute_cached(self._facets, access, visible, count_facets),
+        )
+
+    async def list_sorted_rows(
+        self, access: CertificateAccessFilter, query: CatalogueQuery
+    ) -> list[KeyedRow[CatalogueRow]]:
+        """Return the rows of all pages of a query, with their sort keys."""
+        now = await self._rows.refresh_dirty_rows()
+        selected, _ = await self._select_rows(self._rows.list_visible_rows(access), query, now)
+        sort_key = make_row_sort_key(query.sort)
+        # The keys are taken first, because the condition of a row can change while the rows are being sorted.
+        keys = {row: sort_key(row) async for row in CooperativeIterator(selected)}
+        rows = await get_sorted_page(selected, lambda row: keys[row][:-1], descending=query.descending, limit=len(keys))
+        return [(keys[row], row) async for row in CooperativeIterator(rows)]
+
+    async def _select_rows(
+        self, visible: Sequence[CatalogueRow], query: CatalogueQuery, now: datetime
+    ) -> tuple[list[CatalogueRow], Counter[ConditionCode]]:
+        """Return the matching rows, and how many rows of each condition match the other filters."""
         if query.q:
             self._searched_at = trio.current_time()
-        visible = self._rows.list_visible_rows(access)
         selected = list[CatalogueRow]()
         counts = Counter[ConditionCode]()
         reported = self._reports.reported_certificate_keys()
@@ -277,17 +320,7 @@ class CertificateCatalogue:
             matching = query.filter_rows(batch, now.timestamp(), reported)
             counts.update([row.code for row in matching])
             selected += [row for row in matching if row.code in query.conditions] if query.conditions else matching
-        page = await get_sorted_page(
-            selected, SORT_KEYS[query.sort], descending=query.descending, offset=query.offset, limit=query.limit
-        )
-        return CataloguePage(
-            rows=await self._build_entries(page, now),
-            total=len(selected),
-            offset=query.offset,
-            limit=query.limit,
-            counts=_fill_missing_codes_with_zero(counts),
-            facets=await self._get_or_compute_cached(self._facets, access, visible, count_facets),
-        )
+        return selected, counts
 
     async def search_certificates(
         self, access: CertificateAccessFilter, text: str, limit: int
@@ -370,7 +403,7 @@ class CertificateCatalogue:
             problems=[self._get_problem_entry(row, now) async for row in CooperativeIterator(urgent)],
             problem_count=len(problem_rows),
             requests=self._list_failed_requests(access, now, max_problems),
-            following=await self._build_entries(upcoming, now),
+            following=await self.build_entries(upcoming, now),
             running=self._list_running_attempts(access, now),
             days=await build_renewal_calendar(visible, now.astimezone(zone), days),
         )
@@ -394,7 +427,8 @@ class CertificateCatalogue:
             host_count = len({host.report.host for host_reports in reports_per_certificate for host, _ in host_reports})
         return await compute_crypto_inventory(visible, now, host_count=host_count, reported_keys=reported)
 
-    async def _build_entries(self, rows: Sequence[CatalogueRow], now: datetime) -> list[CatalogueEntry]:
+    async def build_entries(self, rows: Sequence[CatalogueRow], now: datetime) -> list[CatalogueEntry]:
+        """Return the table entries of rows, with their status at the time `now`."""
         entries = list[CatalogueEntry]()
         for start in range(0, len(rows), _ROWS_PER_CHECKPOINT):
             entries += [self._build_entry(row, now) for row in rows[start : start + _ROWS_PER_CHECKPOINT]]

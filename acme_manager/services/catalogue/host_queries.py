@@ -9,6 +9,7 @@ import msgspec
 from acme_manager.domain.host_report import HostDeploymentStatus
 from acme_manager.services.activity.host_reports import HostReport
 from acme_manager.services.catalogue.host_status import HostDeployment, HostState, HostStatus
+from acme_manager.util.paging import PagePosition, SortKey
 
 
 class HostQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,15 +24,13 @@ class HostQuery(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str = ""
     offset: int = 0
     limit: int | None = 50
+    after: SortKey | None = None  # overrides `offset`
 
 
-class HostPage(msgspec.Struct, frozen=True, kw_only=True):
+class HostPage(PagePosition, frozen=True, kw_only=True):
     """A page of the `total` hosts that match a query, the most urgent first."""
 
     hosts: Sequence[HostStatus]
-    total: int
-    offset: int
-    limit: int | None
 
 
 class HostTotals(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,11 +48,8 @@ class HostTotals(msgspec.Struct, frozen=True, kw_only=True):
         return self.total - self.by_state[HostState.OK]
 
 
-class DeploymentPage(msgspec.Struct, frozen=True, kw_only=True):
+class DeploymentPage(PagePosition, frozen=True, kw_only=True):
     """A page of the `total` hosts that report a certificate: the worst deployment status first, then by name."""
 
     deployments: Sequence[tuple[HostReport, HostDeployment]]
-    total: int
-    offset: int
-    limit: int | None
     by_status: Mapping[HostDeploymentStatus, int]  # only statuses that occur

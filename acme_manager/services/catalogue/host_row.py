@@ -19,6 +19,7 @@ from acme_manager.services.catalogue.host_crls import iter_crl_transition_times
 from acme_manager.services.catalogue.host_outages import HostOutage, HostOutagePredictor
 from acme_manager.services.catalogue.host_problems import HostProblem, iter_host_problems
 from acme_manager.services.catalogue.host_status import HostEvaluator, HostState, HostStatus, get_agent_request_deadline
+from acme_manager.util.paging import SortKey
 
 OFFLINE_SEARCH_TERM = "silent"
 
@@ -45,7 +46,7 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     report: HostReport
     status: HostStatus
     state: HostState
-    urgency: tuple[object, ...]  # the sort key: problems first, and among offline hosts the longest offline
+    urgency: SortKey  # problems first, and among offline hosts the longest offline
     search_text: str
     problems: Sequence[HostProblem]
     outages: Sequence[HostOutage]  # the earliest of each obstacle, the earliest first
@@ -72,7 +73,7 @@ def build_host_row(
         earliest_outages.setdefault(outage.prediction.obstacle, outage)
     inputs = _RowInputs(evaluator, host)
     inputs.times += [outage.prediction.at for outage in outages]
-    offline_since = status.reported if status.silent else 0
+    offline_since = status.reported.timestamp() if status.silent else 0
     row = HostRow(
         key=host.key,
         report=host,

@@ -6,6 +6,7 @@ import enum
 import operator
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -27,6 +28,7 @@ from acme_manager.services.activity.host_reports import HostReport, HostReportRe
 from acme_manager.services.catalogue.host_crls import HostCrl, list_most_urgent_crls
 from acme_manager.services.renewal.plans import RenewalPlanner
 from acme_manager.services.state.state import ClusterState
+from acme_manager.util.paging import SortKey
 
 
 class HostState(enum.StrEnum):
@@ -56,6 +58,11 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         if self.use is HostDeploymentStatus.REFUSED and self.installed.never_delivered:
             return HostDeploymentStatus.NOT_SERVED
         return self.use
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the worst status first."""
+        return _URGENCY_RANKS[self.use], self.title, self.id.key
 
 
 class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -254,7 +261,7 @@ class HostEvaluator:
             if not visible:
                 return None
         certificates = [self.evaluate_deployment(host, installed) for installed in visible]
-        certificates.sort(key=lambda deployment: (_URGENCY_RANKS[deployment.use], deployment.title))
+        certificates.sort(key=attrgetter("sort_key"))
         return HostStatus(
             owner=host.owner,
             name=host.report.host,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from itertools import chain
+from operator import attrgetter
 
 from acme_manager import __version__
 from acme_manager.build import is_older_version
@@ -23,6 +25,7 @@ from acme_manager.services.catalogue.host_status import (
     parse_host_alert_key,
 )
 from acme_manager.util.concurrency import PeriodicYielder
+from acme_manager.util.paging import PageRequest, SortKey, select_page
 
 _OUTDATED_AGENT_SEARCH_TEXT = "outdated agent"
 
@@ -56,9 +59,9 @@ class HostCatalogue:
         rows = _apply_filters(await self.get_index(access), query)
         if query.q:
             rows = await self._search(list(rows), query.q)
-        end = None if query.limit is None else query.offset + query.limit
-        hosts = [row.status for row in rows[query.offset : end]]
-        return HostPage(hosts=hosts, total=len(rows), offset=query.offset, limit=query.limit)
+        page = select_page(rows, attrgetter("urgency"), PageRequest(query.offset, query.limit, query.after))
+        hosts = [row.status for row in page.rows]
+        return HostPage(hosts=hosts, total=page.total, offset=page.offset, limit=page.limit, last_key=page.last_key)
 
     async def _search(self, rows: list[HostRow], text: str) -> list[HostRow]:
         checkpoints = PeriodicYielder()
@@ -101,23 +104,24 @@ class HostCatalogue:
         return [row.status for row in rows if row.status.needs_attention]
 
     async def query_deployments(
-        self, certificate_id: CertificateId, *, offset: int = 0, limit: int | None = 50
+        self, certificate_id: CertificateId, *, offset: int = 0, limit: int | None = 50, after: SortKey | None = None
     ) -> DeploymentPage:
         """Return a page of the hosts that report a certificate. The caller must check access to the certificate."""
         index = await self.get_index(ALL_CERTIFICATES)
         key = certificate_id.key
         groups = {status: index.by_deployment.get((key, status)) for status in HostDeploymentStatus}
-        page = list[HostRow]()
-        skipped = offset
-        for rows in groups.values():
-            end = None if limit is None else skipped + limit - len(page)
-            page += rows[skipped:end]
-            skipped = max(0, skipped - len(rows))
+        statuses = list(groups)
+        page = select_page(
+            list(chain.from_iterable(groups.values())),
+            lambda row: (statuses.index(row.status.deployments_by_key[key].use), row.key),
+            PageRequest(offset, limit, after),
+        )
         return DeploymentPage(
-            deployments=[(row.report, row.status.deployments_by_key[key]) for row in page],
-            total=sum(map(len, groups.values())),
-            offset=offset,
+            deployments=[(row.report, row.status.deployments_by_key[key]) for row in page.rows],
+            total=page.total,
+            offset=page.offset,
             limit=limit,
+            last_key=page.last_key,
             by_status={status: len(rows) for status, rows in groups.items() if rows},
         )
 

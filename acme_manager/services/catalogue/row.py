@@ -30,6 +30,7 @@ from acme_manager.domain.names import normalize_for_search
 from acme_manager.domain.renewal_plan import get_validity_period
 from acme_manager.domain.severity import Severity
 from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import MAX_SORT_TEXT_LENGTH, SortKey
 
 ROWS_PER_BATCH = 500
 # Sorting samples this many rows, and chooses at most this many pivots from them.
@@ -162,9 +163,19 @@ SORT_KEYS: Mapping[str, Callable[[CatalogueRow], Any]] = {
     "condition": attrgetter("urgency", "expires"),
     **{name: attrgetter(f"certificate.{name}") for name in list_fields_with_usage(FieldUsage.COLUMN)},
     **{name: attrgetter(name) for name in ("expires", "issued", "due", "key_type", "challenge")},
+    "san": lambda row: row.certificate.san[:MAX_SORT_TEXT_LENGTH],
+    "labels": lambda row: row.certificate.labels[:MAX_SORT_TEXT_LENGTH],
     "renewal_days": lambda row: _parse_first_renewal_day(row.certificate.renewal_days),
 }
 """What a table can be sorted by. Rows with equal values stay in the order of their keys."""
+
+
+def make_row_sort_key(sort: str) -> Callable[[CatalogueRow], SortKey]:
+    """Return the function that gives a row's unique place in a table. `sort` is a key of SORT_KEYS."""
+    get_value = SORT_KEYS[sort]
+    if sort == "condition":
+        return lambda row: (*get_value(row), row.key)
+    return lambda row: (get_value(row), row.key)
 
 
 async def get_sorted_page(

@@ -30,6 +30,7 @@ from acme_manager.services.catalogue.row import (
     get_sorted_page,
     iter_row_batches,
 )
+from acme_manager.util.paging import Page, SortKey
 
 _SECONDS_PER_DAY = 86400.0
 
@@ -62,6 +63,7 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
     descending: bool = False
     offset: int = 0
     limit: int = 50
+    after: SortKey | None = None  # overrides `offset`
 
     def __post_init__(self) -> None:
         parse_search_terms(self.q)  # refuses a search beyond the limits, even if there are no rows
@@ -142,13 +144,9 @@ class FilterFacets(msgspec.Struct, frozen=True, kw_only=True):
     challenges: Mapping[str, int]
 
 
-class CataloguePage(msgspec.Struct, frozen=True, kw_only=True):
+class CataloguePage(Page[CatalogueEntry], frozen=True, kw_only=True):
     """A page of the table. `counts` has all codes, and covers what matches the query apart from its `conditions`."""
 
-    rows: list[CatalogueEntry]
-    total: int
-    offset: int
-    limit: int
     counts: Mapping[ConditionCode, int]
     facets: FilterFacets
 

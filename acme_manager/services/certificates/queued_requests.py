@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from http import HTTPStatus
+from operator import attrgetter
 from typing import Any
 
 import attrs
@@ -46,6 +47,7 @@ from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.runtime.stored_entries import ReplicatedRecordStore
 from acme_manager.storage import keys
 from acme_manager.util.concurrency import CooperativeIterator
+from acme_manager.util.paging import SortKey
 
 PREFIX = "queued-request/"
 MAX_QUEUED_REQUESTS_PER_OWNER = 50
@@ -86,6 +88,11 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """The scope that the request needs."""
         return Scope.UPDATE if self.edited else Scope.CREATE
 
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the oldest request first."""
+        return self.queued_at, self.certificate_id.key
+
 
 class ApprovalRequestQueue:
     """Holds certificate requests until they are approved.
@@ -111,7 +118,7 @@ class ApprovalRequestQueue:
 
     def list_all(self) -> Sequence[QueuedRequest]:
         """Return all queued requests, oldest first."""
-        return sorted(self._entries.iter_records(), key=lambda queued: queued.queued_at)
+        return sorted(self._entries.iter_records(), key=attrgetter("sort_key"))
 
     def get(self, certificate_id: CertificateId) -> QueuedRequest | None:
         """Return the queued request for a certificate, if there is one."""

@@ -45,6 +45,7 @@ from acme_manager.services.state.tables import LazyCertificateIndex, ReplicatedT
 from acme_manager.storage import keys
 from acme_manager.storage.records import RecordStore
 from acme_manager.util.concurrency import CooperativeIterator, PeriodicYielder, run_in_thread_if
+from acme_manager.util.paging import SortKey
 
 _OBSERVATION_PREFIX = "sighting/"
 IGNORED_PREFIX = "left-alone/"
@@ -92,6 +93,11 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     def served(self) -> Sequence[str]:
         """The locations that serve the certificate to clients."""
         return [observation.place for observation in self.seen if observation.served]
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: unmanaged certificates first, then by expiry."""
+        return _rank_entry(self), self.about.certificate
 
 
 class DiscoveryNotifications(msgspec.Struct, frozen=True):
@@ -360,9 +366,9 @@ class DiscoveryInventory:
                     self._observation_keys.pop(certificate, None)
                     self._entries.pop(certificate, None)
                 await checkpoints.yield_if_due()
-            self._rows = sorted(
-                self._entries.values(), key=lambda row: _SORT_OFFSET_BY_VERDICT[row.verdict] + row.about.ends
-            )
+            # The order of `sort_key`. Two passes with plain keys are several times faster than one pass with tuples.
+            entries_by_id = [self._entries[certificate] for certificate in sorted(self._entries)]
+            self._rows = sorted(entries_by_id, key=_rank_entry)
 
     def _classify_observations(self, observations: Sequence[DiscoveredCertificate], now: int) -> DiscoveryEntry:
         first = observations[0]
@@ -539,3 +545,7 @@ def _get_certificate_names(certificate: Certificate) -> AbstractSet[str]:
 
 
 _SORT_OFFSET_BY_VERDICT = {verdict: rank << 40 for rank, verdict in enumerate(DiscoveryStatus)}
+
+
+def _rank_entry(entry: DiscoveryEntry) -> int:
+    return _SORT_OFFSET_BY_VERDICT[entry.verdict] + entry.about.ends

@@ -28,6 +28,7 @@ from acme_manager.ports.issuance import IssuanceStep
 from acme_manager.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.services.runtime.dependencies import NodeDeps
 from acme_manager.services.state.tables import SharedMapRecords
+from acme_manager.util.paging import SortKey
 
 PREFIX = "ratelimit/"  # the Go original's name for these keys
 _WEEK_SECONDS = 7 * 86400.0
@@ -72,6 +73,11 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def is_expired(self, window: float, at: datetime) -> bool:
         """Return True if a window of that length has ended, or if its start is unreliable because a clock was ahead."""
         return at > self.end(window) or is_recorded_in_future(self.start.timestamp(), at.timestamp())
+
+    @property
+    def sort_key(self) -> SortKey:
+        """The place in a list: the fullest window first."""
+        return -self.request_count / max(1, self.max_requests), self.id.key
 
 
 def effective_limit_for_token(token: Token, default_limit: RequestLimit) -> RequestLimit:

@@ -204,6 +204,12 @@ async def test_client_certificate_and_proxy(tmp_path):
         assert "Proxy-Authorization: Basic YW5uOnNAZmU=" in tunnels[-1]
 
 
+async def test_empty_page_does_not_end_a_list():
+    pages = [build_response(200, [], Link='</x?after=a>; rel="next"'), build_response(200, [{"owner": "b"}])]
+    async with open_scripted_server(*pages) as (environ, _):
+        assert (await run_cli("team", "list", "--json", environ=environ)).json() == [{"owner": "b"}]
+
+
 async def test_pages_are_followed_on_the_same_server_only():
     link = '<https://elsewhere.test/x?offset=0>; rel="first", <https://elsewhere.test/x?offset=1>; rel="next"'
     pages = [build_response(200, [{"owner": "a"}], Link=link), build_response(200, [{"owner": "b"}])]
